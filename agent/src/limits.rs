@@ -409,6 +409,9 @@ pub(crate) mod proxy {
     pub(crate) const EXEMPLARS_PAUSE_MS: u64 = 100;
     /// Threads that carry calls.
     pub(crate) const WORKERS_MAX: usize = 64;
+    /// How long an endpoint that took no call counts as refusing. Short: one that restarted may not be
+    /// asked for a while, and must be there for the calls of the next one that does.
+    pub(crate) const REFUSING: Duration = Duration::from_secs(1);
     /// How long an endpoint is left alone at most because it asked to be.
     pub(crate) const LATER_MAX: Duration = Duration::from_secs(60);
     /// After this without a call to a service, what was made to choose among its endpoints goes.

@@ -276,6 +276,10 @@ impl Decoder {
             return Ok(None);
         }
         let whole = std::mem::take(&mut self.partial); // gives its memory back
+        if header.kind == DATA {
+            let (stream, end) = (header.stream, header.flags & END != 0);
+            return Ok(Some(Frame::Data { stream, end, data: whole.freeze().split_off(HEADER) }));
+        }
         Frame::decode(header, &whole[HEADER..], ours).map(Some)
     }
 

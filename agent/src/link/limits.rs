@@ -156,3 +156,24 @@ pub(super) const LINGER_BYTES_MAX: usize = 8 << 20;
 
 /// ... where each read counts as so many at least, or a peer could go on for days.
 pub(super) const LINGER_READ_LEAST: usize = 4 << 10;
+
+/// Bytes that are sealed for one write of the socket.
+pub(super) const BATCH_SIZE: usize = 256 << 10;
+
+/// Room for them as records, and for one read.
+pub(super) const TLS_BUFFER_SIZE: usize = BATCH_SIZE + (1 << 10);
+
+/// Bytes that one record of TLS protects (RFC 8446 §5.1).
+pub(super) const RECORD_PLAIN_MAX: usize = 1 << 14;
+
+/// Records that one key seals: a third of what AES-GCM is good for (RFC 8446 §5.5).
+pub(super) const RECORDS_PER_KEY: u64 = 1 << 23;
+
+/// Records in a row that bring no data.
+pub(super) const FRUITLESS_RECORDS_MAX: u32 = 32;
+
+/// Bytes that the peer sends in a handshake ...
+pub(super) const HANDSHAKE_BYTES_MAX: usize = 64 << 10;
+
+/// ... and of one read of them.
+pub(super) const HANDSHAKE_READ_SIZE: usize = 4 << 10;

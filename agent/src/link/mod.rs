@@ -17,6 +17,7 @@ mod output;
 mod settings;
 mod stream;
 mod tcp;
+pub mod tls;
 
 pub use ahead::ReadAhead;
 pub use body::{BodySink, LinkBody, SendBodyError};

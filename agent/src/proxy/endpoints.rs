@@ -192,6 +192,17 @@ impl Endpoints {
         None
     }
 
+    /// Whether each endpoint that `choice` prefers is `ejected`, or refused its last call a moment ago.
+    pub(super) fn all_refuse(&self, choice: &Choice<'_>, ejected: Ejected<'_>) -> bool {
+        let now_ns = self.now_ns();
+        let group = self.group(choice, now_ns);
+        let tiers = group.tiers(choice.balance.panic_percent);
+        tiers.into_iter().find(|tier| !tier.is_empty()).unwrap_or_default().iter().all(|at| {
+            group.load(*at).is_some_and(|load| load.is_refusing(now_ns))
+                || choice.endpoints.endpoints.get(group.place(*at)).is_some_and(ejected)
+        })
+    }
+
     /// Counts a call on `endpoint`, which was just picked, until the guard is done.
     pub(super) fn begin(&self, service: &ServiceName, endpoint: &Endpoint) -> InFlight {
         let made_ns = self.picked_ns.load(Ordering::Relaxed);

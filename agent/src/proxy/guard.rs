@@ -186,6 +186,12 @@ impl Proxy {
         // while there is none nobody looks for one
         self.endpoints.pick(choice, tried, self.guards.ejects().then_some(ejected))
     }
+
+    /// Whether nobody is left among `choice` who may be expected to take a call.
+    pub(super) fn all_refuse(&self, choice: &Choice<'_>) -> bool {
+        let service = &choice.endpoints.service;
+        self.endpoints.all_refuse(choice, &|endpoint| self.guards.ejected(service, endpoint))
+    }
 }
 
 impl Guard {

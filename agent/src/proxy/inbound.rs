@@ -11,29 +11,23 @@ mod limits;
 mod own;
 mod place;
 mod plain;
+mod port;
 mod stream;
 mod told;
 mod upload;
 
 use std::borrow::Cow;
-use std::io;
-use std::net::{SocketAddr, TcpListener};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::time::Duration;
 
 use http::Method;
 use mesh_core::access::{AccessRequest, Decision, decide};
-use mesh_core::identity::{self, CaRole};
 use mesh_core::name::ServiceName;
 use mesh_core::path::{self, Spellings};
 use mesh_core::resource::{Protocol, ServiceAccess};
 use mesh_core::snapshot::HostedInstance;
-use mesh_net::tls::{self, ClientAuth, PeerIdentity, Resolver, TlsError};
-use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
-use tokio_rustls::TlsAcceptor;
 
 use super::Proxy;
 use super::admit::{is_plain, is_taken, mismatch, speaks};
@@ -41,158 +35,25 @@ use super::body::ProxyBody;
 use super::connections::{Asked, Check, Registered};
 use super::flow::Weighed;
 use super::outside::Wire;
-use super::peer::{Peer, Verified, Way};
+use super::peer::{Peer, Way};
 use super::refusal::Refusal;
-use super::worker::{self, Share};
-use super::{grpc, headers, pool};
+use super::{grpc, headers};
 use crate::edge::http1::{SendError, Sent, Upgrade};
 use crate::edge::{RecvBody, declared_length};
 use crate::flows::Weight;
-use crate::identity::Identities;
 use crate::limits::proxy::TAKEN_IDLE;
-use crate::link::{
-    self, Incoming, LinkServer, Open, ReadAhead, RequestHead, Responder, ResponseHead, Target,
-};
+use crate::link::{Incoming, Open, RequestHead, Responder, ResponseHead, Target};
 use crate::message::{self, Body, Request, Response, name};
 
 pub(super) use hands::Hands;
 use hands::Job;
-use handshake::{Door, Why};
 pub(super) use limits::Standing;
 pub use own::MakePage;
 use place::{Place, place};
+use port::life;
+pub(super) use port::{acceptor, serve};
 pub(super) use stream::Taken;
 use told::{Rest, Told, Traced};
-
-/// The TLS side of the inbound port: TLS 1.3, a service's or node's certificate required, our
-/// identity by the service asked for, or that of the node.
-pub(super) fn acceptor(identities: &Arc<Identities>) -> Result<TlsAcceptor, TlsError> {
-    let known = Arc::clone(identities);
-    let find = move |sni: &str| {
-        if sni == identity::MESH_NAME {
-            return Some(known.node());
-        }
-        let trust_domain = known.trust().bundle().trust_domain.clone();
-        let (service, _) = identity::parse_server_name(&trust_domain, sni)?;
-        known.service(&service)
-    };
-    let roles = &[CaRole::Service, CaRole::Node];
-    let config = tls::server_config(
-        Resolver::BySni(Arc::new(find)),
-        identities.trust(),
-        ClientAuth::Required(roles),
-        &[link::ALPN, b"h2", b"http/1.1"],
-    )?;
-    Ok(TlsAcceptor::from(config))
-}
-
-/// Serves other agents until the proxy closes.
-///
-/// # Errors
-/// If the listener cannot be shared.
-pub(super) fn serve(
-    workers: &[Arc<Proxy>], listener: &TcpListener, acceptor: TlsAcceptor,
-) -> io::Result<()> {
-    let door = Arc::new(Door::new(acceptor));
-    let serve = move |proxy: Arc<Proxy>, stream, from| {
-        let registered = proxy.connections.register(Check::Opening);
-        serve_connection(proxy, stream, from, Arc::clone(&door), registered)
-    };
-    worker::accept(workers, listener, Share::Even, &workers[0].closing, serve)
-}
-
-async fn serve_connection(
-    proxy: Arc<Proxy>, stream: TcpStream, from: SocketAddr, door: Arc<Door>, registered: Registered,
-) {
-    if let Err(error) = pool::prepare(&stream) {
-        tracing::debug!(%from, %error, "connection ended before its handshake");
-        return;
-    }
-    // boxed, so that a connection does not hold its place for good
-    let Some(tls) = Box::pin(door.enter(&proxy, stream, from)).await else { return };
-    let (_, session) = tls.get_ref();
-    let is_link = session.alpn_protocol() == Some(link::ALPN);
-    if !is_link && let Err(error) = pool::be_patient(tls.get_ref().0.get_ref()) {
-        tracing::debug!(%from, %error, "connection ended after its handshake");
-        return;
-    }
-    let peer = tls::peer_identity(session.peer_certificates()).ok().flatten();
-    if !is_link && session.server_name() == Some(identity::MESH_NAME) {
-        let Some(peer) = peer else { return };
-        return Box::pin(own::serve(proxy, tls, Verified::new(peer, Way::Plain), registered)).await;
-    }
-    let host = proxy.load().host.clone();
-    let asked = session
-        .server_name()
-        .and_then(|name| identity::parse_server_name(&host.trust_domain, name))
-        .filter(|(_, datacenter)| *datacenter == host.datacenter);
-    let (Some((service, _)), Some(peer)) = (asked, peer) else {
-        door.refuse(&proxy, from, Why::Name, &"not a name of this datacenter");
-        return;
-    };
-    // boxed, so that neither holds the other's place
-    if is_link {
-        let peer = Verified::new(peer, Way::Link);
-        Box::pin(serve_link(proxy, tls, peer, service, registered)).await;
-    } else {
-        let peer = Verified::new(peer, Way::Plain);
-        Box::pin(plain::serve(proxy, tls, peer, service, registered)).await;
-    }
-}
-
-/// How long a connection of `peer` to `service` may last: until a certificate of either ends.
-fn life(proxy: &Proxy, peer: &PeerIdentity, service: &ServiceName) -> Duration {
-    let own_end = proxy.identities.service(service).map(|source| source.current().not_after);
-    pool::remaining(own_end.map_or(peer.not_after, |end| end.min(peer.not_after)))
-}
-
-/// Serves one link: its driver and its streams, until it ends, its peer is revoked, or a
-/// certificate of either side ends.
-async fn serve_link(
-    proxy: Arc<Proxy>, tls: tokio_rustls::server::TlsStream<ReadAhead<TcpStream>>, peer: Peer,
-    service: ServiceName, registered: Registered,
-) {
-    registered.becomes(Check::Link(Arc::clone(&peer)));
-    // after it is registered: what is revoked from now on closes it
-    if proxy.identities.trust().is_revoked(&peer.identity) {
-        return;
-    }
-    let life = life(&proxy, &peer.identity, &service);
-    let (server, driver) = link::server(tls, link::Config::default());
-    let draining = server.clone();
-    let streams = accept_streams(Arc::clone(&proxy), server, peer, service);
-    proxy.spawn(streams);
-    let closing = proxy.closing.clone();
-    let outlived = pool::outlive(&proxy, &draining, life);
-    tokio::pin!(driver, outlived);
-    let ended = tokio::select! {
-        ended = &mut driver => ended,
-        () = registered.close.closed() => return,
-        () = &mut outlived => return,
-        () = closing.cancelled() => {
-            draining.close_gracefully();
-            tokio::select! {
-                ended = &mut driver => ended,
-                () = registered.close.closed() => return,
-                () = &mut outlived => return,
-            }
-        }
-    };
-    if let Err(error) = ended {
-        tracing::debug!(%error, "link ended");
-    }
-}
-
-async fn accept_streams(proxy: Arc<Proxy>, server: LinkServer, peer: Peer, service: ServiceName) {
-    while let Some(mut incoming) = server.accept().await {
-        if !proxy.gate.takes_calls() {
-            // its caller may try another host
-            incoming.responder.reset(Refusal::Shed.link_code());
-            continue;
-        }
-        proxy.hand_out(Job { incoming, peer: Arc::clone(&peer), service: service.clone() });
-    }
-}
 
 /// What came of a request.
 pub(super) enum Answer {

@@ -66,11 +66,12 @@ mod tests {
     }
 
     #[test]
-    fn a_fleet_that_refuses_everything_is_asked_little_more_than_twice() {
-        for (outcome, want) in [(Outcome::Unseen, 22_000), (Outcome::Crowded, 12_000)] {
+    fn a_fleet_that_refuses_everything_is_asked_a_fifth_more() {
+        for (outcome, all_refuse) in [(Outcome::Unseen, true), (Outcome::Crowded, false)] {
             let budget = Budget::default();
             let more = |number: u32| {
-                let tried = Failed { number, outcome, is_whole: true, may_repeat: false };
+                let tried =
+                    Failed { number, outcome, is_whole: true, may_repeat: false, all_refuse };
                 again(None, tried).is_some_and(|price| budget.pay(price))
             };
             let call = |_| {
@@ -78,7 +79,7 @@ mod tests {
                 1 + (0..2).take_while(|number| more(*number)).count() as u32
             };
             let sent: u32 = (0..10_000).map(call).sum();
-            let bound = want - 10..=want + SAVED_RETRIES_MAX;
+            let bound = 11_990..=12_000 + SAVED_RETRIES_MAX;
             assert!(bound.contains(&sent), "{outcome:?}: {sent} were sent");
         }
     }

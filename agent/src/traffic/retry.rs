@@ -56,12 +56,15 @@ pub struct Failed {
     pub is_whole: bool,
     /// Whether the request may have its effect twice.
     pub may_repeat: bool,
+    /// Whether every endpoint that there is to choose from refused a call just now.
+    pub all_refuse: bool,
 }
 
 /// What another try costs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Price {
-    /// An instance that starts anew refuses each call that is for it: one more try is no storm.
+    /// An instance that starts anew refuses each call that is for it: one more try is no storm, as long
+    /// as somebody is left to take it.
     Nothing,
     /// One retry of the budget.
     One,
@@ -69,12 +72,12 @@ pub enum Price {
 
 /// What another try costs after `tried`, if there is one. Without a `policy` only what nobody saw is tried again.
 pub fn again(policy: Option<&Retry>, tried: Failed) -> Option<Price> {
-    let Failed { number, outcome, is_whole, may_repeat } = tried;
+    let Failed { number, outcome, is_whole, may_repeat, all_refuse } = tried;
     let is_unseen = matches!(outcome, Outcome::Unseen | Outcome::Crowded);
     let most = policy.map_or(TRIES - 1, |policy| policy.attempts);
     let is_wanted = policy.map_or(is_unseen, |policy| wants(policy, outcome));
     let may = number < most && is_whole && is_wanted && (is_unseen || may_repeat);
-    let is_free = outcome == Outcome::Unseen && number == 0;
+    let is_free = outcome == Outcome::Unseen && number == 0 && !all_refuse;
     may.then_some(if is_free { Price::Nothing } else { Price::One })
 }
 
@@ -207,7 +210,8 @@ mod tests {
             ("policy does not", Some(&policy), 0, Broken, None),
         ];
         for (name, policy, number, outcome, want) in cases {
-            let tried = Failed { number, outcome, is_whole: true, may_repeat: true };
+            let tried =
+                Failed { number, outcome, is_whole: true, may_repeat: true, all_refuse: false };
             assert_eq!(again(policy, tried), want, "case: {name}");
         }
     }
@@ -220,7 +224,7 @@ mod tests {
         ) {
             let on = BTreeSet::from([RetryOn::Reset, RetryOn::Timeout, RetryOn::ServerError]);
             let policy = Retry { on, attempts, ..Retry::default() };
-            let tried = Failed { number, outcome, is_whole, may_repeat };
+            let tried = Failed { number, outcome, is_whole, may_repeat, all_refuse: false };
             let price = again(has_policy.then_some(&policy), tried);
             if price.is_some() {
                 let most = if has_policy { attempts } else { TRIES - 1 };

@@ -8,6 +8,7 @@ use prometheus_client::metrics::counter::Counter;
 
 use super::super::grpc;
 use super::super::guard::{Place, Rest};
+use crate::limits::proxy::REFUSING;
 use crate::message::Part;
 use crate::traffic::balance::choice::Cost;
 use crate::traffic::balance::ewma::{Ewma, FAILURE_NS};
@@ -28,6 +29,8 @@ pub(super) struct Load {
     ewma: Mutex<Ewma>,
     /// Until when it asked to be left alone.
     later_ns: AtomicU64,
+    /// Until when it counts as refusing calls.
+    refusing_ns: AtomicU64,
     /// Since when it may be used.
     since_ns: AtomicU64,
     /// [`NEW`], [`OUT`] or [`IN`].
@@ -43,6 +46,7 @@ impl Load {
             outstanding: AtomicU32::new(0),
             ewma: Mutex::new(Ewma::new(now_ns)),
             later_ns: AtomicU64::new(0),
+            refusing_ns: AtomicU64::new(0),
             since_ns: AtomicU64::new(now_ns),
             state: AtomicU8::new(NEW),
             broken,
@@ -82,6 +86,11 @@ impl Load {
     pub(super) fn cost(&self, share: f64, now_ns: u64) -> Cost {
         let ewma = *self.ewma.lock().unwrap_or_else(PoisonError::into_inner);
         ewma.cost(self.outstanding() / share, now_ns)
+    }
+
+    /// Whether nobody saw the last call to it, a moment ago.
+    pub(super) fn is_refusing(&self, now_ns: u64) -> bool {
+        now_ns < self.refusing_ns.load(Ordering::Relaxed)
     }
 
     /// Whether it asked to be left alone.
@@ -200,6 +209,14 @@ impl InFlight {
         self.answered_ns.store(now, Ordering::Relaxed);
         let took = now.saturating_sub(self.began_ns.load(Ordering::Relaxed));
         self.observe_at(if ok { took } else { took.max(FAILURE_NS) }, now);
+        self.load.refusing_ns.store(0, Ordering::Relaxed);
+    }
+
+    /// Nobody saw the call: its endpoint refused it, or is out of reach.
+    pub(in crate::proxy) fn unseen(&self) {
+        self.done(false);
+        let until = (self.origin.elapsed() + REFUSING).as_nanos();
+        self.load.refusing_ns.store(u64::try_from(until).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
     /// The call's answer began, and says nothing of the endpoint: the mesh itself refused the caller.

@@ -8,7 +8,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::{Mutex, PoisonError};
 
-use mesh_net::tls;
+use mesh_net::tls::{self, PeerIdentity};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -22,7 +22,8 @@ use super::hello::{BadHello, HelloReader, USER_CANCELED, alert};
 use crate::limits::proxy::{
     HELLO_READ_SIZE, REFUSAL_LINGER, REFUSAL_LINGER_BYTES_MAX, REFUSAL_SAID_EVERY,
 };
-use crate::link::ReadAhead;
+use crate::link::tls::Session;
+use crate::link::{self, ReadAhead};
 
 /// Why a handshake ended: the label of a metric, so there are few.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,6 +86,22 @@ impl Why {
     }
 }
 
+/// Who was let in.
+pub(super) struct Entered {
+    pub(super) secured: Secured,
+    /// The server name that it asked for.
+    pub(super) name: Option<String>,
+    pub(super) peer: Option<PeerIdentity>,
+}
+
+/// A session, by what is spoken in it.
+pub(super) enum Secured {
+    /// `mesh/1`, with another agent.
+    Link(Session<TcpStream>),
+    /// Anything else, with a client that has a certificate and no agent.
+    Plain(Box<TlsStream<ReadAhead<TcpStream>>>),
+}
+
 /// The way in of one listener.
 pub(super) struct Door {
     acceptor: TlsAcceptor,
@@ -118,10 +135,10 @@ impl Door {
     /// The session, or nothing once its end was told, counted and perhaps logged.
     pub(super) async fn enter(
         &self, proxy: &Proxy, mut stream: TcpStream, from: SocketAddr,
-    ) -> Option<TlsStream<ReadAhead<TcpStream>>> {
+    ) -> Option<Entered> {
         let deadline = Instant::now() + proxy.limits.handshake;
-        let accepted = match timeout_at(deadline, hello(&mut stream)).await {
-            Ok(Ok(accepted)) => accepted,
+        let (accepted, read) = match timeout_at(deadline, hello(&mut stream)).await {
+            Ok(Ok(hello)) => hello,
             Ok(Err(NoHello::Gone(error))) => {
                 self.refuse(proxy, from, Why::Gone, &error);
                 return None;
@@ -137,10 +154,8 @@ impl Door {
                 return None;
             }
         };
-        let start = StartHandshake::from_parts(accepted, ReadAhead::new(stream));
-        let shaking = start.into_stream(self.acceptor.config().clone()).into_fallible();
-        match timeout_at(deadline, Box::pin(shaking)).await {
-            Ok(Ok(session)) => Some(session),
+        match timeout_at(deadline, Box::pin(self.shake(stream, accepted, read))).await {
+            Ok(Ok(entered)) => Some(entered),
             Ok(Err((error, io))) => {
                 self.refuse(proxy, from, Why::of_io(&error), &tls::describe(&error));
                 // its alert is written, if there is one
@@ -152,6 +167,33 @@ impl Door {
                 None
             }
         }
+    }
+
+    /// The rest of the handshake that began with the hello `accepted`, which is in `read`.
+    async fn shake(
+        &self, mut stream: TcpStream, accepted: Accepted, read: Vec<u8>,
+    ) -> Result<Entered, (io::Error, ReadAhead<TcpStream>)> {
+        let (hello, config) = (accepted.client_hello(), self.acceptor.config().clone());
+        let name = hello.server_name().map(str::to_owned);
+        // of all protocols that are offered this one is chosen
+        let is_link = hello.alpn().is_some_and(|mut all| all.any(|one| one == link::ALPN));
+        let (peer, secured) = if is_link {
+            drop(accepted);
+            let shaken = match link::tls::accept(&mut stream, config, read).await {
+                Ok(shaken) => shaken,
+                Err(error) => return Err((error, ReadAhead::new(stream))),
+            };
+            (
+                tls::peer_identity(shaken.chain.as_deref()),
+                Secured::Link(Session::new(stream, shaken)),
+            )
+        } else {
+            drop(read);
+            let start = StartHandshake::from_parts(accepted, ReadAhead::new(stream));
+            let session = Box::new(start.into_stream(config).into_fallible().await?);
+            (tls::peer_identity(session.get_ref().1.peer_certificates()), Secured::Plain(session))
+        };
+        Ok(Entered { secured, name, peer: peer.ok().flatten() })
     }
 
     /// Counts what was not let in, and tells of it now and then.
@@ -173,15 +215,18 @@ enum NoHello {
     Gone(io::Error),
 }
 
-async fn hello(stream: &mut TcpStream) -> Result<Accepted, NoHello> {
+/// The hello, and all that was read with it.
+async fn hello(stream: &mut TcpStream) -> Result<(Accepted, Vec<u8>), NoHello> {
+    let mut read = Vec::new();
     let (mut reader, mut space) = (HelloReader::new(), [0; HELLO_READ_SIZE]);
     loop {
         let len = stream.read(&mut space).await.map_err(NoHello::Gone)?;
         if len == 0 {
             return Err(NoHello::Gone(io::ErrorKind::UnexpectedEof.into()));
         }
+        read.extend_from_slice(&space[..len]);
         if let Some(accepted) = reader.take(&space[..len]).map_err(NoHello::Bad)? {
-            return Ok(accepted);
+            return Ok((accepted, read));
         }
     }
 }

@@ -183,8 +183,9 @@ async fn try_each(proxy: &Arc<Proxy>, source: &Source, way: &Way) -> Result<Conn
             if policy.is_none() && number == 1 {
                 budget.earn(Retry::BUDGET_PERCENT);
             }
+            let (number, all_refuse) = (number - 1, proxy.all_refuse(&choice));
             let tried =
-                retry::Failed { number: number - 1, outcome, is_whole: true, may_repeat: false };
+                retry::Failed { number, outcome, is_whole: true, may_repeat: false, all_refuse };
             if !retry::again(policy, tried).is_some_and(|price| budget.pay(price)) {
                 break;
             }
@@ -206,8 +207,10 @@ async fn try_each(proxy: &Arc<Proxy>, source: &Source, way: &Way) -> Result<Conn
         let outcome = connect_to(proxy, source, way, endpoint, Instant::now() + *connect).await;
         let seen = outcome_of(outcome.as_ref().err().map(|(refusal, _)| refusal));
         // how soon its rules refuse says nothing of how soon it answers
-        if outcome.is_ok() || seen == Some(Outcome::Unseen) {
-            flight.done(outcome.is_ok());
+        if outcome.is_ok() {
+            flight.done(true);
+        } else if seen == Some(Outcome::Unseen) {
+            flight.unseen();
         }
         if outcome.is_err() && seen == Some(Outcome::Unseen) && outside.is_some() {
             // nobody checks the health of what is outside

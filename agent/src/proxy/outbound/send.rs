@@ -123,6 +123,7 @@ impl Call<'_> {
                 flight.refused();
             }
             Ok(response) => flight.done(!self.is_bad(response)),
+            Err(_) if outcome == Some(Outcome::Unseen) => flight.unseen(),
             Err(_) if outcome.is_some() => flight.done(false),
             Err(_) => {}
         }

@@ -355,7 +355,9 @@ impl<'a> Call<'a> {
     ) -> Option<Duration> {
         let policy = self.plan.resilience().retry.as_deref();
         let (is_whole, may_repeat) = (cargo.is_whole(), self.may_repeat(head));
-        let price = retry::again(policy, retry::Failed { number, outcome, is_whole, may_repeat })?;
+        let all_refuse = self.proxy.all_refuse(others.0);
+        let failed = retry::Failed { number, outcome, is_whole, may_repeat, all_refuse };
+        let price = retry::again(policy, failed)?;
         let Some(policy) = policy else {
             // then none is tried twice
             self.proxy.pick(others.0, others.1)?;

@@ -8,13 +8,13 @@ use mesh_core::identity;
 use mesh_net::tls::{self, Expected, SvidSource};
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
 
 use super::life::{Life, Stage};
 use super::metrics::{Made, Retired};
 use super::slots::{Host, Kept, Slot};
 use super::{LinkKey, prepare};
 use crate::limits::proxy::LINK_EXTRA_IDLE;
+use crate::link::tls::Session;
 use crate::link::{self, Role};
 use crate::proxy::Proxy;
 use crate::proxy::connections::Check;
@@ -52,17 +52,12 @@ impl Proxy {
         let shown_until = svid.current().not_after;
         let config = tls::client_config(Some(Arc::clone(svid)), trust, expected, &[link::ALPN])
             .map_err(|why| failed(why.to_string()))?;
-        let tcp = TcpStream::connect(key.address).await.map_err(|why| failed(why.to_string()))?;
+        let mut tcp =
+            TcpStream::connect(key.address).await.map_err(|why| failed(why.to_string()))?;
         prepare(&tcp).map_err(|why| failed(why.to_string()))?;
-        let tls = TlsConnector::from(config)
-            .connect(sni, link::ReadAhead::new(tcp))
-            .await
-            .map_err(|why| failed(tls::describe(&why)))?;
-        let (_, session) = tls.get_ref();
-        if session.alpn_protocol() != Some(link::ALPN) {
-            return Err(failed("it does not speak mesh/1".to_owned()));
-        }
-        let peer = tls::peer_identity(session.peer_certificates())
+        let shaken = link::tls::connect(&mut tcp, config, sni).await;
+        let shaken = shaken.map_err(|why| failed(tls::describe(&why)))?;
+        let peer = tls::peer_identity(shaken.chain.as_deref())
             .map_err(|why| failed(why.to_string()))?
             .ok_or_else(|| failed("it showed no certificate".to_owned()))?;
         let end = peer.not_after.min(shown_until);
@@ -73,7 +68,7 @@ impl Proxy {
         if self.identities.trust().is_revoked(&peer.identity) {
             return Err(failed("its certificate was revoked".to_owned()));
         }
-        let (client, driver) = link::client(tls, link::Config::default());
+        let (client, driver) = link::client(Session::new(tcp, shaken), link::Config::default());
         let kept = host.keep(slot, client, &place);
         let open = host.metrics.made(why);
         let mind = Mind {

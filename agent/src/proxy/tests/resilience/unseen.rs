@@ -48,3 +48,38 @@ async fn a_lone_endpoint_is_tried_once_and_a_written_answer_needs_no_body() {
     assert!(!text.contains("mesh_retries_total{"), "{text}");
     world.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retries_are_free_while_somebody_takes_calls_and_within_the_budget_once_all_refuse() {
+    const CALLS: u64 = 300;
+    let world = World::new().await;
+    let apps = [App::new(|_| Does::Answer(200)).await, App::new(|_| Does::Answer(200)).await];
+    put(&world, &apps.each_ref(), &Resilience::default());
+    stop_first(&world).await;
+    swap(&world.n1, |next| {
+        let routes = Arc::make_mut(next.routes.get_mut(&service("orders")).unwrap());
+        (routes.balance.by, routes.timeout_ms) = (Balancer::RoundRobin, 10_000);
+    });
+    let retries = || -> u64 {
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, &world.n1.registry).unwrap();
+        let lines = text.lines().filter(|line| line.starts_with("mesh_retries_total{"));
+        lines.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
+    };
+    for _ in 0..100 {
+        assert_eq!(status(&world, GET).await, 200);
+    }
+    let before = retries();
+    assert!(before >= 40, "{before} are no more than the budget gives");
+    swap(&world.n2, |next| {
+        let nobody = next.hosted["orders-1"].address;
+        Arc::make_mut(next.hosted.get_mut("orders-2").unwrap()).address = nobody;
+    });
+    for _ in 0..CALLS {
+        assert!(status(&world, GET).await >= 502);
+    }
+    // ten were saved, and a few are made until each worker knows of both
+    let more = retries() - before;
+    assert!((CALLS / 5..=CALLS / 5 + 20).contains(&more), "{more} retries of {CALLS} calls");
+    world.stop().await;
+}
