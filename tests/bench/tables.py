@@ -9,7 +9,9 @@
 """
 import json, os, re, subprocess, sys
 
+import control
 import run as harness
+from control import dig, lines_of
 
 ROOT = os.path.dirname(os.path.abspath(__file__))
 RESULTS = os.path.join(ROOT, "..", "results")
@@ -79,29 +81,6 @@ FEATURES = [
     ("ours-telemetry", "an access log of every call, which each agent writes to a file, and 1 % of traces recorded"),
     ("ours-rules", "20 `[[deny]]` that look at method and path"),
 ]
-# label, path in the figures of scale.json
-SCALE = [
-    ("Agents enrolled per second", ("join", "enrolled_per_s")),
-    ("First enrolment to all agents registered, certified and in sync, ms", ("join", "all_synced_ms")),
-    ("Servers' CPU for that, all together, ms per agent", ("join", "servers_cpu_ms_per_agent")),
-    ("Bytes on the wire for that, per agent", ("join", "bytes_per_agent")),
-    ("Servers' memory, all together, KiB per agent", ("join", "servers_rss_kib_per_agent")),
-    ("Idle: servers' CPU, all together, us per agent and second", ("idle", "servers_cpu_us_per_agent_s")),
-    ("Idle: bytes on the wire per agent and second", ("idle", "bytes_per_agent_s")),
-    ("Policy of all services, commit to an agent's acknowledgement, ms", ("policy_of_all_services", "commit_to_ack")),
-    ("Policy of all services, commit to the last acknowledgement, ms", ("policy_of_all_services", "commit_to_last_ack")),
-    ("Policy of one service, commit to its last acknowledgement, ms", ("policy_of_one_service", "commit_to_last_ack")),
-    ("Health changes at an agent, to the acknowledgement of each concerned, ms", ("endpoint_change_to_ack",)),
-    ("Leader killed: an agent of it is on another server after, ms", ("leader_killed", "agents_back")),
-    ("Leader killed: a write is taken again after, ms", ("leader_killed", "written_again_ms")),
-    ("Leader killed: every agent has that write after, ms", ("leader_killed", "all_in_sync_ms")),
-    ("All servers killed and started: an agent is back after, ms", ("all_servers_killed", "agents_back")),
-    ("All servers killed and started: every agent has a new write after, ms", ("all_servers_killed", "all_in_sync_ms")),
-]
-
-def dig(record, path):
-    for key in path: record = (record or {}).get(key)
-    return record
 
 def three(values):
     """median, least and most"""
@@ -205,9 +184,6 @@ def row(label, values, entries, peers, subject, more):
     ratio = f"{own[0] / best[0]:.2f}" if own and best and best[0] else "-"
     return [label] + [cell(values.get(p), (entries or {}).get(p)) for p in [subject] + [p for p in peers if p != subject]] + [best[1] if best else "-", ratio]
 
-def lines_of(head, rows):
-    return ["| " + " | ".join(head) + " |", "|" + "---|" * len(head)] + ["| " + " | ".join(r) + " |" for r in rows]
-
 def bench_table(result):
     meta, peers, subject = result["meta"], result["peers"], result["subject"]
     others = [p for p in peers if p != subject]
@@ -228,33 +204,12 @@ def bench_table(result):
     versions = [f"- `{name}`: {text}" for name, text in meta["versions"].items()]
     return about + [""] + versions + [""] + lines_of(["", subject] + others + ["best peer", "ratio"], rows)
 
-def scale_table(result):
-    figures, parameters = result["figures"], result["parameters"]
-    def show(value):
-        if isinstance(value, dict): return f"{value['p50_ms']:,} / {value['p99_ms']:,} / {value['max_ms']:,}"
-        return "-" if value is None else f"{value:,}"
-    rows = [[label, show(dig(figures, path))] for label, path in SCALE if dig(figures, path) is not None]
-    verdict = "good" if result["verdict"]["good"] else "BAD: " + "; ".join(result["verdict"]["reasons"])
-    about = f"Run of {result['date']} at {result['commit']}, {result['profile']} build, {result['cores']} cores, Linux {result['kernel']}, {result['took_s']} s: {parameters['agents']} agents, {parameters['services']} services, {parameters['upstreams']} upstreams each, {parameters['servers']} servers, {parameters['rounds']} changes of each kind. Verdict: {verdict}."
-    return [about, ""] + lines_of(["", "figure, or p50 / p99 / max"], rows)
-
-def writes_table(result):
-    rows = []
-    for clients in result["parameters"]["clients"]:
-        of = result["figures"][f"clients_{clients}"]
-        both = lambda what: f"{of[what]['ours']:,.{0 if what == 'writes_per_s' else 1}f} / {of[what]['etcd']:,.{0 if what == 'writes_per_s' else 1}f}"
-        low, high = of["writes_per_s"]["etcd_to_itself"]
-        rows.append([str(clients), both("writes_per_s"), f"{of['writes_per_s']['ratio']:.2f}", f"{low:.2f}-{high:.2f}", both("p50_ms"), both("p99_ms")])
-    parameters = result["parameters"]
-    about = f"Run of {result['date']} at {result['commit']}, {result['profile']} build, {result['cores']} cores, Linux {result['kernel']}: {parameters['servers']} servers of each, values of {parameters['value_bytes']} bytes, medians of {parameters['rounds']} rounds of {parameters['seconds']} s in turns, {parameters['etcd'].replace('Version: ', '')}."
-    return [about, ""] + lines_of(["clients", "writes/s, ours / etcd", "ratio", "etcd to itself", "p50, ms", "p99, ms"], rows)
-
 def page():
     """the page as the results have it"""
     text = open(PAGE).read()
-    for name, table in (("bench", bench_table), ("features", features_table), ("telemetry", telemetry_table), ("scale", scale_table), ("writes", writes_table)):
-        path = os.path.join(RESULTS, name + ".json")
-        body = "\n".join(table(json.load(open(path)))) if os.path.exists(path) else "No run is recorded yet."
+    for name, table in (("bench", bench_table), ("features", features_table), ("telemetry", telemetry_table), *control.TABLES):
+        result = control.recorded(os.path.join(RESULTS, name))
+        body = "\n".join(table(result)) if result else "No run is recorded yet."
         text, found = re.subn(rf"(<!-- {name}: [^\n]*-->\n).*?(<!-- /{name} -->)", lambda m: m[1] + body + "\n" + m[2], text, flags=re.S)
         if found != 1: sys.exit(f"{PAGE} has {found} places for {name}, expected one")
     return text

@@ -20,7 +20,9 @@ const USAGE: &str = "usage: mesh-long soak  [--minutes N] [--rate N] [--clock N]
        mesh-long flood [--calls N] [--out FILE]
        mesh-long idle  [--http N] [--tcp N] [--seconds N] [--rounds N] [--out FILE]
        mesh-long scale [--agents N] [--services N] [--instances-per-service N] [--servers N]
-                       [--rounds N] [--minutes N] [--away SECONDS] [--out FILE]
+                       [--rounds N] [--minutes N] [--away SECONDS] [--idle SECONDS] [--rates N,N]
+                       [--phases idle,policy,endpoints,rates,flap,slow,streams,leader,servers,agree]
+                       [--out FILE]
        mesh-long writes [--rounds N] [--seconds N] [--clients N,N] [--out FILE]";
 
 fn main() -> ExitCode {

@@ -11,9 +11,11 @@ pub(super) mod figures;
 mod fleet;
 mod phases;
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use mesh_net::open_files;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::Outcome;
@@ -43,6 +45,52 @@ pub struct Options {
     pub away: Duration,
     /// Longest time for all of it.
     pub limit: Duration,
+    /// Changes of endpoints per second, one rate after another.
+    pub rates: Vec<usize>,
+    /// What is done once all have joined.
+    pub phases: BTreeSet<Phase>,
+}
+
+/// What can be done with agents that have joined, in the order in which it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Phase {
+    /// Nothing but heartbeats.
+    Idle,
+    /// Policy changes.
+    Policy,
+    /// One endpoint changes at a time.
+    Endpoints,
+    /// Endpoints change at [`Options::rates`].
+    Rates,
+    /// The health of many instances flaps.
+    Flap,
+    /// An agent reads nothing.
+    Slow,
+    /// All lose their streams. From here on, streams have reasons to end.
+    Streams,
+    /// The leader is killed.
+    Leader,
+    /// All servers are killed.
+    Servers,
+    /// All hold what the servers do.
+    Agree,
+}
+
+impl Phase {
+    /// Every one.
+    pub const ALL: [Self; 10] = [
+        Self::Idle,
+        Self::Policy,
+        Self::Endpoints,
+        Self::Rates,
+        Self::Flap,
+        Self::Slow,
+        Self::Streams,
+        Self::Leader,
+        Self::Servers,
+        Self::Agree,
+    ];
 }
 
 /// What [`run`] needs.
@@ -74,10 +122,26 @@ impl Options {
         let rounds = within("rounds", args.number("rounds", 20)?, 1, 1_000)?;
         let minutes = within("minutes", args.number("minutes", 10)?, 1, 600)?;
         let limit = Duration::from_secs(60) * u32::try_from(minutes).unwrap_or(u32::MAX);
-        let idle = (limit / 20).clamp(Duration::from_secs(2), Duration::from_secs(30));
+        let idle = within("idle", args.number("idle", (minutes * 3).min(30))?, 1, 3_600)?;
+        let idle = Duration::from_secs(idle as u64);
         let away = Duration::from_secs(args.number("away", 0)?);
-        Ok(Self { agents, services, instances, servers, rounds, idle, away, limit })
+        let rates = args.text("rates", "10,50,200");
+        let rates = rates.split(',').map(rate).collect::<Result<_, _>>()?;
+        let phases = match args.text("phases", "all").as_str() {
+            "all" => BTreeSet::from(Phase::ALL),
+            names => names.split(',').map(phase).collect::<Result<_, _>>()?,
+        };
+        Ok(Self { agents, services, instances, servers, rounds, idle, away, limit, rates, phases })
     }
+}
+
+fn rate(text: &str) -> Result<usize, String> {
+    let found = text.parse::<usize>().map_err(|why| format!("--rates {text:?}: {why}"))?;
+    within("rates", found, 1, 10_000)
+}
+
+fn phase(name: &str) -> Result<Phase, String> {
+    serde_json::from_value(json!(name)).map_err(|why| format!("--phases: {why}"))
 }
 
 fn within(name: &str, found: usize, least: usize, most: usize) -> Result<usize, String> {
@@ -95,7 +159,7 @@ pub fn run(options: &Options) -> Outcome {
         "instances": options.instances, "servers": options.servers,
         "upstreams": UPSTREAMS.min(options.services - 1), "rounds": options.rounds,
         "minutes": options.limit.as_secs_f64() / 60.0, "servers_build": servers_build(),
-        "away_s": options.away.as_secs(),
+        "away_s": options.away.as_secs(), "rates": options.rates, "phases": options.phases,
     });
     if !has(NEEDS) {
         let failures = vec!["not measured: it needs root, ip, nsenter and curl".to_owned()];
@@ -167,6 +231,10 @@ mod tests {
         assert!(
             parse(&["--agents", "20", "--services", "5", "--instances-per-service", "3"]).is_err()
         );
+        let some = parse(&["--phases", "rates,idle", "--rates", "5,7"]).unwrap();
+        assert_eq!(some.phases, BTreeSet::from([Phase::Idle, Phase::Rates]));
+        assert_eq!(some.rates, [5, 7]);
+        assert!(parse(&["--phases", "rest"]).is_err() && parse(&["--rates", "5,0"]).is_err());
         for bad in [["--agents", "0"], ["--servers", "6"], ["--minutes", "0"], ["--rounds", "x"]] {
             assert!(parse(&bad).is_err(), "{bad:?}");
         }

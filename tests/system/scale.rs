@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mesh_tests::has;
-use mesh_tests::long::scale::{NEEDS, Options, run};
+use mesh_tests::long::scale::{NEEDS, Options, Phase, run};
 
 use crate::alone;
 
@@ -21,7 +21,9 @@ fn thirty_agents_get_every_change_and_come_back_after_their_servers() {
         rounds: 2,
         idle: Duration::from_secs(1),
         away: Duration::ZERO,
-        limit: Duration::from_secs(120),
+        limit: Duration::from_secs(150),
+        rates: vec![50, 200],
+        phases: Phase::ALL.into(),
     };
     let outcome = run(&options);
     println!("measured: {}", outcome.figures);

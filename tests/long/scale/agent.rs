@@ -1,9 +1,12 @@
 //! A simulated agent: an agent's own session, config and registration on real connections, without
 //! a proxy and without a disk.
 
+mod watching;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::str::FromStr;
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -29,6 +32,8 @@ use mesh_net::token::JoinToken;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+pub(super) use watching::Awaited;
+
 /// What an agent is to be.
 #[derive(Clone, Debug)]
 pub(super) struct Plan {
@@ -53,6 +58,10 @@ pub(super) struct Agent {
     health: watch::Sender<Health>,
     /// How often it was made to lose its stream.
     losses: watch::Sender<usize>,
+    /// What it asks for while it reads nothing.
+    stalled: watch::Sender<Option<ResourceKey>>,
+    /// How many instances its first service has here.
+    instances: AtomicUsize,
     seen: Mutex<Seen>,
 }
 
@@ -85,6 +94,12 @@ pub(super) struct Seen {
     pub(super) gone: usize,
     /// Endpoints that came as suspect: many fell silent at once.
     pub(super) suspect: usize,
+    /// Changes that are timed and not in force yet.
+    pub(super) awaited: Vec<Awaited>,
+    /// How long those took that are.
+    pub(super) delays: Vec<Duration>,
+    /// Bytes that waited in a stream that it did not read.
+    pub(super) unread: Option<usize>,
     leaves: BTreeMap<String, UnixMillis>,
 }
 
@@ -107,7 +122,7 @@ fn chained(why: &(impl std::error::Error + 'static)) -> Why {
 }
 
 impl Agent {
-    /// Joins the mesh by the text of a token.
+    /// Joins the mesh by the text of a token, registers, and gets its certificates.
     ///
     /// # Errors
     /// Why not; unavailable servers are tried no further.
@@ -130,7 +145,9 @@ impl Agent {
             node: plan.node.clone(),
         };
         let bundle = Bundle { trust_domain: answer.trust_domain, roots, revoked: Vec::new() };
-        Self::new(plan, host, bundle, svid)
+        let agent = Self::new(plan, host, bundle, svid)?;
+        agent.try_register().await?;
+        Ok(agent)
     }
 
     fn new(plan: Plan, host: HostIdentity, bundle: Bundle, svid: Svid) -> Result<Arc<Self>, Why> {
@@ -151,6 +168,8 @@ impl Agent {
             trust,
             health: watch::Sender::new(Health::Passing),
             losses: watch::Sender::new(0),
+            stalled: watch::Sender::new(None),
+            instances: AtomicUsize::new(1),
             seen: Mutex::new(Seen { leaves, ..Seen::default() }),
             plan,
         }))
@@ -248,6 +267,7 @@ impl Agent {
         }
         let mut heartbeat = tokio::time::interval(Duration::from_millis(hello.heartbeat_ms));
         let (mut health, mut losses) = (self.health.subscribe(), self.losses.subscribe());
+        let mut stalled = self.stalled.subscribe();
         let registering = self.register();
         tokio::pin!(registering);
         let mut registered = false;
@@ -275,10 +295,14 @@ impl Agent {
                 Ok(()) = health.changed() => {
                     let health = *health.borrow_and_update();
                     let change = HealthChange { health, checks: BTreeMap::new() };
-                    let changes = BTreeMap::from([(spec(&self.plan, &self.plan.service).id, change)]);
+                    let changes = self.first_specs().map(|one| (one.id, change.clone())).collect();
                     send(&sender, ToServer::Health(HealthReport1 { changes })).await?;
                 }
                 Ok(()) = losses.changed() => return Err("lost by the test".to_owned().into()),
+                Ok(()) = stalled.changed() => {
+                    self.stall(&sender, &mut receiver).await;
+                    return Err(Self::STALLED.to_owned().into());
+                }
                 () = &mut registering, if !registered => registered = true,
             }
         }
@@ -320,6 +344,7 @@ impl Agent {
             let error = why.to_string();
             return send(sender, ToServer::Nack(Nack1 { revision, error })).await;
         }
+        self.time_awaited();
         let sent = send(sender, ToServer::Ack(Ack1 { revision })).await;
         self.seen().acks.push((revision, Instant::now()));
         sent
@@ -390,8 +415,7 @@ impl Agent {
         let known = self.client.own_instances(ReadOptions::consistent()).await;
         let known = known.map_err(|why| chained(&why))?.value;
         let known: Specs = known.into_iter().map(|i| (i.spec.id.clone(), i.spec)).collect();
-        let specs = self.plan.hosted().map(|service| spec(&self.plan, service));
-        let specs: Specs = specs.map(|spec| (spec.id.clone(), spec)).collect();
+        let specs = self.specs();
         let request = diff(&specs, &known);
         if !request.upsert.is_empty() || !request.remove.is_empty() {
             self.client.sync_instances(&request).await.map_err(|why| chained(&why))?;
@@ -407,13 +431,18 @@ impl Agent {
         }
         Ok(())
     }
+
+    fn specs(&self) -> Specs {
+        let others = self.plan.others.iter().map(|service| spec(&self.plan, service, 1));
+        self.first_specs().chain(others).map(|spec| (spec.id.clone(), spec)).collect()
+    }
 }
 
-fn spec(plan: &Plan, service: &ServiceName) -> InstanceSpec {
+fn spec(plan: &Plan, service: &ServiceName, number: usize) -> InstanceSpec {
     let upstreams = if *service == plan.service { plan.upstreams.clone() } else { Vec::new() };
     InstanceSpec {
         #[expect(clippy::expect_used, reason = "a name made here")]
-        id: format!("{service}-1").parse().expect("an instance's name"),
+        id: format!("{service}-{number}").parse().expect("an instance's name"),
         service: service.clone(),
         port: 8080,
         weight: InstanceSpec::WEIGHT,

@@ -11,7 +11,7 @@ use mesh_core::catalog::NodePolicy;
 use mesh_core::name::ServiceName;
 use mesh_core::resource::ResourceKey;
 use mesh_core::revision::Revision;
-use mesh_net::client::Client;
+use mesh_net::client::{Client, ClientError};
 use mesh_net::telemetry::Chain;
 use tokio::task::JoinSet;
 
@@ -19,8 +19,12 @@ use super::agent::{Agent, Plan, address};
 use super::{Options, UPSTREAMS};
 
 /// Agents that join at once.
-const JOINING_AT_ONCE: usize = 32;
+const JOINING_AT_ONCE: usize = 64;
 const TOKENS_AT_ONCE: usize = 16;
+/// After a server said that tokens are asked for too often.
+const TOKEN_PAUSE: Duration = Duration::from_millis(100);
+/// Between two streams to one server: a little longer than it asks for.
+const OPEN_EVERY: Duration = Duration::from_millis(6);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// The agents, each with its task.
@@ -70,7 +74,14 @@ pub(super) async fn tokens(admin: &Client, plans: &[Plan]) -> Result<Vec<String>
         let name = Some(plan.node.clone());
         let purpose = TokenPurpose::Node { name, policy: NodePolicy { services } };
         let request = CreateTokenRequest { purpose, ttl_seconds: 3600, note: String::new() };
-        let answer = admin.create_token(&request).await;
+        let answer = loop {
+            match admin.create_token(&request).await {
+                Err(ClientError::Api { error, .. }) if error.code == "too_many_requests" => {
+                    tokio::time::sleep(TOKEN_PAUSE).await;
+                }
+                answer => break answer,
+            }
+        };
         answer.map(|answer| answer.token).map_err(|why| format!("no token: {}", Chain(&why)))
     };
     let all = stream::iter(plans).map(token).buffered(TOKENS_AT_ONCE);
@@ -78,7 +89,8 @@ pub(super) async fn tokens(admin: &Client, plans: &[Plan]) -> Result<Vec<String>
 }
 
 impl Fleet {
-    /// Lets every agent join, and starts each as soon as it has; how long each joining took.
+    /// Lets every agent join; how long each joining took. None has a stream yet: every write
+    /// wakes every stream, so that the time for all would grow with the square of their number.
     pub(super) async fn join(
         &mut self, plans: Vec<Plan>, tokens: Vec<String>,
     ) -> Result<Vec<Duration>, String> {
@@ -94,10 +106,19 @@ impl Fleet {
         while let Some(joined) = joining.next().await {
             let (agent, took) = joined?;
             times.push(took);
-            self.tasks.spawn(agent.clone().run());
             self.agents.push(agent);
         }
         Ok(times)
+    }
+
+    /// Has the agents open their streams, as fast as so many `servers` let them in.
+    pub(super) async fn connect(&mut self, servers: usize) {
+        for agents in self.agents.chunks(servers) {
+            for agent in agents {
+                self.tasks.spawn(agent.clone().run());
+            }
+            tokio::time::sleep(OPEN_EVERY).await;
+        }
     }
 
     /// The agents that want `key`.
@@ -166,19 +187,16 @@ pub(super) async fn all<T>(
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
+    use crate::long::args::Args;
 
     #[test]
     fn instances_go_round_the_agents_and_none_has_a_service_twice() {
         for (agents, services, instances) in
             [(20, 5, 50), (20, 5, 20), (7, 3, 21), (2000, 500, 5000)]
         {
-            let times = (Duration::ZERO, Duration::ZERO, Duration::ZERO);
-            let (idle, away, limit) = times;
-            let options =
-                Options { agents, services, instances, servers: 1, rounds: 1, idle, away, limit };
+            let unset = Options::from_args(&mut Args::default()).unwrap();
+            let options = Options { agents, services, instances, servers: 1, ..unset };
             let plans = plans(&options, [10, 0, 0, 1].into(), &["ctl-1:7300".to_owned()]);
             let mut counts = BTreeMap::new();
             for plan in &plans {

@@ -2,7 +2,9 @@
 
 mod agree;
 mod changes;
+mod rates;
 mod storms;
+mod unruly;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,7 +20,7 @@ use serde_json::{Map, Value, json};
 use super::agent::Agent;
 use super::figures::{Usage, millis, round, spread, wire_bytes};
 use super::fleet::{Fleet, all, plans, tokens};
-use super::{FLEET, Options};
+use super::{FLEET, Options, Phase};
 use crate::cluster::Mesh;
 
 /// Longest wait for all agents to get one change.
@@ -63,16 +65,32 @@ impl<'a> Phases<'a> {
     /// What did not come to its end.
     pub(super) async fn run(&mut self) -> Result<(), String> {
         self.join().await?;
-        self.idle().await;
-        self.policy_changes().await?;
-        self.endpoint_changes().await?;
-        self.no_stream_ended();
-        self.all_lose_their_streams().await?;
-        if self.options.servers > 1 {
-            self.leader_dies().await?;
+        let options = self.options;
+        for &phase in options.phases.range(..Phase::Streams) {
+            self.go_through(phase).await?;
         }
-        self.all_servers_die().await?;
-        self.agents_agree().await
+        self.no_stream_ended();
+        for &phase in options.phases.range(Phase::Streams..) {
+            self.go_through(phase).await?;
+        }
+        Ok(())
+    }
+
+    async fn go_through(&mut self, phase: Phase) -> Result<(), String> {
+        match phase {
+            Phase::Idle => self.idle().await,
+            Phase::Policy => self.policy_changes().await?,
+            Phase::Endpoints => self.endpoint_changes().await?,
+            Phase::Rates => self.changes_at_rates().await?,
+            Phase::Flap => self.health_flaps().await?,
+            Phase::Slow => self.one_reads_nothing().await?,
+            Phase::Streams => self.all_lose_their_streams().await?,
+            Phase::Leader if self.options.servers == 1 => {}
+            Phase::Leader => self.leader_dies().await?,
+            Phase::Servers => self.all_servers_die().await?,
+            Phase::Agree => self.agents_agree().await?,
+        }
+        Ok(())
     }
 
     /// Every agent joins, registers, gets its certificates and all that it subscribes to.
@@ -85,6 +103,7 @@ impl<'a> Phases<'a> {
         let (before, bytes, began) = (self.usage(), wire_bytes(), Instant::now());
         let times = self.fleet.join(plans, tokens).await?;
         let joined = began.elapsed();
+        self.fleet.connect(self.options.servers).await;
         let whole = |agent: &Agent| agent.is_whole().then_some(());
         all(&self.fleet.agents, self.by(CHANGE_MAX * 2), "got all they want", whole).await?;
         let synced = began.elapsed();
@@ -104,7 +123,24 @@ impl<'a> Phases<'a> {
             "servers_rss_kib_per_agent": self.each(grown(&before, &servers)),
         });
         self.figures.insert("join".to_owned(), figure);
+        self.settle().await
+    }
+
+    /// Who waited longer than a lease for its stream has lapsed, and rightly: that counts only from
+    /// when all are known to live.
+    async fn settle(&mut self) -> Result<(), String> {
+        self.servers_know_all().await?;
+        self.until_all_healthy().await?;
+        for agent in &self.fleet.agents {
+            let mut seen = agent.seen();
+            (seen.gone, seen.suspect) = (0, 0);
+        }
         Ok(())
+    }
+
+    async fn until_all_healthy(&self) -> Result<(), String> {
+        let healthy = |agent: &Agent| agent.finds_all_healthy().then_some(());
+        all(&self.fleet.agents, self.by(CHANGE_MAX), "found all healthy", healthy).await.map(drop)
     }
 
     /// Nothing happens but heartbeats.

@@ -61,7 +61,7 @@ impl Phases<'_> {
     }
 
     /// The servers take every agent for connected, in sync and alive.
-    async fn servers_know_all(&mut self) -> Result<(), String> {
+    pub(super) async fn servers_know_all(&mut self) -> Result<(), String> {
         let end: Instant = self.by(CHANGE_MAX);
         loop {
             let agents = self.admin.agents(ReadOptions::default()).await;

@@ -39,6 +39,7 @@ impl Phases<'_> {
         let figure = json!({
             "agents_back": spread(back),
             "all_back_ms": millis(took),
+            "elections": after.zip(term).map(|(after, before)| after.saturating_sub(before)),
             "servers_cpu_ms_per_agent": self.each(used),
             "streams": self.fleet.streams(),
         });

@@ -1,0 +1,95 @@
+"""The tables of the control plane, from results of mesh-long; tables.py puts them into the page."""
+import glob, json, os
+
+# label, path in the figures of scale.json
+SCALE = [
+    ("Agents enrolled per second", ("join", "enrolled_per_s")),
+    ("First enrolment to all agents registered, certified and in sync, ms", ("join", "all_synced_ms")),
+    ("Servers' CPU for that, all together, ms per agent", ("join", "servers_cpu_ms_per_agent")),
+    ("Bytes on the wire for that, per agent", ("join", "bytes_per_agent")),
+    ("Servers' memory, all together, KiB per agent", ("join", "servers_rss_kib_per_agent")),
+    ("Idle: servers' CPU, all together, us per agent and second", ("idle", "servers_cpu_us_per_agent_s")),
+    ("Idle: bytes on the wire per agent and second", ("idle", "bytes_per_agent_s")),
+    ("Policy of all services, commit to an agent's acknowledgement, ms", ("policy_of_all_services", "commit_to_ack")),
+    ("Policy of all services, commit to the last acknowledgement, ms", ("policy_of_all_services", "commit_to_last_ack")),
+    ("Policy of one service, commit to its last acknowledgement, ms", ("policy_of_one_service", "commit_to_last_ack")),
+    ("Health changes at an agent, to the acknowledgement of each concerned, ms", ("endpoint_change_to_ack",)),
+    ("200 instances flap ten times a second: log entries per second", ("flap", "entries_per_s")),
+    ("An agent reads nothing: it is given up after, ms", ("slow_reader", "given_up_ms")),
+    ("An agent reads nothing: its server kept for it, KiB", ("slow_reader", "kept_kib")),
+    ("An agent reads nothing: a change reaches all others after, ms", ("slow_reader", "change_to_all_others")),
+    ("All streams lost at once: an agent is back after, ms", ("all_streams_lost", "agents_back")),
+    ("All streams lost at once: settled after, ms", ("all_streams_lost", "all_back_ms")),
+    ("All streams lost at once: elections", ("all_streams_lost", "elections")),
+    ("Leader killed: an agent of it is on another server after, ms", ("leader_killed", "agents_back")),
+    ("Leader killed: a write is taken again after, ms", ("leader_killed", "written_again_ms")),
+    ("Leader killed: every agent has that write after, ms", ("leader_killed", "all_in_sync_ms")),
+    ("All servers killed and started: an agent is back after, ms", ("all_servers_killed", "agents_back")),
+    ("All servers killed and started: every agent has a new write after, ms", ("all_servers_killed", "all_in_sync_ms")),
+]
+
+def recorded(stem):
+    """the result in STEM.json, or else a list of those in the folder STEM, which may be missing too"""
+    if os.path.exists(stem + ".json"): return json.load(open(stem + ".json"))
+    return [json.load(open(path)) for path in sorted(glob.glob(os.path.join(glob.escape(stem), "*.json")))]
+
+def dig(record, path):
+    for key in path: record = (record or {}).get(key)
+    return record
+
+def lines_of(head, rows):
+    return ["| " + " | ".join(head) + " |", "|" + "---|" * len(head)] + ["| " + " | ".join(r) + " |" for r in rows]
+
+def show(value, keys=("p50_ms", "p99_ms", "max_ms")):
+    if isinstance(value, dict): return " / ".join(show(value[key]) for key in keys)
+    return "-" if value is None else f"{value:,}"
+
+def verdict(result):
+    return "good" if result["verdict"]["good"] else "BAD: " + "; ".join(result["verdict"]["reasons"])
+
+def run_of(result):
+    return f"Run of {result['date']} at {result['commit']}, {result['profile']} build, {result['cores']} cores, Linux {result['kernel']}, {result['took_s']} s"
+
+def instances(parameters):
+    return parameters.get("instances", parameters["agents"])
+
+PER_1000 = ["Servers' memory per 1,000 agents, MiB", "Servers' idle CPU per 1,000 agents, % of a core"]
+
+def per_1000(figures):
+    kib, us = dig(figures, ("join", "servers_rss_kib_per_agent")), dig(figures, ("idle", "servers_cpu_us_per_agent_s"))
+    return [show(kib and round(kib * 1000 / 1024)), show(us and round(us / 10, 1))]
+
+def scale_table(result):
+    figures, parameters = result["figures"], result["parameters"]
+    if not figures: return [f"{run_of(result)}. Verdict: {verdict(result)}."]
+    rows = [[label, show(dig(figures, path))] for label, path in SCALE if dig(figures, path) is not None]
+    about = f"{run_of(result)}: {parameters['agents']} agents, {parameters['services']} services, {instances(parameters)} instances, {parameters['upstreams']} upstreams for each agent, {parameters['servers']} servers, {parameters['rounds']} changes of each kind. Verdict: {verdict(result)}."
+    table = [about, ""] + lines_of(["", "figure, or p50 / p99 / max"], rows + list(zip(PER_1000, per_1000(figures))))
+    rates = [[show(of[key]) for key in ("asked_per_s", "made_per_s", "seconds", "change_to_applied", "servers_cores")] for of in figures.get("rates", [])]
+    if rates: table += [""] + lines_of(["endpoint changes/s, asked", "made", "for, s", "change to applied, p50 / p99 / max, ms", "servers' CPU, cores"], rates)
+    return table
+
+def curves_table(results):
+    size = lambda result: [dig(result, ("parameters", key)) or 0 for key in ("agents", "services", "instances")]
+    change = lambda result: show(dig(result, ("figures", "endpoint_change_to_ack")), ("p50_ms", "p99_ms"))
+    rows = [[*map(show, size(r)), change(r), *per_1000(r["figures"]), verdict(r)] for r in sorted(results, key=size)]
+    where = sorted({f"{r['commit']}, {r['profile']} build, {r['cores']} cores" for r in results})
+    return [f"One run a row, at {'; '.join(where)}.", ""] + lines_of(["Agents", "Services", "Instances", "Endpoint change, p50 / p99, ms", *PER_1000, "Verdict"], rows)
+
+def leaders_table(result):
+    again = dig(result, ("figures", "written_again"))
+    about = f"{run_of(result)}. Verdict: {verdict(result)}."
+    return [about, ""] + lines_of(["leaders killed and followed by a write", "that write is taken after, p50 / p99 / max, ms"], [[show(dig(again, ("count",))), show(again)]])
+
+def writes_table(result):
+    rows = []
+    for clients in result["parameters"]["clients"]:
+        of = result["figures"][f"clients_{clients}"]
+        both = lambda what: f"{of[what]['ours']:,.{0 if what == 'writes_per_s' else 1}f} / {of[what]['etcd']:,.{0 if what == 'writes_per_s' else 1}f}"
+        low, high = of["writes_per_s"]["etcd_to_itself"]
+        rows.append([str(clients), both("writes_per_s"), f"{of['writes_per_s']['ratio']:.2f}", f"{low:.2f}-{high:.2f}", both("p50_ms"), both("p99_ms")])
+    parameters = result["parameters"]
+    about = f"Run of {result['date']} at {result['commit']}, {result['profile']} build, {result['cores']} cores, Linux {result['kernel']}: {parameters['servers']} servers of each, values of {parameters['value_bytes']} bytes, medians of {parameters['rounds']} rounds of {parameters['seconds']} s in turns, {parameters['etcd'].replace('Version: ', '')}."
+    return [about, ""] + lines_of(["clients", "writes/s, ours / etcd", "ratio", "etcd to itself", "p50, ms", "p99, ms"], rows)
+
+TABLES = [("scale", scale_table), ("curves", curves_table), ("leaders", leaders_table), ("writes", writes_table)]
