@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mesh_core::command::FEATURE_LEVEL;
 use mesh_core::name::ServerName;
 use mesh_net::settings::{Key, Kind, Table};
 use mesh_net::telemetry::LogFormat;
@@ -38,6 +39,8 @@ pub struct Config {
     pub kek_passphrase: Option<KekSource>,
     /// How far servers are from each other.
     pub profile: Timing,
+    /// The highest feature level that it announces (1 to its own), and so lets the mesh rise to.
+    pub feature_level: u32,
     /// Log entries between two checkpoints (100 to 10,000,000).
     pub checkpoint_every: u64,
     /// Bytes of log entries between two checkpoints (1 MiB to 1 GiB).
@@ -130,6 +133,7 @@ impl Config {
             kek: KekSource::File(PathBuf::from("/etc/mesh/kek")),
             kek_passphrase: None,
             profile: Timing::default(),
+            feature_level: FEATURE_LEVEL,
             checkpoint_every: 10_000,
             checkpoint_bytes: 32 << 20,
             heartbeat: Duration::from_secs(3),
@@ -169,7 +173,7 @@ impl Config {
 /// Every setting.
 pub(crate) static SETTINGS: Table = Table { env: "MESHD", keys: &KEYS };
 
-const KEYS: [Key; 25] = [
+const KEYS: [Key; 26] = [
     Key::new("name", Kind::Text, "\"ctl-1\"", "Name of this server [default: the host's name]"),
     Key::new("data_dir", Kind::Text, "\"/var/lib/meshd\"", "Where log, state and keys are kept"),
     Key::new("api", Kind::Text, "\"0.0.0.0:7300\"", "Listener of the API"),
@@ -194,6 +198,12 @@ const KEYS: [Key; 25] = [
         "File of the passphrase that the key-encryption key is sealed by, or \"credential\" [default: it lies in plain]",
     ),
     Key::new("profile", Kind::Text, "\"lan\"", "How far servers are from each other: lan or wan"),
+    Key::new(
+        "feature_level",
+        Kind::Number,
+        "3",
+        "Highest feature level to announce [default: that of this release]",
+    ),
     Key::new("checkpoint_every", Kind::Number, "10000", "Log entries between two checkpoints"),
     Key::new(
         "checkpoint_bytes",

@@ -125,7 +125,7 @@ pub async fn init(options: InitOptions) -> Result<InitAnswer, InitError> {
         api_address: config.api_address.clone(),
         raft_address: config.raft_address.clone(),
         key: *server_key,
-        feature_level: options.level,
+        feature_level: options.level.min(config.feature_level),
     };
     let command = CommandKind::InitMesh1(Box::new(InitMesh1 {
         trust_domain: identity.trust_domain.clone(),

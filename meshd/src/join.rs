@@ -114,7 +114,7 @@ pub async fn join(options: JoinOptions) -> Result<JoinAnswer, JoinError> {
         raft_address: config.raft_address.clone(),
         csr_pem,
         wrap_key: wrap_key.public_hex(),
-        feature_level: level,
+        feature_level: level.min(config.feature_level),
     };
     let client = ClientBuilder::new([server]).trust(Trust::Pin(token.ca)).build();
     let client = client.map_err(Box::new)?;

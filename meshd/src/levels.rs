@@ -8,10 +8,12 @@ use mesh_core::trust::Principal;
 
 use crate::server::Server;
 
-/// What the server `me`, which speaks `level`, has to say now. Pure.
+/// What the server `me`, which announces `level`, has to say now. Pure.
 fn next(state: &MeshState, me: &ServerName, level: u32, leader: bool) -> Option<CommandKind> {
     let record = state.servers.get(me)?;
-    if record.feature_level != level && level >= state.feature_level {
+    // A setting holds the level, and never lowers it; a release that speaks less has halted.
+    let level = level.max(state.feature_level);
+    if record.feature_level != level {
         let server = me.clone();
         return Some(CommandKind::SetServerLevel1(SetServerLevel1 { server, level }));
     }
@@ -81,6 +83,7 @@ mod tests {
             ("only the leader raises", state(1, &[("a", 2), ("b", 2)]), 2, false, None),
             ("one version back", state(1, &[("a", 2), ("b", 2)]), 1, true, own(1)),
             ("too far back says nothing", state(2, &[("a", 2), ("b", 2)]), 1, true, None),
+            ("held below what is in force", state(2, &[("a", 3), ("b", 3)]), 1, true, own(2)),
             ("not in the records yet", state(1, &[("b", 1)]), 1, true, None),
         ];
         for (name, state, level, leader, want) in cases {

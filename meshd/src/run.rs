@@ -294,7 +294,7 @@ fn assemble(
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Arc::new(Server {
         name: node.name().clone(),
-        level: deps.level,
+        level: deps.level.min(config.feature_level),
         agents: Agents::new(node.name().clone()),
         node,
         shares: Shares::default(),

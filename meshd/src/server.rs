@@ -37,7 +37,7 @@ use crate::watch::{Cache, Gate, History};
 pub(crate) struct Server {
     /// Its name.
     pub(crate) name: ServerName,
-    /// The highest feature level it speaks.
+    /// The highest feature level it announces: what it speaks, or less by its settings.
     pub(crate) level: u32,
     /// Its part in the cluster: state, writes, members.
     pub(crate) node: Node,

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use mesh_core::command::FEATURE_LEVEL;
 use mesh_core::limits::FORGET_LEAST_MS;
 use mesh_net::settings::{self, Settings, is_host_port};
 
@@ -33,6 +34,7 @@ impl Reader<'_> {
         config.kek_passphrase = self.secret("kek_passphrase_file");
         let lan_or_wan = "\"lan\" or \"wan\" such as";
         config.profile = self.0.value("profile", lan_or_wan, profile).unwrap_or_default();
+        config.feature_level = self.feature_level().unwrap_or(config.feature_level);
         let entries = "a number from 100 to 10000000 such as";
         config.checkpoint_every = self
             .0
@@ -88,6 +90,13 @@ impl Reader<'_> {
                 format!("lease is {lease:?}, expected at least twice the heartbeat {heartbeat:?}");
             self.0.refuse::<()>("lease", text);
         }
+    }
+
+    fn feature_level(&mut self) -> Option<u32> {
+        let spoken = "a level from 1 to that of this release, such as";
+        self.0.value("feature_level", spoken, |text| {
+            text.parse::<u32>().ok().filter(|level| (1..=FEATURE_LEVEL).contains(level))
+        })
     }
 
     fn leaf_ttl(&mut self) -> Option<Duration> {

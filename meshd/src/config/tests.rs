@@ -40,6 +40,16 @@ fn settings_are_read() {
 }
 
 #[test]
+fn only_a_level_that_is_spoken_can_be_held() {
+    assert_eq!(resolve("").unwrap().feature_level, FEATURE_LEVEL);
+    for (level, good) in [(0, false), (1, true), (FEATURE_LEVEL, true), (FEATURE_LEVEL + 1, false)]
+    {
+        let config = resolve(&format!("feature_level = {level}")).ok();
+        assert_eq!(config.map(|config| config.feature_level), good.then_some(level), "{level}");
+    }
+}
+
+#[test]
 fn what_is_wrong_is_named_with_its_place() {
     let cases = [
         ("data_dri = \"/x\"", "meshd.toml:1:1: unknown key \"data_dri\", expected \"data_dir\""),
