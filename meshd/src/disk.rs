@@ -111,6 +111,24 @@ impl Disk {
         if entries.any(|entry| foreign(&entry)) {
             return Err(DiskError::NotEmpty(self.0.clone()));
         }
+        self.make_private()
+    }
+
+    /// Shuts out all but its owner (0700): a mount point, or a directory made by hand, is open to
+    /// others. Blocks.
+    ///
+    /// # Errors
+    /// [`DiskError::Directory`] if it stays open, as somebody else's does.
+    pub(crate) fn make_private(&self) -> Result<(), DiskError> {
+        use std::os::unix::fs::PermissionsExt;
+        let failed =
+            |action| move |source| DiskError::Directory { action, path: self.0.clone(), source };
+        let mode = fs::metadata(&self.0).map_err(failed("look at"))?.permissions().mode();
+        if mode & 0o077 != 0 {
+            let private = fs::Permissions::from_mode(0o700);
+            fs::set_permissions(&self.0, private).map_err(failed("set mode 0700 on"))?;
+            tracing::warn!(path = %self.0.display(), "the data directory was open, and is 0700 now");
+        }
         Ok(())
     }
 

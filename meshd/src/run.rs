@@ -224,6 +224,8 @@ type Read = (ServerIdentity, Arc<SvidSource>, Arc<TrustStore>, Kek);
 
 fn read_disk(disk: &Disk, config: &Config) -> Result<Read, RunError> {
     let me = disk.membership()?;
+    // only now: a directory that holds no server may be anybody's
+    disk.make_private()?;
     let svid = disk.svid(&disk.key()?)?;
     let trust = disk.trust(&me)?;
     Ok((me, svid, trust, load_kek(config).map_err(Box::new)?))

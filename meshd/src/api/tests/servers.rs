@@ -1,5 +1,6 @@
 //! The control servers by the API: how they fare, who may go, who comes back, and their backups.
 
+use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -335,5 +336,24 @@ async fn root_on_a_servers_host_is_never_locked_out() {
         let request = CreateTokenRequest { purpose, ttl_seconds: seconds, note: String::new() };
         assert_eq!(admin.create_token(&request).await.is_ok(), good, "{seconds} s");
     }
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn s_keyfiles_an_open_data_directory_is_closed_by_init_and_at_each_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = init_options(dir.path());
+    let (config, data) = (options.config.clone(), dir.path().join("data"));
+    let set = |mode| std::fs::set_permissions(&data, std::fs::Permissions::from_mode(mode));
+    let mode = || std::fs::metadata(&data).unwrap().permissions().mode() & 0o777;
+    std::fs::create_dir(&data).unwrap();
+    set(0o755).unwrap();
+    assert!(start(config.clone(), Deps::default()).await.is_err());
+    assert_eq!(mode(), 0o755, "it holds no server, and is left alone");
+    init(options).await.unwrap();
+    assert_eq!(mode(), 0o700, "after init");
+    set(0o750).unwrap();
+    let world = World::start(dir, config).await;
+    assert_eq!(mode(), 0o700, "after a start");
     world.stop().await;
 }
