@@ -134,6 +134,29 @@ async fn no_call_fails_while_certificates_are_renewed_under_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn s_cert_a_connection_ends_with_its_certificates_and_no_new_one_is_made() {
+    let began = Instant::now();
+    let world = World::made(Setup { life: 6, ..Setup::default() }).await;
+    let made_at = Instant::now();
+    let mut lasting = greeted(&world).await;
+    assert!(echoes(&mut lasting).await);
+    let ended = timeout(Duration::from_secs(15), lasting.read(&mut [0; 1])).await;
+    assert!(matches!(ended, Ok(Ok(0) | Err(_))), "it outlives them: {ended:?}");
+    // certificates count in whole seconds, and are good in their last one
+    assert!(began.elapsed() > Duration::from_secs(4), "cut after {:?}", began.elapsed());
+    tokio::time::sleep_until(made_at + Duration::from_secs(7)).await;
+    let greeting = async {
+        let mut late = TcpStream::connect(world.to_db).await?;
+        late.read(&mut [0; 1]).await
+    };
+    let refused = timeout(Duration::from_secs(15), greeting).await;
+    assert!(matches!(refused, Ok(Ok(0) | Err(_))), "a new connection: {refused:?}");
+    let (head, _) = Client::open(world.to_orders).await.get("/").await.unwrap();
+    assert!(head.starts_with("HTTP/1.1 5"), "{head}");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_outlives_the_age_of_its_link() {
     let links = LinkLimits { age: Duration::from_secs(1), ..LinkLimits::default() };
     let world = World::made(Setup { links, ..Setup::default() }).await;

@@ -186,6 +186,16 @@ fn leaves_that_break_a_rule_are_refused_both_ways() {
             |p| p.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth],
             "lacks serverAuth",
         ),
+        (
+            "unknown critical extension",
+            |p| {
+                let oid = [1, 3, 6, 1, 4, 1, 1];
+                let mut unknown = rcgen::CustomExtension::from_oid_content(&oid, vec![5, 0]);
+                unknown.set_criticality(true);
+                p.custom_extensions.push(unknown);
+            },
+            "UnsupportedCriticalExtension",
+        ),
         ("expired", |p| set_life(p, -DAY, -10), "ended at"),
         ("not yet valid", |p| set_life(p, 600, DAY), "begins at"),
     ];
