@@ -12,7 +12,6 @@ use mesh_core::command::CommandKind;
 use mesh_core::rotation::{Next, next, waiting};
 use mesh_core::state::MeshState;
 use mesh_core::trust::Principal;
-use mesh_net::clock;
 use mesh_net::tasks::Stop;
 use mesh_net::tls::describe;
 use tokio::time::MissedTickBehavior;
@@ -54,7 +53,7 @@ async fn turn(server: &Arc<Server>, spoke: &mut Spoke) {
     let state = server.node.state();
     let Some(mesh) = state.mesh.as_deref() else { return };
     measure(server, &state);
-    let now = clock::now();
+    let now = server.node.now();
     server.metrics.admin_token_ends(tokens::last_admin(&state, now));
     if !server.node.is_leader() {
         server.metrics.leaves_late.set(0);
@@ -73,7 +72,7 @@ async fn turn(server: &Arc<Server>, spoke: &mut Spoke) {
     let agents = state.rotation().map(|_| server.agents.all()).unwrap_or_default();
     // one that cannot be read is said in the warnings
     let intermediates = report::intermediates(mesh).unwrap_or_default();
-    match next(&state, &agents, &intermediates, clock::now(), rules()) {
+    match next(&state, &agents, &intermediates, now, rules()) {
         None => {}
         Some(Next::Propose(kind)) => propose(server, kind).await,
         Some(Next::RenewIntermediates) => renew(server, &state, spoke).await,
@@ -101,7 +100,7 @@ async fn renew(server: &Arc<Server>, state: &Arc<MeshState>, spoke: &mut Spoke) 
     }
     let (of_task, state) = (Arc::clone(server), Arc::clone(state));
     let made = tokio::task::spawn_blocking(move || {
-        Stage::new(&state, &of_task.kek, clock::now())?.intermediates()
+        Stage::new(&state, &of_task.kek, of_task.node.now())?.intermediates()
     });
     let made: Result<_, StageError> = match made.await {
         Ok(made) => made,

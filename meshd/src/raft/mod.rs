@@ -60,6 +60,9 @@ mod recover;
 mod node;
 
 #[cfg(test)]
+mod tamper;
+
+#[cfg(test)]
 mod tests;
 
 pub(crate) use self::backup::peek;
@@ -78,4 +81,6 @@ pub use self::peers::CallError;
 pub(crate) use self::peers::listens;
 pub use self::recover::{RecoverError, Recovery};
 pub use self::service::AppHandler;
+#[cfg(test)]
+pub(crate) use self::tamper::tamper;
 pub use self::types::{Request, ServerNode, TypeConfig};

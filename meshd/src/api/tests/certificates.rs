@@ -10,7 +10,7 @@ use mesh_net::client::{ClientBuilder, ErrorKind, ReadOptions, Trust};
 use mesh_net::tls::{PeerIdentity, Svid, SvidSource};
 use mesh_net::{clock, csr};
 
-use super::world::World;
+use super::world::{World, config};
 use crate::api::auth::by_certificate;
 use crate::ca::CsrKey;
 
@@ -82,6 +82,23 @@ async fn certificates_are_bound_to_node_key_and_policy() {
     let (_, other) = csr::generate().unwrap();
     let refused = node.client.renew(&RenewRequest { csr_pem: other }).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Invalid, "{refused}");
+    world.stop().await;
+}
+
+/// Commands take instances away with the policy that allowed them; issuance does not count on it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn s_nodescope_an_instance_that_policy_does_not_allow_gets_no_certificate() {
+    let world = World::new().await;
+    let node = world.enrol("web-7", &["web"]).await;
+    node.register(&["web"]).await.unwrap();
+    let (_, csr_pem) = csr::generate().unwrap();
+    let request = IssueRequest { service: "web".parse().unwrap(), csr_pem };
+    node.client.issue(&request).await.unwrap();
+    let config = config(world.dir.path());
+    let world = world.restart_tampered(config, "web-7").await;
+    let client = world.client().identity(node.svid).build().unwrap();
+    let refused = client.issue(&request).await.unwrap_err();
+    assert!(refused.has_code("node_policy"), "{refused}");
     world.stop().await;
 }
 

@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use mesh_core::api::{
@@ -23,6 +24,7 @@ use super::world::{World, init_options};
 use crate::ca::WrapKey;
 use crate::config::Backups;
 use crate::init::{InitOptions, init};
+use crate::limits::ca::ROTATE_EVERY;
 use crate::raft::{Clock, decode_backup, inspect};
 use crate::rescue::admin_token;
 use crate::{Deps, RunError, start};
@@ -355,5 +357,59 @@ async fn s_keyfiles_an_open_data_directory_is_closed_by_init_and_at_each_start()
     set(0o750).unwrap();
     let world = World::start(dir, config).await;
     assert_eq!(mode(), 0o700, "after a start");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_with_another_state_is_named_and_counted() {
+    let a = first().await;
+    let b = further(&a, "ctl-2").await;
+    let dir = tempfile::tempdir().unwrap();
+    let config = member(dir.path(), "ctl-3");
+    let c = further_at(&a, dir, config.clone(), FEATURE_LEVEL).await;
+    until("three voters", LIMIT, async || voters(&a).await == 3).await;
+    a.enrol("web-7", &["web"]).await;
+    let same = async |name: &str| one(&a, name).await.health.and_then(|health| health.same_state);
+    let parted = || a.server.metrics.parted.get() + b.server.metrics.parted.get();
+    until("it has the same state", LIMIT, async || same("ctl-3").await == Some(true)).await;
+    assert_eq!(parted(), 0);
+    let c = c.restart_tampered(config, "web-7").await;
+    until("it alone is found out", LIMIT, async || {
+        same("ctl-3").await == Some(false) && same("ctl-2").await == Some(true) && parted() == 1
+    })
+    .await;
+    for world in [c, b, a] {
+        world.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leader_replaces_intermediates_at_half_of_their_year() {
+    let dir = World::new().await.stop_keeping().await;
+    let config = super::world::config(dir.path());
+    let days = Arc::new(AtomicU64::new(180));
+    let ahead: Clock = {
+        let days = Arc::clone(&days);
+        Arc::new(move || clock::now().plus(days.load(Ordering::SeqCst) * 86_400_000))
+    };
+    let world = World::start_with(dir, config, Deps { clock: ahead, ..Deps::default() }).await;
+    let state = || world.server.node.state();
+    let ca = || state().mesh.as_ref().unwrap().ca.clone();
+    let rotations = || state().ca.as_ref().map_or(0, |life| life.rotations);
+    let before = ca();
+    tokio::time::sleep(2 * ROTATE_EVERY).await;
+    assert_eq!(rotations(), 0, "they are not due");
+    days.store(184, Ordering::SeqCst);
+    until("others sign", LIMIT, async || ca().intermediates != before.intermediates).await;
+    let after = ca();
+    assert_eq!(after.root, before.root);
+    for (role, old) in &before.intermediates {
+        assert_ne!(after.intermediates[role].cert, old.cert, "{role:?}");
+    }
+    assert!(state().rotation().is_some(), "leaves of the old ones are still good");
+    days.store(186, Ordering::SeqCst);
+    until("the old ones are retired", LIMIT, async || state().rotation().is_none()).await;
+    tokio::time::sleep(2 * ROTATE_EVERY).await;
+    assert_eq!(rotations(), 1, "the new ones are not due");
     world.stop().await;
 }

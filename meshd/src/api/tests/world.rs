@@ -6,6 +6,7 @@ use std::sync::Arc;
 use mesh_core::api::{CreateTokenRequest, EnrolRequest, SyncRequest, TokenPurpose, Written};
 use mesh_core::catalog::{Health, InstanceSpec, NodePolicy};
 use mesh_core::command::FEATURE_LEVEL;
+use mesh_core::name::NodeName;
 use mesh_core::policy::AccessMode;
 use mesh_core::trust::Role;
 use mesh_net::client::{Client, ClientBuilder, ClientError, Trust};
@@ -16,8 +17,10 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
+use super::cluster::until;
 use crate::config::{Config, KekSource};
 use crate::init::{InitOptions, init};
+use crate::raft::tamper;
 use crate::server::Server;
 use crate::{Deps, RunError, start};
 
@@ -105,6 +108,21 @@ impl World {
         shutdown.cancel();
         running.await.unwrap().unwrap();
         let config = config(dir.path());
+        Self::start(dir, config).await
+    }
+
+    /// Starts the server again from a state in which `node` may host nothing, though no command
+    /// said so.
+    pub(super) async fn restart_tampered(self, config: Config, node: &str) -> Self {
+        let name: NodeName = node.parse().unwrap();
+        let (raft, limit) = (&self.server.node, std::time::Duration::from_secs(30));
+        until("it knows the node", limit, async || raft.state().nodes.contains_key(&name)).await;
+        raft.checkpoint().await.unwrap();
+        until("a checkpoint", limit, async || raft.metrics().checkpoint.is_some()).await;
+        let dir = self.stop_keeping().await;
+        tamper(&config.data_dir.join("raft"), |state| {
+            Arc::make_mut(state.nodes.get_mut(&name).unwrap()).policy.services.clear();
+        });
         Self::start(dir, config).await
     }
 
