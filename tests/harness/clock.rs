@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use crate::net::Net;
 
-/// The clock of one mesh; it never falls but by [`Clock::jump`].
+/// The clock of one mesh; it never falls but by [`Clock::jump`] and [`Clock::drift`].
 #[derive(Debug)]
 pub struct Clock {
     home: TempDir,
@@ -54,6 +54,14 @@ impl Clock {
     /// If its file cannot be written.
     pub fn jump(&self, seconds: i64) {
         self.put(&format!("{seconds:+}"));
+    }
+
+    /// Has it run at `rate` times the true speed, counted from the start of each process.
+    ///
+    /// # Panics
+    /// If its file cannot be written.
+    pub fn drift(&self, rate: f64) {
+        self.put(&format!("+0 x{rate}"));
     }
 
     /// How far it is ahead of this machine's.

@@ -210,6 +210,11 @@ impl Mesh {
         self.servers.iter_mut().find(|server| server.host.name == name).expect("a server there")
     }
 
+    /// Kills a server that was removed, and counts on it no more.
+    pub fn forget_server(&mut self, name: &str) {
+        self.servers.retain(|server| server.host.name != name);
+    }
+
     /// The names of the servers.
     pub fn server_names(&self) -> Vec<String> {
         self.servers.iter().map(|server| server.host.name.clone()).collect()
@@ -390,17 +395,25 @@ impl Server {
     fn init(&self, admin_token: &Path) -> Ran {
         let mut command = self.host.mesh("mesh");
         command.args(["init", "--token-out", path(admin_token), "--config", path(&self.config())]);
-        for (key, value) in self.settings() {
-            command.arg(format!("--{key}")).arg(value);
+        if let Ok(own) = fs::read_to_string(self.config()) {
+            // it takes no flags beside a file that a test has put there
+            fs::write(self.config(), self.settings_text() + &own).expect("meshd.toml");
+        } else {
+            for (key, value) in self.settings() {
+                command.arg(format!("--{key}")).arg(value);
+            }
         }
         output(command, Duration::from_secs(30))
     }
 
-    fn join(&self, token: &Path, first: &str) -> Ran {
+    fn settings_text(&self) -> String {
         let line =
             |(key, value): (&str, String)| format!("{} = \"{value}\"\n", key.replace('-', "_"));
-        let text: String = self.settings().into_iter().map(line).collect();
-        fs::write(self.config(), text).expect("meshd.toml");
+        self.settings().into_iter().map(line).collect()
+    }
+
+    fn join(&self, token: &Path, first: &str) -> Ran {
+        fs::write(self.config(), self.settings_text()).expect("meshd.toml");
         let mut command = self.host.mesh("mesh");
         command.args(["server", "join", first, "--token-file", path(token)]);
         command.arg("--config").arg(self.config());

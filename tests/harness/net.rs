@@ -163,6 +163,20 @@ impl Net {
         slow
     }
 
+    /// Lets `kbit` a second through the cable of the host called `name`, each way.
+    ///
+    /// # Panics
+    /// If the kernel cannot do it.
+    pub fn narrow(&self, name: &str, kbit: u32) {
+        let rate = format!("{kbit}kbit");
+        for (mut tc, device) in self.cable(name) {
+            tc.args(["qdisc", "replace", "dev", &device, "root"]);
+            tc.args(["tbf", "rate", &rate, "burst", "32kb", "latency", "200ms"]);
+            let (code, output) = run(tc, Duration::from_secs(10));
+            assert_eq!(code, Some(0), "tc: {output}");
+        }
+    }
+
     /// Makes the cable of the host called `name` good again.
     pub fn repair(&self, name: &str) {
         for (mut tc, device) in self.cable(name) {

@@ -32,6 +32,7 @@ mod limits;
 mod long;
 mod members;
 mod names;
+mod nemesis;
 mod partitions;
 mod prometheus;
 mod readme;

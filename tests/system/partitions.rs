@@ -273,8 +273,9 @@ fn from_afar(mesh: &Mesh, server: &str) -> Operator {
     Operator { host: mesh.server("ctl-1").host.clone(), ..client(mesh, server) }
 }
 
-/// One server's wall clock jumps by an hour, ahead and back. Raft goes by monotonic time, so nobody
-/// notices; and what that server writes while it leads never falls behind what was written.
+/// One server's wall clock jumps by an hour, ahead and back, and runs a tenth fast and slow. Raft
+/// goes by monotonic time, so nobody is elected; and what that server writes while it leads never
+/// falls behind what was written.
 #[test]
 fn f_clock() {
     let _turn = turn();
@@ -299,6 +300,19 @@ fn f_clock() {
             assert!(history.write(&by) && history.read(&by), "with a clock {seconds} s off");
         }
         sleep(Duration::from_secs(1));
+        assert_eq!((mesh.leader(), term(&mesh, &leader)), (leader.clone(), before), "an election");
+    }
+    for (rate, sign) in [(1.1, 1), (0.9, -1)] {
+        clock.drift(rate);
+        let (by, began) = (from_afar(&mesh, "ctl-3"), Instant::now());
+        eventually("the leader sees the drift", Duration::from_secs(20), || {
+            assert!(history.write(&by) && history.read(&by), "with a clock at {rate} times");
+            let all = mesh.json(&["server", "list"]);
+            let own = all.as_array()?.iter().find(|one| one["name"] == "ctl-3")?;
+            let off_ms = own["health"]["clock_off_ms"].as_i64()? * sign;
+            // for longer than a follower waits for its leader
+            (off_ms > 200 && began.elapsed() > Duration::from_secs(2)).then_some(())
+        });
         assert_eq!((mesh.leader(), term(&mesh, &leader)), (leader.clone(), before), "an election");
     }
     clock.jump(-3_600);

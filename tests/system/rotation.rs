@@ -1,8 +1,8 @@
 //! The CA is rotated while traffic flows: an agent is cut off, one is restarted, one is off all the
-//! while, and the leader dies at each step.
+//! while, and the leader dies at each step. And no server is there to renew anything.
 
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mesh_tests::backends::{local, nginx};
 use mesh_tests::clock::Clock;
@@ -235,4 +235,34 @@ fn f_cafail_the_leader_dies_at_each_step_and_the_rotation_goes_on() {
     eventually("orders are reached again", Duration::from_secs(30), || world.call("front", ORDERS));
     world.mesh.wait_synced();
     world.mesh.wait_same_state();
+}
+
+#[test]
+fn f_cpdown_calls_go_on_for_eight_hours_and_end_with_the_certificates() {
+    let _turn = turn();
+    let Some(mut world) = World::start() else { return };
+    let limit = Duration::from_secs(20);
+    eventually("cache is reached", limit, || world.call("front", CACHE));
+    let load = world.load("front");
+    SERVERS.iter().for_each(|name| world.mesh.server_mut(name).kill());
+    for _ in 0..8 {
+        world.clock.advance(Duration::from_secs(3600));
+        sleep(Duration::from_millis(400));
+    }
+    let seen = load.stop();
+    assert!(seen.failed.is_empty() && seen.ok > 0, "{} good, {:?}", seen.ok, seen.failed.first());
+    // the called one and a caller, with nothing but what their disks hold
+    for host in ["back", "far"] {
+        world.mesh.agent_mut(host).kill();
+        world.mesh.agent_mut(host).start();
+        let began = Instant::now();
+        for port in [ORDERS, CACHE] {
+            eventually("calls go on", limit, || world.call("far", port));
+        }
+        println!("measured: no servers, calls {:?} after {host} was started", began.elapsed());
+    }
+    world.clock.advance(Duration::from_secs(17 * 3600));
+    eventually("calls end after a day", limit, || {
+        world.call("far", ORDERS).is_none().then_some(())
+    });
 }
