@@ -71,6 +71,11 @@ impl AccessLog {
         self.node.as_str()
     }
 
+    /// Whether it has a sink.
+    pub(crate) fn is_on(&self) -> bool {
+        !self.doors.is_empty()
+    }
+
     /// What the lines of all calls like `seen` begin with, if somebody writes such: it is made once, and
     /// then comes with each of them.
     pub(crate) fn common(&self, seen: &Ended<'_>) -> Option<Arc<str>> {

@@ -6,7 +6,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use mesh_core::access::Reason;
-use mesh_core::attribute::{Attribute, Call, Value, caller};
+use mesh_core::attribute::{Attribute, Call, Value, caller, class, instance};
+use mesh_core::flow::{Verdict, Wire};
 use mesh_core::time::{Clock, UnixMillis};
 
 use super::format::put;
@@ -24,6 +25,10 @@ pub(crate) struct Ended<'a> {
     pub(crate) flags: Option<&'a str>,
     /// All of the above as lines have it, if that was [written before](super::AccessLog::common).
     pub(crate) common: Option<&'a str>,
+    /// The status of gRPC, by its name.
+    pub(crate) grpc: Option<&'static str>,
+    /// Whether it might pass and how it came, on the side that counts it among flows.
+    pub(crate) passage: Option<(Verdict, Wire)>,
     /// Method and canonical path; `None` for a connection.
     pub(crate) request: Option<(&'a str, &'a str)>,
     pub(crate) template: Option<&'a dyn fmt::Display>,
@@ -62,7 +67,6 @@ impl Tell for String {
 
 impl Tell for SocketAddr {}
 
-#[cfg(test)]
 impl Tell for &str {}
 
 /// How many bytes went towards who was called, and back, as far as that is known when the call is logged.
@@ -107,6 +111,9 @@ impl Ended<'_> {
     /// Tells all else that is known, but for what is [derived](Attribute::is_derived), in that order.
     #[inline(always)]
     fn each_own(&self, to: &mut impl Take) {
+        if let Some(grpc) = self.grpc {
+            to.take(Attribute::Grpc, Seen::Name(grpc));
+        }
         if let Some((method, path)) = self.request {
             to.take(Attribute::Method, Seen::Text(method));
             to.take(Attribute::Path, Seen::Text(path));
@@ -166,6 +173,14 @@ impl Call for Ended<'_> {
             Attribute::Code => Some(Value::Text(self.code.into())),
             Attribute::Status => self.status().map(Value::Number),
             Attribute::Flags => self.flags.map(|flags| Value::Text(flags.into())),
+            Attribute::Grpc => self.grpc.map(|grpc| Value::Text(grpc.into())),
+            Attribute::Class => Some(Value::Text(class(self.code).into())),
+            Attribute::Verdict => Some(Value::Text(self.passage?.0.as_str().into())),
+            Attribute::Wire => Some(Value::Text(self.passage?.1.as_str().into())),
+            Attribute::Instance => {
+                let upstream = self.upstream?.to_string();
+                instance(&upstream).map(|name| Value::Text(name.to_owned().into()))
+            }
             Attribute::Method => self.request.map(|(method, _)| Value::Text(method.into())),
             Attribute::Path => self.request.map(|(_, path)| Value::Text(path.into())),
             Attribute::Template => shown(self.template),
@@ -268,13 +283,21 @@ pub(super) struct Batch {
 /// What of a call waits to be written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Keeps {
-    /// What it has of each attribute but its template.
+    /// What it has of each attribute but its template and [`Self::DERIVED`].
     #[default]
     Values,
-    /// That too, which costs more than all others.
+    /// The latter too.
+    Derived,
+    /// And its template, which costs more than all others.
     Template,
     /// A line of JSON, with its end: made once, and written as it is.
     Line,
+}
+
+impl Keeps {
+    /// What is made only for lines that name some of it.
+    pub(super) const DERIVED: [Attribute; 4] =
+        [Attribute::Class, Attribute::Verdict, Attribute::Wire, Attribute::Instance];
 }
 
 /// One call of a batch.
@@ -307,7 +330,7 @@ impl Take for Batch {
 impl Batch {
     pub(super) fn push(&mut self, at: UnixMillis, call: &Ended<'_>, keeps: Keeps) {
         match keeps {
-            Keeps::Values | Keeps::Template => self.push_values(call, keeps),
+            Keeps::Values | Keeps::Derived | Keeps::Template => self.push_values(call, keeps),
             Keeps::Line => {
                 let mut json = Json::begin((at, &mut self.clock), &mut self.texts);
                 match call.common {
@@ -331,6 +354,14 @@ impl Batch {
         }
         if let Some(status) = call.status() {
             self.take(Attribute::Status, Seen::Number(status));
+        }
+        if keeps == Keeps::Values {
+            return;
+        }
+        for attribute in Keeps::DERIVED {
+            if let Some(Value::Text(text)) = call.get(attribute) {
+                self.take(attribute, Seen::Text(&text));
+            }
         }
     }
 

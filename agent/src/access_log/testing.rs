@@ -23,6 +23,8 @@ pub(crate) fn seen(path: &str) -> Ended<'_> {
         code: "200",
         flags: None,
         common: None,
+        grpc: None,
+        passage: None,
         request: Some(("GET", path)),
         template: None,
         route: None,

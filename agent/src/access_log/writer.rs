@@ -83,6 +83,11 @@ impl Way {
             {
                 Keeps::Template
             }
+            Self::Framed(Framer { format, .. }, _) | Self::Records(_, format, _)
+                if Keeps::DERIVED.into_iter().any(|one| format.names(one)) =>
+            {
+                Keeps::Derived
+            }
             Self::Framed(..) | Self::Log | Self::Records(..) => Keeps::Values,
         }
     }
@@ -269,6 +274,7 @@ fn say(entry: Entry<'_>) {
         path = entry.text(Attribute::Path),
         route = entry.text(Attribute::Route),
         code = entry.text(Attribute::Code),
+        grpc = entry.text(Attribute::Grpc),
         flags = entry.text(Attribute::Flags),
         why = entry.text(Attribute::Why),
         rule = entry.text(Attribute::Rule),

@@ -69,6 +69,11 @@ impl<'a> Flow<'a> {
         Self { call, snapshot: None }
     }
 
+    /// Whether it might pass, and how it came.
+    pub(super) fn passage(&self) -> (Verdict, Wire) {
+        (self.call.verdict, self.call.wire)
+    }
+
     /// Counts it in `table`; gives what counts its bytes.
     pub(super) fn count(&self, table: &mut Table, took: Duration) -> Arc<Weight> {
         table.count(&self.call, took, |path, out| {

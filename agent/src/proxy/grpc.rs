@@ -64,7 +64,7 @@ pub(super) fn answer(refusal: &Refusal) -> Response<ProxyBody> {
 }
 
 /// A gRPC status code.
-fn status(refusal: &Refusal) -> u16 {
+pub(super) fn status(refusal: &Refusal) -> u16 {
     match refusal {
         Refusal::Timeout { .. } => DEADLINE_EXCEEDED,
         Refusal::Fault { grpc, .. } => *grpc,

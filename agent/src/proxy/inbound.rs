@@ -301,7 +301,7 @@ impl Proxy {
                 (self.ask(place, service, declared, request, &registered).await, standing)
             }
         };
-        let Rest { weight, followed, app } = told.tell(&outcome);
+        let Rest { weight, followed, ending, app } = told.tell(&outcome);
         drop(told);
         match outcome {
             Ok(Sent::Answered(response)) => {
@@ -312,7 +312,6 @@ impl Proxy {
                 if peer.way != Way::Plain {
                     headers::tell_app_took(&mut response.fields, app);
                 }
-                let ending = self.ending(peer, service, &response);
                 response = response.map(|body| body.followed(followed).ending(ending));
                 standing.iter().for_each(|standing| standing.tell(&mut response.fields));
                 Ok(Answer::Http(response))

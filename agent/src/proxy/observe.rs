@@ -1,5 +1,6 @@
 //! What is counted and logged of each call, at both ends. Labels come from names we own.
 
+mod held;
 mod series;
 
 use std::fmt;
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 use hashbrown::{DefaultHashBuilder, HashTable};
 use mesh_core::access::{Decision, Reason};
-use mesh_core::flow::{Class, Flows, template};
+use mesh_core::flow::{Class, Flows, Verdict, Wire, template};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -19,7 +20,7 @@ use prometheus_client::registry::Registry;
 
 use super::exemplars::{BUCKETS, Exemplars};
 use super::flow::Flow;
-use super::grpc::GrpcMetrics;
+use super::grpc::{self, GrpcMetrics};
 use super::guard::GuardMetrics;
 use super::marks::{Marks, SteeringMetrics};
 use super::pool::LinkMetrics;
@@ -29,6 +30,7 @@ use crate::flows::{Table, Weight};
 use crate::limits::proxy::KNOWN_CALLS_MAX;
 use crate::trace::{Context, TraceId};
 
+pub(super) use held::Held;
 pub(super) use series::{Bounded, Labels, OTHER};
 
 /// Which end of a call counts it.
@@ -254,6 +256,12 @@ pub(super) struct Record<'a> {
     pub(super) trace: Option<TraceId>,
     /// The route that took it, where it was made.
     pub(super) route: Option<&'a dyn fmt::Display>,
+    /// What its flow says, if that was counted when it began.
+    pub(super) passage: Option<(Verdict, Wire)>,
+    /// The status of gRPC that it was refused with.
+    pub(super) grpc: Option<u16>,
+    /// It is only counted now: logs and taps are told by [`Held`].
+    pub(super) is_held: bool,
 }
 
 impl<'a> Record<'a> {
@@ -273,6 +281,9 @@ impl<'a> Record<'a> {
             flow: None,
             trace: None,
             route: None,
+            passage: None,
+            grpc: None,
+            is_held: false,
         }
     }
 }
@@ -420,6 +431,8 @@ impl super::Proxy {
             code: record.code,
             flags,
             common: None,
+            grpc: record.grpc.map(grpc::name_of),
+            passage: record.flow.as_ref().map(Flow::passage).or(record.passage),
             request: record.request,
             template: templated.as_ref().map(|templated| -> &dyn fmt::Display { templated }),
             route: record.route,
@@ -442,8 +455,10 @@ impl super::Proxy {
             (flow.map(|flow| self.known.flow(flow, record.took)), None)
         };
         ended.common = common.as_deref();
-        self.taps.see(&ended);
-        self.access_log.see(&ended);
+        if !record.is_held {
+            self.taps.see(&ended);
+            self.access_log.see(&ended);
+        }
         weight
     }
 
@@ -477,22 +492,4 @@ fn label_of(code: &str) -> &str {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_application_that_makes_up_codes_makes_no_series() {
-        let (mut registry, known) = (Registry::default(), Known::default());
-        let metrics = ProxyMetrics::register(&mut registry);
-        for code in (100..1000).map(|code| code.to_string()) {
-            let call = CallRef { side: "inbound", src: "web", dst: "db", code: &code, flags: "" };
-            let took = (Duration::ZERO, None);
-            let (_, line) = known.request(&metrics, &call, took, || Some(code.as_str().into()));
-            assert_eq!(line.as_deref(), Some(code.as_str()), "logs have it as it came");
-        }
-        let mut page = String::new();
-        prometheus_client::encoding::text::encode(&mut page, &registry).unwrap();
-        let series = page.lines().filter(|line| line.starts_with("mesh_requests_total{"));
-        assert_eq!(series.count(), 65 + 5, "{page}");
-    }
-}
+mod tests;

@@ -42,9 +42,14 @@ impl Taps {
         Looking { taps: Arc::clone(self), tap }
     }
 
+    /// Whether anybody looks.
+    pub(super) fn is_open(&self) -> bool {
+        self.open.load(Ordering::Relaxed)
+    }
+
     /// A call ended.
     pub(super) fn see(&self, ended: &Ended<'_>) {
-        if self.open.load(Ordering::Relaxed) {
+        if self.is_open() {
             self.show(ended);
         }
     }
@@ -97,6 +102,7 @@ fn told(ended: &Ended<'_>) -> TappedCall {
         template: ended.template.map(shown),
         route: ended.route.map(shown),
         code: ended.code.to_owned(),
+        grpc: ended.grpc.map(text),
         upstream: ended.upstream.map(|upstream| shown(&upstream)),
         rule: ended.rule.map(|rule| shown(&rule)),
         flags: ended.flags.map(text),

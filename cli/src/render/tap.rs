@@ -34,7 +34,8 @@ fn called(node: &str, call: &TappedCall) -> String {
     let by = upstream.as_ref().map(|upstream| format!("at {upstream}"));
     let rule = rule.as_ref().map(|rule| format!("by {rule}"));
     let refused = flags.as_ref().zip(why.as_ref()).map(|(flags, why)| format!("{flags}: {why}"));
-    for more in [by, rule, refused].into_iter().flatten() {
+    let grpc = call.grpc.as_ref().map(|grpc| format!("grpc {grpc}"));
+    for more in [grpc, by, rule, refused].into_iter().flatten() {
         line.push_str("  ");
         line.push_str(&more);
     }
@@ -75,6 +76,9 @@ mod tests {
             ..call.clone()
         };
         let line = |told| tapped(&TapLine { node: "db-1".parse().unwrap(), told });
+        let failed = TappedCall { grpc: Some("INTERNAL".to_owned()), ..call.clone() };
+        let text = line(TapTold::Call(Box::new(failed))).unwrap();
+        assert!(text.contains("  grpc INTERNAL  at orders-1"), "{text}");
         let want = "17:01:01Z  db-1          inbound   web -> orders             200         \
             1.5 ms  GET /v2/\u{fffd}[2J  at orders-1  by allow.orders/readers";
         assert_eq!(line(TapTold::Call(Box::new(call))).as_deref(), Some(want));

@@ -2,12 +2,12 @@
 
 use std::borrow::Cow;
 
-use crate::flow::OTHER;
+use crate::flow::{Class, OTHER};
 
 /// One fact about a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Attribute {
-    /// When it ended; for a request, when its answer began.
+    /// When it ended; for a request that is not of gRPC, when its answer began.
     Time,
     /// The host that tells.
     Node,
@@ -25,6 +25,16 @@ pub enum Attribute {
     Status,
     /// The code of a refusal by the mesh.
     Flags,
+    /// The status that ended a call of gRPC, by its name.
+    Grpc,
+    /// The first digit of its status, or that it is a connection.
+    Class,
+    /// Whether it might pass.
+    Verdict,
+    /// How it came.
+    Wire,
+    /// The copy of the service that took it.
+    Instance,
     /// The method of HTTP.
     Method,
     /// The canonical path, without the query.
@@ -89,7 +99,7 @@ pub struct UnknownAttribute {
 
 impl Attribute {
     /// All, in the order in which they are told.
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 26] = [
         Self::Time,
         Self::Node,
         Self::Side,
@@ -99,6 +109,11 @@ impl Attribute {
         Self::Code,
         Self::Status,
         Self::Flags,
+        Self::Grpc,
+        Self::Class,
+        Self::Verdict,
+        Self::Wire,
+        Self::Instance,
         Self::Method,
         Self::Path,
         Self::Template,
@@ -125,6 +140,11 @@ impl Attribute {
             Self::Code => "code",
             Self::Status => "status",
             Self::Flags => "flags",
+            Self::Grpc => "grpc",
+            Self::Class => "class",
+            Self::Verdict => "verdict",
+            Self::Wire => "wire",
+            Self::Instance => "instance",
             Self::Method => "method",
             Self::Path => "path",
             Self::Template => "template",
@@ -153,6 +173,11 @@ impl Attribute {
             | Self::Dst
             | Self::Code
             | Self::Flags
+            | Self::Grpc
+            | Self::Class
+            | Self::Verdict
+            | Self::Wire
+            | Self::Instance
             | Self::Method
             | Self::Path
             | Self::Template
@@ -167,7 +192,16 @@ impl Attribute {
 
     /// Whether it follows from the others, and so is told only to who asks for it.
     pub fn is_derived(self) -> bool {
-        matches!(self, Self::Caller | Self::Status | Self::Template)
+        matches!(
+            self,
+            Self::Caller
+                | Self::Status
+                | Self::Template
+                | Self::Class
+                | Self::Verdict
+                | Self::Wire
+                | Self::Instance
+        )
     }
 
     /// The attribute called `name`.
@@ -202,6 +236,16 @@ pub fn caller(src: &str) -> &'static str {
         _ if src.contains(['.', ':']) => "address",
         _ => "service",
     }
+}
+
+/// The class of an [`Attribute::Code`], as flows have it.
+pub fn class(code: &str) -> &'static str {
+    code.parse().map_or(Class::Connection, Class::of).as_str()
+}
+
+/// The instance that an [`Attribute::Upstream`] names; an address names none.
+pub fn instance(upstream: &str) -> Option<&str> {
+    upstream.rsplit('/').next().filter(|name| !name.is_empty() && !name.contains(':'))
 }
 
 #[cfg(test)]
@@ -256,7 +300,7 @@ mod tests {
         let said = |name: &str| Attribute::named(name).unwrap_err().to_string();
         assert_eq!(said("stauts"), "unknown attribute \"stauts\", expected \"status\"");
         assert_eq!(said("Src"), "unknown attribute \"Src\", expected \"src\"");
-        assert!(said("user_agent").ends_with("expected one of time, node, side, src, caller, dst, code, status, flags, method, path, template, route, why, rule, upstream, trace, marks, took, sent, received"));
+        assert!(said("user_agent").ends_with("expected one of time, node, side, src, caller, dst, code, status, flags, grpc, class, verdict, wire, instance, method, path, template, route, why, rule, upstream, trace, marks, took, sent, received"));
         assert!(said(&"x".repeat(100_000)).len() < 300);
     }
 }

@@ -70,9 +70,17 @@ impl Filter {
         self.0.asked().into_iter().find(|attribute| !told(*attribute))
     }
 
-    /// Calls that the mesh refused, or could not carry.
+    /// Calls that the mesh refused, or could not carry, and those of gRPC that ended by a fault of
+    /// their service.
     pub fn failed() -> Self {
-        Self(Test::Has(Attribute::Flags))
+        let is = |name: &str| {
+            let text = Pattern { text: name.to_owned(), is_prefix: false };
+            Test::Text { of: Attribute::Grpc, is: true, text }
+        };
+        let faults = Test::Or(GRPC_FAULTS.map(is).into());
+        // other calls are asked once, and not for each status
+        let grpc = Test::And(vec![Test::Has(Attribute::Grpc), faults]);
+        Self(Test::Or(vec![Test::Has(Attribute::Flags), grpc]))
     }
 }
 
@@ -226,6 +234,10 @@ fn write_joined(f: &mut fmt::Formatter<'_>, tests: &[Test], word: &str, rank: u8
 fn write_within(f: &mut fmt::Formatter<'_>, test: &Test, rank: u8) -> fmt::Result {
     if test.rank() < rank { write!(f, "({test})") } else { write!(f, "{test}") }
 }
+
+/// Statuses of gRPC for which the service is at fault, and not its caller.
+const GRPC_FAULTS: [&str; 6] =
+    ["UNKNOWN", "DEADLINE_EXCEEDED", "UNIMPLEMENTED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS"];
 
 /// Units of a time that passed, in microseconds, the longest first.
 const UNITS: [(&str, u64); 4] = [("m", 60_000_000), ("s", 1_000_000), ("ms", 1_000), ("us", 1)];

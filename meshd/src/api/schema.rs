@@ -209,7 +209,7 @@ const OBJECTS: &[(&str, &str)] = &[
         "TappedCall",
         "at Millis, side text, src text, dst text, method text?, path text?, template* text?, \
          route* text?, code text, upstream text?, rule text?, flags text?, why text?, trace* text?, \
-         marks* text?, took_us int, sent* int?, received* int?",
+         marks* text?, grpc* text?, took_us int, sent* int?, received* int?",
     ),
     ("WhyQuery", "from WhyCaller, to Name, http* WhyHttp?"),
     ("WhyHttp", "method text, path text, headers [Header]"),

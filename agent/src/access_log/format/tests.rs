@@ -1,5 +1,6 @@
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+use mesh_core::flow::{Verdict, Wire};
 use mesh_core::time::UnixMillis;
 use proptest::prelude::*;
 
@@ -50,6 +51,26 @@ fn lines_look_as_documented() {
     }
     let usual = "inbound web orders GET /v2/items 403 1.500ms denied deny.orders/secret";
     assert_eq!(line(&Format::usual(), &entry), usual);
+}
+
+#[test]
+fn what_is_derived_is_in_templates_alone() {
+    let call = Ended {
+        grpc: Some("INTERNAL"),
+        passage: Some((Verdict::Audited, Wire::Host)),
+        upstream: Some(&"db-1/orders-1"),
+        ..seen("/")
+    };
+    let passed = Ended { code: "done", upstream: Some(&"10.0.0.7:80"), ..seen("/") };
+    let format: Format = "%{grpc} %{class} %{verdict} %{wire} %{instance}".parse().unwrap();
+    for (call, want) in [(call, "INTERNAL 2xx audited host orders-1"), (passed, "- tcp - - -")] {
+        let mut batch = Batch::default();
+        batch.push(UnixMillis(0), &call, Keeps::Derived);
+        assert_eq!(line(&format, &batch), want);
+        let json = line(&Format::Json, &batch);
+        assert_eq!(json.contains("\"grpc\":\"INTERNAL\""), call.grpc.is_some(), "{json}");
+        assert!(!Keeps::DERIVED.iter().any(|one| json.contains(one.as_str())), "{json}");
+    }
 }
 
 #[test]

@@ -8,8 +8,8 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
-use super::super::body::{BodyError, ProxyBody};
-use super::super::observe::{Bounded, Labels, OTHER, Side};
+use super::super::body::BodyError;
+use super::super::observe::{Bounded, Held, Labels, OTHER, Side};
 use super::{CANCELLED, UNAVAILABLE, UNKNOWN, is_answer, name_of, status_in};
 use crate::limits::proxy::KNOWN_CALLS_MAX;
 use crate::message::{Body, Part, Response};
@@ -57,6 +57,8 @@ const STATUSES: usize = 17;
 pub(in crate::proxy) struct Ending {
     of: Arc<Pair>,
     status: u16,
+    /// For logs and taps, if there are any.
+    held: Option<Box<Held>>,
     /// The same call on its callee's side, where that is on this host too.
     within: Option<Box<Self>>,
 }
@@ -72,7 +74,7 @@ impl GrpcMetrics {
 
     /// Has `answer` counted once it ends, if it is one of gRPC.
     pub(in crate::proxy) fn watch(
-        &self, side: Side, (src, dst): (&str, &str), answer: &Response<ProxyBody>,
+        &self, side: Side, (src, dst): (&str, &str), answer: &Response<impl Body>,
     ) -> Option<Ending> {
         if !is_answer(answer) {
             return None;
@@ -80,7 +82,7 @@ impl GrpcMetrics {
         // who leaves before the end cancels the call
         let usual = if answer.body.is_end() { UNKNOWN } else { CANCELLED };
         let status = status_in(&answer.fields).unwrap_or(usual);
-        Some(Ending { of: self.pair(side.as_str(), src, dst), status, within: None })
+        Some(Ending { of: self.pair(side.as_str(), src, dst), status, held: None, within: None })
     }
 
     fn pair(&self, side: &'static str, src: &str, dst: &str) -> Arc<Pair> {
@@ -118,6 +120,12 @@ impl Pair {
 }
 
 impl Ending {
+    /// Has `held` told with its status.
+    pub(in crate::proxy) fn telling(mut self, held: Option<Box<Held>>) -> Self {
+        self.held = held;
+        self
+    }
+
     /// Goes with `other` as well, which ends with this one.
     pub(in crate::proxy) fn with(mut self, other: Option<Self>) -> Self {
         self.within = other.map(Box::new);
@@ -139,6 +147,9 @@ impl Ending {
 
 impl Drop for Ending {
     fn drop(&mut self) {
+        if let Some(held) = &self.held {
+            held.tell(self.of.side, (&self.of.src, &self.of.dst), name_of(self.status));
+        }
         self.of.count(self.status);
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use mesh_core::access::Reason;
+use mesh_core::flow::{self, Verdict};
 use mesh_core::name::ServiceName;
 use tokio::time::Instant;
 
@@ -33,6 +34,8 @@ pub(in crate::proxy) struct Taken {
     dst: ServiceName,
     /// Counts its bytes.
     weight: Option<Arc<Weight>>,
+    /// What its flow says, unless the request that it began with told that.
+    passage: Option<(Verdict, flow::Wire)>,
     _open: OpenGuard,
 }
 
@@ -87,6 +90,7 @@ impl Proxy {
                 let by = (reason.map(Reason::id).unwrap_or_default(), Some(weight));
                 let mut taken = self.taken(Raw::new(app), registered, (peer, service), by);
                 taken.began = began;
+                taken.passage = Some(flow.passage());
                 Ok(taken)
             }
             Err(refusal) => {
@@ -113,7 +117,17 @@ impl Proxy {
     ) -> Taken {
         let (peer, dst) = (Arc::clone(peer), service.clone());
         let open = self.metrics.open(Side::Inbound, &peer.name, service.as_str());
-        Taken { app, registered, began: Instant::now(), rule, peer, dst, weight, _open: open }
+        Taken {
+            app,
+            registered,
+            began: Instant::now(),
+            rule,
+            peer,
+            dst,
+            weight,
+            passage: None,
+            _open: open,
+        }
     }
 
     /// Tells the caller that its exchange left HTTP, and carries what it is from now on: `body` is
@@ -165,6 +179,7 @@ impl Proxy {
             }
             self.observe(&Record {
                 rule: Some(&taken.rule),
+                passage: taken.passage,
                 took: taken.began.elapsed(),
                 bytes: Some(copied).into(),
                 ..Record::new(Side::Inbound, (&taken.peer.name, taken.dst.as_str()), ended.as_str())

@@ -10,13 +10,12 @@ use mesh_core::snapshot::ProxySnapshot;
 use tokio::time::Instant;
 
 use super::super::Proxy;
-use super::super::body::ProxyBody;
 use super::super::connections::Asked;
 use super::super::flow::{Answered, Flow};
 use super::super::followed::{Followed, Hop};
 use super::super::grpc::{self, Ending};
 use super::super::marks::Marks;
-use super::super::observe::{Record, Side};
+use super::super::observe::{Held, Record, Side};
 use super::super::outside::Wire;
 use super::super::peer::{Peer, Way};
 use super::super::refusal::Refusal;
@@ -24,7 +23,7 @@ use crate::access_log::{Sizes, Tell};
 use crate::edge::declared_length;
 use crate::edge::http1::Sent;
 use crate::flows::Weight;
-use crate::message::{Body, Fields, Response};
+use crate::message::{Body, Fields};
 use crate::trace::{Context, SpanId};
 
 /// A request until its answer begins. One that is dropped before has lost its caller, and is told all the same.
@@ -55,6 +54,8 @@ pub(super) struct Rest {
     /// Counts the rest of it, if this side is to.
     pub(super) weight: Option<Arc<Weight>>,
     pub(super) followed: Option<Box<Followed>>,
+    /// Counts and tells an answer of gRPC by its end.
+    pub(super) ending: Option<Ending>,
     /// How much of the time was the application's.
     pub(super) app: Duration,
 }
@@ -84,11 +85,13 @@ impl Told<'_> {
         let now = Instant::now();
         let took = now.saturating_duration_since(self.began);
         let app = now.saturating_duration_since(self.sent);
-        let weight = self.count(outcome, took);
-        Rest { weight, followed: self.follow(outcome, (took, app)), app }
+        let (weight, ending) = self.count(outcome, took);
+        Rest { weight, followed: self.follow(outcome, (took, app)), ending, app }
     }
 
-    fn count(&self, outcome: &Result<Sent<Wire>, Refusal>, took: Duration) -> Option<Arc<Weight>> {
+    fn count(
+        &self, outcome: &Result<Sent<Wire>, Refusal>, took: Duration,
+    ) -> (Option<Arc<Weight>>, Option<Ending>) {
         let Self { proxy, peer, service, asked, .. } = *self;
         let (status, refusal) = match outcome {
             Ok(sent) => (sent.status(), None),
@@ -104,6 +107,8 @@ impl Told<'_> {
         let is_theirs = refusal.is_some_and(is_open) && peer.way != Way::Plain;
         let answer = outcome.as_ref().ok().and_then(Sent::answer);
         let received = answer.and_then(|a| a.body.length().or_else(|| declared_length(&a.fields)));
+        let between = (peer.name.as_str(), service.as_str());
+        let ending = answer.and_then(|a| proxy.metrics.grpc().watch(Side::Inbound, between, a));
         let record = Record {
             request,
             upstream: outcome.is_ok().then_some(self.instance as &dyn Tell),
@@ -113,13 +118,15 @@ impl Told<'_> {
             bytes: Sizes { sent: self.size, received },
             flow: (!self.is_copy && !is_theirs).then(flow),
             trace: Some(self.traced.0.trace),
-            ..Record::new(Side::Inbound, (&peer.name, service.as_str()), status.as_str())
+            grpc: refusal.filter(|_| grpc::is_call(&asked.fields)).map(grpc::status),
+            is_held: ending.is_some(),
+            ..Record::new(Side::Inbound, between, status.as_str())
         };
         let marks = if self.is_copy { Marks::COPY } else { Marks::default() };
         let weight = proxy.observe_marked(&record, marks);
         let Traced(context, span) = self.traced;
         proxy.exemplify(&record, span.map_or(context, |span| context.within(span)));
-        weight
+        (weight, ending.map(|ending| ending.telling(Held::new(proxy, &record, marks))))
     }
 
     /// Follows it to the end of its answer, if somebody may ask about it: its caller's agent tells what
@@ -174,15 +181,5 @@ impl Drop for Told<'_> {
         if !self.is_told {
             drop(self.tell(&Err(Refusal::CallerGone)));
         }
-    }
-}
-
-impl Proxy {
-    /// Has an answer to `peer` counted by its end, if it is one of gRPC.
-    pub(super) fn ending(
-        &self, peer: &Peer, service: &ServiceName, answer: &Response<ProxyBody>,
-    ) -> Option<Ending> {
-        let between = (peer.name.as_str(), service.as_str());
-        self.metrics.grpc().watch(Side::Inbound, between, answer)
     }
 }

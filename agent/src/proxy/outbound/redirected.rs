@@ -217,6 +217,8 @@ fn refuse(proxy: &Proxy, stream: &TcpStream, to: Option<SocketAddr>, why: Stray)
         code: "refused",
         flags: Some(why.as_str()),
         common: None,
+        grpc: None,
+        passage: None,
         request: None,
         template: None,
         route: None,

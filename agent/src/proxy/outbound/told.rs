@@ -11,9 +11,9 @@ use super::super::Proxy;
 use super::super::body::ProxyBody;
 use super::super::flow::Flow;
 use super::super::followed::Followed;
-use super::super::grpc::Ending;
+use super::super::grpc::{self, Ending};
 use super::super::marks::Marks;
-use super::super::observe::{Record, Side};
+use super::super::observe::{Held, Record, Side};
 use super::super::refusal::Refusal;
 use super::exchange::Asked;
 use super::trail::Trail;
@@ -56,6 +56,9 @@ impl Told<'_> {
         let answer = outcome.as_ref().ok();
         let received =
             answer.and_then(|a| a.body.declared().or_else(|| declared_length(&a.fields)));
+        let ending = answer.filter(|_| is_grpc).and_then(|answer| {
+            proxy.metrics.grpc().watch(Side::Outbound, (name_of(source), dst), answer)
+        });
         let record = Record {
             request: Some((
                 trail.method.as_ref().map_or("", Method::as_str),
@@ -68,12 +71,12 @@ impl Told<'_> {
             flow: flow_of(name_of(source), targets, trail, outcome),
             trace: Some(trail.trace.trace),
             route: trail.route.as_ref().map(|route| -> &dyn fmt::Display { route }),
+            grpc: outcome.as_ref().err().filter(|_| is_grpc).map(grpc::status),
+            is_held: ending.is_some(),
             ..Record::new(Side::Outbound, (name_of(source), dst), code.as_str())
         };
         proxy.observe_marked(&record, trail.marks);
-        let ending = answer.filter(|_| is_grpc).and_then(|answer| {
-            proxy.metrics.grpc().watch(Side::Outbound, (record.src, record.dst), answer)
-        });
+        let ending = ending.map(|ending| ending.telling(Held::new(proxy, &record, trail.marks)));
         proxy.exemplify(&record, trail.span.map_or(trail.trace, |span| trail.trace.within(span)));
         let times = (began, record.took);
         let followed = source

@@ -11,6 +11,7 @@ use tokio::task::JoinSet;
 
 use super::http2_calls::{Peers, client, grpc, h2_app};
 use super::limits::{limit, limited};
+use super::paths::take_lines;
 use super::steering::steer;
 use super::world::*;
 
@@ -116,6 +117,31 @@ async fn a_call_within_one_host_counts_on_both_of_its_sides() {
     answer.into_body().collect().await.unwrap();
     for side in ["outbound", "inbound"] {
         until(side, || answers(&world.n1, side, "UNAVAILABLE", 1)).await;
+    }
+    drop(tasks);
+    peers.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_call_has_one_line_on_each_side_with_its_status() {
+    let peers = Peers::new().await;
+    let mut tasks = JoinSet::new();
+    let mut feed = client(peers.to_feed, &mut tasks).await;
+    limited(&peers.world, limit("feed", 1, &[]));
+    let cases = [("/told-grpc/broken", "UNAVAILABLE"), ("/told-grpc/over", "RESOURCE_EXHAUSTED")];
+    for (path, status) in cases {
+        let answer = feed.send_request(grpc(path, Bytes::new())).await.unwrap();
+        answer.into_body().collect().await.unwrap();
+        // a call is counted after its line was left
+        until(status, || {
+            answers(&peers.world.n1, "outbound", status, 1)
+                && answers(&peers.world.n2, "inbound", "UNAVAILABLE", 1)
+        })
+        .await;
+        let lines = take_lines("path", path);
+        let mut told: Vec<_> = lines.iter().map(|line| (&*line["side"], &*line["grpc"])).collect();
+        told.sort_unstable();
+        assert_eq!(told, [("inbound", status), ("outbound", status)], "{lines:?}");
     }
     drop(tasks);
     peers.stop().await;

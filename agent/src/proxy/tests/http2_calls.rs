@@ -101,7 +101,7 @@ async fn echo(request: Request<Incoming>) -> Result<Response<Body>, Infallible> 
         return Ok(response);
     }
     let mut trailers = HeaderMap::new();
-    let status = if parts.uri.path() == "/broken" { "14" } else { "0" };
+    let status = if parts.uri.path().ends_with("/broken") { "14" } else { "0" };
     trailers.insert("grpc-status", HeaderValue::from_static(status));
     let data = BodyStream::new(body)
         .filter_map(|frame| std::future::ready(frame.ok().filter(Frame::is_data).map(Ok)));

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::attribute::{Attribute, Call, Value, caller};
+use crate::attribute::{Attribute, Call, Value, caller, class, instance};
 use crate::filter::Filter;
 use crate::limits::{TAPPED_CALLS_MAX, TAPPED_PATH_BYTES_MAX};
 use crate::name::ServiceName;
@@ -188,7 +188,7 @@ impl TappedCalls {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TappedCall {
-    /// When it ended; for a request, when its answer began.
+    /// When it ended; for a request that is not of gRPC, when its answer began.
     pub at: UnixMillis,
     /// `inbound` or `outbound`.
     pub side: String,
@@ -208,6 +208,9 @@ pub struct TappedCall {
     pub route: Option<String>,
     /// The status, or how a connection ended.
     pub code: String,
+    /// The status that ended a call of gRPC, by its name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grpc: Option<String>,
     /// The instance that took it, if any did.
     pub upstream: Option<String>,
     /// What decided about it, on the host that got it.
@@ -240,8 +243,8 @@ impl TappedCall {
 
     fn is_sound(&self) -> bool {
         let Self { side, src, dst, method, path, template, route, code, upstream, .. } = self;
-        let Self { rule, flags, why, trace, marks, .. } = self;
-        let some = [method, path, template, route, upstream, rule, flags, why, trace, marks];
+        let Self { rule, flags, why, trace, marks, grpc, .. } = self;
+        let some = [method, path, template, route, upstream, rule, flags, why, trace, marks, grpc];
         let all = some.into_iter().flatten().chain([side, src, dst, code]);
         all.into_iter().all(|text| text.len() <= TAPPED_PATH_BYTES_MAX)
     }
@@ -252,6 +255,8 @@ impl Call for TappedCall {
         let text = match attribute {
             // what is not told
             Attribute::Time | Attribute::Node => return None,
+            // only the agent knows, which is who filters
+            Attribute::Verdict | Attribute::Wire => return None,
             Attribute::Status => return self.code.parse().ok().map(Value::Number),
             Attribute::Took => return Some(Value::Number(self.took_us)),
             Attribute::Sent => return self.sent.map(Value::Number),
@@ -262,6 +267,9 @@ impl Call for TappedCall {
             Attribute::Dst => Some(self.dst.as_str()),
             Attribute::Code => Some(self.code.as_str()),
             Attribute::Flags => self.flags.as_deref(),
+            Attribute::Grpc => self.grpc.as_deref(),
+            Attribute::Class => Some(class(&self.code)),
+            Attribute::Instance => self.upstream.as_deref().and_then(instance),
             Attribute::Method => self.method.as_deref(),
             Attribute::Path => self.path.as_deref(),
             Attribute::Template => self.template.as_deref(),

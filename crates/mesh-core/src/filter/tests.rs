@@ -64,7 +64,7 @@ fn filters_match_what_they_say() {
         let found = [filter.matches(&REFUSED), filter.matches(&CONNECTION)];
         assert_eq!(found, want, "{text}");
     }
-    assert_eq!("flags".parse(), Ok(Filter::failed()));
+    assert_eq!(Filter::failed().to_string().parse(), Ok(Filter::failed()));
 }
 
 #[test]

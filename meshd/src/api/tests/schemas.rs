@@ -110,6 +110,7 @@ fn what_agents_tell_fits_its_schemas() {
         route: Some("service.orders/route[0]".to_owned()),
         trace: Some("0af7651916cd43dd8448eb211c80319c".to_owned()),
         marks: Some("retried".to_owned()),
+        grpc: Some("UNAVAILABLE".to_owned()),
         sent: Some(0),
         received: Some(7),
         ..TappedCall::default()
