@@ -236,7 +236,7 @@ fn together(files: &[Found], checked: &mut Checked) {
     if !checked.wrong.is_empty() {
         return;
     }
-    for one in text::check(&checked.policy) {
+    for one in text::check_proposed(&checked.policy) {
         let file = files.iter().find(|file| file.name == one.file);
         checked.wrong.push(match file {
             Some(file) => at_path(one, file),

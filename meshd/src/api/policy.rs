@@ -259,7 +259,7 @@ fn check(state: &MeshState, change: &Change, by: &Principal) -> Result<Diff, Fai
         after.insert(&file.name, file);
     }
     let whole: Vec<PolicyFile> = after.values().map(|file| PolicyFile::clone(file)).collect();
-    refuse(&text::check(&whole))?;
+    refuse(&text::check_proposed(&whole))?;
     let touched = change.files.iter().chain(
         change.remove.iter().chain(names).filter_map(|name| before.get(name.as_str()).copied()),
     );

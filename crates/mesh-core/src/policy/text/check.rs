@@ -19,6 +19,17 @@ use crate::policy::{
 ///
 /// Empty if nothing is wrong; at most [`DIAGNOSTICS_MAX`], in the order of files and lines.
 pub fn check(files: &[PolicyFile]) -> Vec<Diagnostic> {
+    check_by(files, false)
+}
+
+/// [`check()`] of policy that somebody proposes: it also refuses what would have no effect.
+///
+/// Replicas never run this on their log, so it may refuse more without a new feature level.
+pub fn check_proposed(files: &[PolicyFile]) -> Vec<Diagnostic> {
+    check_by(files, true)
+}
+
+fn check_by(files: &[PolicyFile], is_proposed: bool) -> Vec<Diagnostic> {
     let mut checker =
         Checker { found: Vec::new(), services: BTreeMap::new(), externals: BTreeMap::new() };
     checker.files(files);
@@ -31,6 +42,9 @@ pub fn check(files: &[PolicyFile]) -> Vec<Diagnostic> {
                     checker.routes(at, policy);
                     checker.resilience(at, policy);
                     checker.fault(at, policy);
+                    if is_proposed {
+                        checker.host(at, policy);
+                    }
                 }
                 PolicyObject::Rule(rule) => checker.rule(at, rule),
                 PolicyObject::Limit(limit) => checker.limit(at, limit),
@@ -201,6 +215,22 @@ impl<'a> Checker<'a> {
                 let message = "redirect, cors and a respond without grpc mean nothing to clients of \
                                gRPC, expected such as respond = { grpc = 5 }";
                 self.error(file, route.origin.line, message.to_owned());
+            }
+        }
+    }
+
+    /// What is outside of the mesh is asked for by its own name.
+    fn host(&mut self, file: usize, policy: &ServicePolicy) {
+        let name = &policy.service;
+        let Some(at) = self.externals.get(name).copied() else { return };
+        for route in &policy.routes {
+            let stays = route.to.iter().any(|to| to.service.as_ref().is_none_or(|to| to == name));
+            if stays && route.steering.rewrite.as_ref().is_some_and(|to| to.host.is_some()) {
+                let message = format!(
+                    "route has rewrite.host, but external.{name} ({at}) is asked for by the name \
+                     of its first host, expected no rewrite.host"
+                );
+                self.error(file, route.origin.line, message);
             }
         }
     }

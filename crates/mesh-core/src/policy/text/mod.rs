@@ -19,7 +19,7 @@ use super::{PolicyFile, PolicyObject};
 use crate::tomltext::{Keys, Table, Walk, from_bytes};
 
 pub use crate::tomltext::Diagnostic;
-pub use check::check;
+pub use check::{check, check_proposed};
 pub use print::{print, print_route_match};
 pub use resilience::lines as resilience_lines;
 pub use rule::content_name;

@@ -111,6 +111,19 @@ fn what_is_outside_is_no_part_of_the_mesh() {
 }
 
 #[test]
+fn another_host_for_what_is_outside_is_refused_but_not_by_replicas() {
+    let outside = parse("x", "[external.a]\nhosts = [\"a.example:1\"]").unwrap();
+    let route = "[service.a]\nprotocol = \"http\"\n[[service.a.route]]\nto = [{}]\n";
+    let rewritten = parse("y", &format!("{route}rewrite = {{ host = \"b.example\" }}")).unwrap();
+    assert_eq!(check_proposed(&[outside.clone(), parse("y", route).unwrap()]), []);
+    let files = [outside, rewritten];
+    let found = check_proposed(&files)[0].to_string();
+    assert!(found.starts_with("y:3:1: route has rewrite.host, but external.a (x:1)"), "{found}");
+    assert_eq!(check_proposed(&files[1..]), [], "of the mesh");
+    assert_eq!(check(&files), [], "what is in a log applies as it did");
+}
+
+#[test]
 fn routes_go_where_something_is() {
     let a = "[service.a]\nprotocol = \"http\"\n[service.a.subset.v1]\nmeta = { v = \"1\" }\n";
     let to = |to: &str| format!("{a}[[service.a.route]]\nto = [{to}]");
