@@ -3,6 +3,7 @@
 
 mod documented;
 mod rules;
+mod troubled;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -50,10 +51,7 @@ from = ["web"]
 "#;
 const SOON: Duration = Duration::from_secs(40);
 
-/// What panels find none of here: `orders` speaks no gRPC, and while nothing is wrong no alert fires and no
-/// circuit opens.
-const NO_SERIES: [&str; 3] = ["mesh_grpc_answers_total", "ALERTS", "mesh_circuit_open"];
-/// With [`MORE_FILES`] and [`CALLS`] it makes all the others.
+/// With [`MORE_FILES`] and [`CALLS`] it makes the series of panels, but for those of [`troubled`].
 const MORE_POLICY: &str = r#"
 [service.orders.balance]
 by = "round_robin"
@@ -240,6 +238,16 @@ impl Watched {
 
     fn every_panel_shows_something(&self) {
         self.calls_of_every_kind();
+        self.panels_have_series(|query| !troubled::is_needed_by(query));
+        // shares of errors have series once there are some: alerts show those
+        for name in ["mesh:requests:rate5m", "mesh:request_duration_seconds:p99"] {
+            eventually(name, SOON, || (!self.ask(name).is_empty()).then_some(()));
+        }
+        self.usual_calls();
+    }
+
+    /// Each query of dashboards that `is_due` gives a series.
+    fn panels_have_series(&self, is_due: fn(&str) -> bool) {
         let boards =
             Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/prometheus/dashboards");
         let mut panels = 0;
@@ -255,21 +263,17 @@ impl Watched {
                     assert!(!query.contains('$'), "a variable is left in {query}");
                     documented::is_known(&query);
                     // a zero that is always there would hide that nothing else is
-                    let has_none = NO_SERIES.iter().any(|metric| query.contains(metric));
-                    let own = query.strip_suffix(" or vector(0)").filter(|_| !has_none);
-                    let query = own.unwrap_or(&query);
+                    let query = query.strip_suffix(" or vector(0)").unwrap_or(&query);
+                    if !is_due(query) {
+                        continue;
+                    }
                     let what = format!("{name}, {}: {query}", panel["title"]);
                     eventually(&what, SOON, || (!self.ask(query).is_empty()).then_some(()));
                     panels += 1;
                 }
             }
         }
-        // shares of errors have series once there are some: alerts show those
-        for name in ["mesh:requests:rate5m", "mesh:request_duration_seconds:p99"] {
-            eventually(name, SOON, || (!self.ask(name).is_empty()).then_some(()));
-        }
         println!("measured: {panels} queries of dashboards, each with a series");
-        self.usual_calls();
     }
 
     /// What a person may choose from at the top of `board` has what panels are tried with here.
@@ -332,6 +336,7 @@ impl Watched {
         self.orders = None;
         let down = ["MeshInstanceCritical", "MeshServiceDown", "MeshErrorBudgetBurnsFast"];
         self.fires("an instance was killed", &down);
+        troubled::panels_show_it(self);
         let back = self.mesh.agent("back").process.as_ref().unwrap();
         back.signal(Signal::STOP);
         self.fires("an agent hangs", &["MeshAgentDown"]);
