@@ -19,6 +19,8 @@ const BATCH_ORDERS: u16 = 9101;
 const BY_HOST: u16 = 7380;
 /// What the backend listens on.
 const APP: u16 = 8081;
+/// How long a connection is silent if `MESH_TESTS_IDLE_SECONDS` does not say.
+const IDLE_SECONDS: u64 = 4;
 /// What is installed from PyPI.
 const LIBRARY: &str = "websockets==15.0.1";
 
@@ -76,12 +78,14 @@ impl Python {
     fn command(&self, host: &Host, program: &str, what: &str, port: u16) -> Command {
         let mut command = host.command(path(&self.venv.join("bin/python")));
         command.arg(self.folder.join(program)).arg(what).arg(port.to_string());
+        command.arg(idle_seconds().to_string());
         command
     }
 
     /// Has the client do `what` through `port` of `host`.
     fn client(&self, host: &Host, what: &str, port: u16) -> Ran {
-        output(self.command(host, "client.py", what, port), Duration::from_secs(120))
+        let idle = if what == "all" { idle_seconds() } else { 0 };
+        output(self.command(host, "client.py", what, port), Duration::from_secs(120 + idle))
     }
 }
 
@@ -155,6 +159,11 @@ fn open(mesh: &Mesh) -> [i64; 2] {
         let line = text.lines().find(|line| parts.iter().all(|part| line.contains(part)));
         line.map_or(0, |line| line.rsplit(' ').next().unwrap().parse().unwrap())
     })
+}
+
+fn idle_seconds() -> u64 {
+    let given = std::env::var("MESH_TESTS_IDLE_SECONDS").ok();
+    given.map_or(IDLE_SECONDS, |text| text.parse().expect("MESH_TESTS_IDLE_SECONDS"))
 }
 
 fn resident_kib(pid: i32) -> i64 {

@@ -1,4 +1,4 @@
-"""A WebSocket client that tries an application out. Arguments: what to do, the port on this host."""
+"""A WebSocket client that tries an application out. Arguments: what to do, the port on this host, seconds of silence."""
 
 import asyncio
 import hashlib
@@ -13,7 +13,7 @@ SIZES = [1, 125, 126, 4096, 65535, 65536, 65537, 1 << 20, 16 << 20]
 CODES = [1000, 1001, 1011, 4000]
 AT_ONCE = 200
 MANY = 400
-IDLE = 4
+IDLE = int(sys.argv[3])
 
 
 def to(path, **options):
