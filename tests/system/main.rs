@@ -19,6 +19,7 @@ mod drain;
 mod durability;
 mod exposed;
 mod faults;
+mod floods;
 mod flows;
 mod handshakes;
 mod history;

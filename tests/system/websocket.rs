@@ -166,7 +166,7 @@ fn idle_seconds() -> u64 {
     given.map_or(IDLE_SECONDS, |text| text.parse().expect("MESH_TESTS_IDLE_SECONDS"))
 }
 
-fn resident_kib(pid: i32) -> i64 {
+pub(crate) fn resident_kib(pid: i32) -> i64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
     line.trim().trim_end_matches(" kB").parse().unwrap()
