@@ -6,6 +6,7 @@
 //! twice, so that what two runs of one system differ by is known. Times are never judged.
 
 mod etcd;
+mod lines;
 mod load;
 mod ours;
 

@@ -15,6 +15,9 @@ pub(crate) mod testing;
 mod trailers;
 
 use std::future::Future;
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll};
 
 use http::StatusCode;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -66,6 +69,18 @@ pub trait Transport: AsyncRead + AsyncWrite + Send + Unpin + 'static {
     /// Makes the close that follows a reset: an orderly one would tell the other side that it has
     /// seen all there is.
     fn abort(&self) {}
+}
+
+/// Writes of `slices`. One alone leaves by send(2), which spares what writev(2) does for any file.
+pub(crate) fn poll_write_slices<W: AsyncWrite + Unpin + ?Sized>(
+    to: &mut W, cx: &mut Context<'_>, slices: &[IoSlice<'_>],
+) -> Poll<io::Result<usize>> {
+    match slices {
+        [first, rest @ ..] if rest.iter().all(|slice| slice.is_empty()) => {
+            Pin::new(to).poll_write(cx, first)
+        }
+        _ => Pin::new(to).poll_write_vectored(cx, slices),
+    }
 }
 
 #[cfg(test)]

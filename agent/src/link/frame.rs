@@ -59,10 +59,9 @@ pub(super) const END: u8 = 0x01;
 /// Appends a frame header. The payload's length was checked by whoever made it.
 pub(super) fn put_header(out: &mut BytesMut, kind: u8, end: bool, stream: u32, len: usize) {
     debug_assert!(len <= usize::from(u16::MAX), "payloads are bounded by the settings");
-    out.put_u16(u16::try_from(len).unwrap_or(u16::MAX));
-    out.put_u8(kind);
-    out.put_u8(if end { END } else { 0 });
-    out.put_u32(stream);
+    let [high, low] = u16::try_from(len).unwrap_or(u16::MAX).to_be_bytes();
+    let [a, b, c, d] = stream.to_be_bytes();
+    out.extend_from_slice(&[high, low, kind, if end { END } else { 0 }, a, b, c, d]);
 }
 
 /// Appends a frame with the payload that `payload` appends; nothing if that fails.

@@ -158,7 +158,7 @@ pub(super) const LINGER_BYTES_MAX: usize = 8 << 20;
 pub(super) const LINGER_READ_LEAST: usize = 4 << 10;
 
 /// Bytes that are sealed for one write of the socket.
-pub(super) const BATCH_SIZE: usize = 256 << 10;
+pub(super) const BATCH_SIZE: usize = 160 << 10;
 
 /// Room for them as records, and for one read.
 pub(super) const TLS_BUFFER_SIZE: usize = BATCH_SIZE + (1 << 10);

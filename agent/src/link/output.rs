@@ -48,7 +48,8 @@ impl Output for Slices {
     }
 
     fn give(&mut self, data: Bytes) {
-        let before = self.tail.split().freeze();
+        // a split allocates, also where there is nothing to split off
+        let before = if self.tail.is_empty() { Bytes::new() } else { self.tail.split().freeze() };
         self.len += before.len() + data.len();
         self.parts.extend([before, data].into_iter().filter(|part| !part.is_empty()));
     }

@@ -32,6 +32,8 @@ pub mod name {
 pub struct Fields {
     block: Vec<u8>,
     count: u16,
+    /// A bit for each length that a name has: most names that are looked for are not there.
+    lengths: u32,
 }
 
 /// Who called, from where, in which trace and for which host: about this much.
@@ -54,12 +56,12 @@ pub enum FieldError {
 impl Fields {
     /// None.
     pub const fn new() -> Self {
-        Self { block: Vec::new(), count: 0 }
+        Self { block: Vec::new(), count: 0, lengths: 0 }
     }
 
     /// None, with room for `bytes` of names and values with their lengths.
     pub fn with_capacity(bytes: usize) -> Self {
-        Self { block: Vec::with_capacity(bytes), count: 0 }
+        Self { block: Vec::with_capacity(bytes), count: 0, lengths: 0 }
     }
 
     /// The `count` fields that `block` holds in the form above, which the caller has checked; with room
@@ -67,7 +69,8 @@ impl Fields {
     pub(crate) fn from_block(block: &[u8], count: u16) -> Self {
         let mut own = Vec::with_capacity(block.len() + ADDED_BYTES);
         own.extend_from_slice(block);
-        Self { block: own, count }
+        let lengths = Iter(block).fold(0, |lengths, (name, _)| lengths | bit_of(name));
+        Self { block: own, count, lengths }
     }
 
     /// Them all in the form above.
@@ -95,6 +98,7 @@ impl Fields {
         let name_len = name_len.ok_or(FieldError::Name)?;
         let value_len = u16::try_from(value.len()).map_err(|_| FieldError::Value)?;
         self.count = self.count.checked_add(1).ok_or(FieldError::Count)?;
+        self.lengths |= bit_of(name);
         self.block.reserve(name.len() + value.len() + 3);
         self.block.push(name_len);
         let begin = self.block.len();
@@ -110,7 +114,9 @@ impl Fields {
     /// Makes `value` the only one of `name`. For names and values of our own, which are short.
     pub fn set(&mut self, name: &'static str, value: &[u8]) {
         let (mut from, mut place, mut count) = (0, 0..0, 0);
-        while let Some((found, old, rest)) = self.block.get(from..).and_then(split) {
+        while self.may_have(name)
+            && let Some((found, old, rest)) = self.block.get(from..).and_then(split)
+        {
             from = self.block.len() - rest.len();
             if found == name.as_bytes() {
                 count += 1;
@@ -131,25 +137,29 @@ impl Fields {
 
     /// [`Self::set`] to a number.
     pub fn set_number(&mut self, name: &'static str, number: u64) {
-        self.set(name, number.to_string().as_bytes());
+        self.set(name, itoa::Buffer::new().format(number).as_bytes());
     }
 
     /// The first value of `name`, which is in lower case.
+    #[inline]
     pub fn get(&self, name: &str) -> Option<&[u8]> {
-        self.iter().find(|(found, _)| *found == name.as_bytes()).map(|(_, value)| value)
+        self.among(name).find(|(found, _)| *found == name.as_bytes()).map(|(_, value)| value)
     }
 
     /// The values of `name`, which is in lower case, in their order.
+    #[inline]
     pub fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a [u8]> + 'a {
-        self.iter().filter(move |(found, _)| *found == name.as_bytes()).map(|(_, value)| value)
+        self.among(name).filter(move |(found, _)| *found == name.as_bytes()).map(|(_, value)| value)
     }
 
     /// Whether there is a field of this `name`, which is in lower case.
+    #[inline]
     pub fn contains(&self, name: &str) -> bool {
         self.get(name).is_some()
     }
 
     /// Takes all fields of `name` away.
+    #[inline]
     pub fn remove(&mut self, name: &str) {
         if self.contains(name) {
             self.retain(|found, _| found != name.as_bytes());
@@ -159,11 +169,13 @@ impl Fields {
     /// Keeps the fields that `keep` is true of.
     pub fn retain(&mut self, mut keep: impl FnMut(&[u8], &[u8]) -> bool) {
         let (mut from, mut to, mut kept) = (0, 0, 0);
+        self.lengths = 0;
         while let Some(rest) = self.block.get(from..)
             && let Some((name, value, _)) = split(rest)
         {
             let len = name.len() + value.len() + 3;
             if keep(name, value) {
+                self.lengths |= bit_of(name);
                 if from != to {
                     self.block.copy_within(from..from + len, to);
                 }
@@ -186,6 +198,23 @@ impl Fields {
     pub fn iter(&self) -> Iter<'_> {
         Iter(&self.block)
     }
+
+    /// All of them, or none if `name` is surely not among them.
+    #[inline]
+    fn among(&self, name: &str) -> Iter<'_> {
+        Iter(if self.may_have(name) { &self.block } else { &[] })
+    }
+
+    #[inline]
+    fn may_have(&self, name: &str) -> bool {
+        self.lengths & bit_of(name.as_bytes()) != 0
+    }
+}
+
+/// Which bit stands for names as long as `name`.
+#[inline]
+fn bit_of(name: &[u8]) -> u32 {
+    1 << (name.len() % 32)
 }
 
 /// See [`Fields::iter`].

@@ -124,7 +124,7 @@ pub(super) enum BodyError {
 impl ProxyBody {
     /// A body from a local caller.
     pub(super) fn caller(body: RecvBody) -> Self {
-        Self::new(Origin::Caller(body))
+        if body.is_end() { Self::empty() } else { Self::new(Origin::Caller(body)) }
     }
 
     /// A body from a local application.
@@ -136,6 +136,12 @@ impl ProxyBody {
     pub(super) fn link(body: LinkBody, fields: &Fields) -> Self {
         let left = edge::declared_length(fields);
         Self::new(Origin::Link(Declared { body, left }))
+    }
+
+    /// The same of a request, of which most have none.
+    pub(super) fn requested(body: LinkBody, fields: &Fields) -> Self {
+        let bytes = Origin::Link(Declared { body, left: edge::declared_length(fields) });
+        if bytes.is_end() { Self::empty() } else { Self::new(bytes) }
     }
 
     /// A body of these bytes.

@@ -80,20 +80,21 @@ impl Proxy {
         let Open::Http(head) = open else { return };
         // who asks for another protocol sends no body: what comes is of that protocol, or nothing
         let (body, switched) = if head.upgrade.is_empty() {
-            (ProxyBody::link(body, &head.fields), None)
+            (ProxyBody::requested(body, &head.fields), None)
         } else {
             (ProxyBody::empty(), Some(body))
         };
-        let answering = async {
-            let (target, request) = match request_of(head, body) {
-                Ok(both) => both,
-                Err(refusal) => return Ok(Answer::Http(refusal.response())),
-            };
-            self.answer(peer, service, &target, request).await
-        };
-        let answer = tokio::select! {
-            answer = answering => answer,
-            _ = responder.cancelled() => return,
+        let answer = match request_of(head, body) {
+            Err(refusal) => Ok(Answer::Http(refusal.response())),
+            Ok((target, request)) => {
+                // pinned first: `select!` would copy all of its state
+                let answering = pin!(self.answer(peer, service, &target, request));
+                tokio::select! {
+                    biased;
+                    _ = responder.cancelled() => return,
+                    answer = answering => answer,
+                }
+            }
         };
         match answer {
             Ok(Answer::Http(response)) => respond(responder, response).await,
@@ -229,9 +230,7 @@ impl Proxy {
                 Protocol::Tcp | Protocol::Http => self.apps.send(instance.address, request).await,
                 Protocol::Http2 | Protocol::Grpc => {
                     grpc::take_trailers(&mut request.fields);
-                    // boxed, for other calls need not carry its state
-                    let sent = Box::pin(self.h2_apps.send(instance.address, request)).await;
-                    sent.map(Sent::Answered)
+                    self.h2_apps.send(instance.address, request).await.map(Sent::Answered)
                 }
             };
             sent.map_err(|why| refused(&why))
@@ -278,8 +277,9 @@ async fn while_allowed<T>(
     asking: Pin<&mut impl Future<Output = Result<T, Refusal>>>,
 ) -> Result<T, Refusal> {
     let answer = tokio::select! {
-        answer = timeout(TAKEN_IDLE, asking) => answer,
+        biased;
         () = registered.close.closed() => return Err(Refusal::Withdrawn(service.to_string())),
+        answer = timeout(TAKEN_IDLE, asking) => answer,
     };
     let ms = u64::try_from(TAKEN_IDLE.as_millis()).unwrap_or(u64::MAX);
     answer.map_err(|_| Refusal::Timeout { what: "the application".to_owned(), ms })?

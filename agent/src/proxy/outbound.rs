@@ -232,8 +232,8 @@ struct Local {
 impl Service for Local {
     type Body = ProxyBody;
 
-    async fn call(&self, request: Request<RecvBody>) -> Response<ProxyBody> {
-        exchange::serve(&self.proxy, &self.source, &self.targets, request).await
+    fn call(&self, request: Request<RecvBody>) -> impl Future<Output = Response<ProxyBody>> + Send {
+        exchange::serve(&self.proxy, &self.source, &self.targets, request)
     }
 
     fn refuse(&self, reject: &Reject) -> Response<ProxyBody> {

@@ -250,7 +250,8 @@ impl AuditEntry {
     /// that nothing can move from one to the next.
     fn computed(&self) -> KeyHash {
         let Self { number, at, revision, by, request, what, target, before, after, .. } = self;
-        let mut bytes = b"mesh audit 1".to_vec();
+        let mut bytes = Vec::with_capacity(256 + before.len() + after.len());
+        bytes.extend_from_slice(b"mesh audit 1");
         bytes.extend_from_slice(&self.previous.0);
         for count in [*number, at.0, revision.epoch, revision.index] {
             bytes.extend_from_slice(&count.to_be_bytes());

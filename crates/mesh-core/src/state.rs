@@ -19,6 +19,7 @@ mod trust;
 
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::audit::AuditLog;
@@ -192,6 +193,21 @@ impl MeshState {
             .iter()
             .filter_map(move |(_, entry)| entry.instances.get(node))
             .flat_map(|of_node| of_node.iter().map(|(_, instance)| instance))
+    }
+
+    /// Those of them that have one of `ids`: a host may have a thousand, and mostly one is asked for.
+    pub fn instances_named<'a>(
+        &'a self, node: &NodeName, ids: &BTreeSet<&InstanceId>,
+    ) -> Vec<&'a Arc<Instance>> {
+        let mut found = Vec::new();
+        for here in self.services.values().filter_map(|entry| entry.instances.get(node)) {
+            if ids.len() < here.len() {
+                found.extend(ids.iter().filter_map(|id| here.get(*id)));
+            } else {
+                found.extend(here.values().filter(|known| ids.contains(&known.spec.id)));
+            }
+        }
+        found
     }
 
     /// What everyone verifies against; `None` before `mesh init`.

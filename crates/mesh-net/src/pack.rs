@@ -27,6 +27,18 @@ pub fn to_vec<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, PackError> {
     rmp_serde::to_vec_named(value).map_err(PackError::Write)
 }
 
+/// [`to_vec`] in place of what `buffer` holds, for who writes many.
+///
+/// # Errors
+/// As [`to_vec`].
+pub fn to_buffer<'a, T: Serialize + ?Sized>(
+    buffer: &'a mut Vec<u8>, value: &T,
+) -> Result<&'a [u8], PackError> {
+    buffer.clear();
+    rmp_serde::encode::write_named(buffer, value).map_err(PackError::Write)?;
+    Ok(buffer)
+}
+
 /// Reads one value that takes up all of `bytes`.
 ///
 /// # Errors

@@ -80,11 +80,12 @@ fn check_room(state: &MeshState, sync: &SyncInstances1) -> Result<(), Failure> {
         return Ok(());
     }
     let changed: BTreeSet<&InstanceId> = upsert.iter().map(|spec| &spec.id).chain(remove).collect();
-    let kept = state.instances_on(node).map(|instance| &instance.spec);
-    let mut found = 0;
-    for spec in kept.filter(|spec| !changed.contains(&spec.id)).chain(upsert) {
-        found += pack::to_vec(spec).map_err(|error| Failure::internal(&error))?.len();
+    let replaced = state.instances_named(node, &changed);
+    let (gone, new) = (bytes(replaced.iter().map(|instance| &instance.spec))?, bytes(upsert)?);
+    if new <= gone {
+        return Ok(());
     }
+    let found = bytes(state.instances_on(node).map(|instance| &instance.spec))? - gone + new;
     if found <= NODE_BYTES_MAX {
         return Ok(());
     }
@@ -93,6 +94,13 @@ fn check_room(state: &MeshState, sync: &SyncInstances1) -> Result<(), Failure> {
          them less `meta`, or host fewer there"
     );
     Err(Failure::new(Kind::TooLarge, "too_large", text))
+}
+
+/// What `specs` take up of the state.
+fn bytes<'a>(specs: impl IntoIterator<Item = &'a InstanceSpec>) -> Result<usize, Failure> {
+    let mut buffer = Vec::with_capacity(1 << 10);
+    let each = specs.into_iter().map(|spec| pack::to_buffer(&mut buffer, spec).map(<[u8]>::len));
+    each.sum::<Result<_, _>>().map_err(|error| Failure::internal(&error))
 }
 
 pub(super) async fn set_address(call: &Call) -> Result<Answer, Failure> {

@@ -26,13 +26,13 @@ impl Fold {
 
     /// From `before`, of which this is, to `after`.
     pub(crate) fn advance(&mut self, before: &MeshState, after: &MeshState) {
-        after.changes(before, self);
+        after.changes(before, &mut Folding { fold: self, buffer: Vec::with_capacity(BUFFER_SIZE) });
     }
 
     /// The hash of `state`, of which this is.
     pub(crate) fn hash(&self, state: &MeshState) -> [u8; 32] {
         let lanes: Vec<u8> = self.0.iter().flat_map(|lane| lane.to_be_bytes()).collect();
-        codec::sha256(&[&encoded(&state.husk()), &lanes])
+        codec::sha256(&[encoded(&mut Vec::with_capacity(BUFFER_SIZE), &state.husk()), &lanes])
     }
 
     fn add(&mut self, hash: [u8; 32], sign: fn(u64, u64) -> u64) {
@@ -43,26 +43,35 @@ impl Fold {
     }
 }
 
-impl Changes for Fold {
+/// A fold that takes changes in, with room to write each object.
+struct Folding<'a> {
+    fold: &'a mut Fold,
+    buffer: Vec<u8>,
+}
+
+/// Most objects fit.
+const BUFFER_SIZE: usize = 1 << 10;
+
+impl Changes for Folding<'_> {
     fn object<K: Serialize, V: Serialize>(
         &mut self, map: &'static str, key: K, before: Option<V>, after: Option<V>,
     ) {
-        let hash = |value: &V| codec::sha256(&[&encoded(&(map, &key, value))]);
+        let mut hash = |value: &V| codec::sha256(&[encoded(&mut self.buffer, &(map, &key, value))]);
         if let Some(before) = &before {
-            self.add(hash(before), u64::wrapping_sub);
+            self.fold.add(hash(before), u64::wrapping_sub);
         }
         if let Some(after) = &after {
-            self.add(hash(after), u64::wrapping_add);
+            self.fold.add(hash(after), u64::wrapping_add);
         }
     }
 }
 
 #[expect(clippy::expect_used, reason = "what commands bring into the state was serialised there")]
-fn encoded(value: &impl Serialize) -> Vec<u8> {
-    codec::encode(value).expect("a state serialises")
+fn encoded<'a>(buffer: &'a mut Vec<u8>, value: &impl Serialize) -> &'a [u8] {
+    mesh_net::pack::to_buffer(buffer, value).expect("a state serialises")
 }
 
-/// The hashes after the last entries applied, to compare with those of servers that are a little
+/// The hashes of the states that were in force last, to compare with those of servers that are a little
 /// ahead or behind.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Hashes(VecDeque<(u64, [u8; 32])>);
@@ -77,11 +86,6 @@ impl Hashes {
             self.0.pop_front();
         }
         self.0.push_back((index, hash));
-    }
-
-    /// The newest.
-    pub(crate) fn last(&self) -> Option<(u64, [u8; 32])> {
-        self.0.back().copied()
     }
 
     /// The hash after the entry `index`, if it is known.

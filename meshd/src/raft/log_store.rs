@@ -3,7 +3,7 @@
 //! State kind: *ground*. Keeps nothing of its own: entries, votes and log ids are encoded here
 //! (MessagePack with field names) and live in [`Wal`].
 
-use std::fmt::Debug;
+use std::fmt::{Debug, Display};
 use std::io;
 use std::ops::RangeBounds;
 
@@ -147,10 +147,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 }
 
 fn encode(value: &impl Serialize) -> io::Result<Bytes> {
-    let mut bytes = rmp_serde::to_vec_named(value).map_err(io::Error::other)?;
-    // it is kept for long, and was grown by doubling
-    bytes.shrink_to_fit();
-    Ok(Bytes::from(bytes))
+    let mut buffer = Vec::with_capacity(1 << 10);
+    // copied, for it is kept for long
+    mesh_net::pack::to_buffer(&mut buffer, value)
+        .map(Bytes::copy_from_slice)
+        .map_err(io::Error::other)
 }
 
 fn encode_mark(log_id: &LogIdOf<TypeConfig>) -> io::Result<Mark> {
@@ -163,7 +164,7 @@ fn decode_mark(what: &str, mark: &Mark) -> io::Result<LogIdOf<TypeConfig>> {
 }
 
 fn decode_entry(index: u64, body: &[u8]) -> io::Result<EntryOf<TypeConfig>> {
-    let entry: EntryOf<TypeConfig> = decode(&format!("entry {index}"), body)?;
+    let entry: EntryOf<TypeConfig> = decode(format_args!("entry {index}"), body)?;
     same_index(index, entry.index()).map(|()| entry)
 }
 
@@ -176,7 +177,7 @@ fn same_index(expected: u64, found: u64) -> io::Result<()> {
 }
 
 /// The bytes passed their checksum, so a failure here means another release wrote them.
-fn decode<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> io::Result<T> {
+fn decode<T: DeserializeOwned>(what: impl Display, bytes: &[u8]) -> io::Result<T> {
     rmp_serde::from_slice(bytes).map_err(|error| {
         let text = format!("{what} in the log cannot be decoded by this release: {error}");
         io::Error::new(io::ErrorKind::InvalidData, text)

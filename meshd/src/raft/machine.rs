@@ -1,7 +1,7 @@
 //! The state machine: folds committed commands into [`MeshState`] and publishes it.
 //!
 //! State kind: *replicated*. In memory; on disk as checkpoints, from which a restart folds the log
-//! on. Beside it, per entry, the state's hash, which tells whether servers hold the same.
+//! on. Beside each state that is published its hash, which tells whether servers hold the same.
 
 use std::fmt;
 use std::io;
@@ -81,24 +81,16 @@ impl Published {
         self.checkpoint_bytes.load(Ordering::Relaxed)
     }
 
-    /// The hashes of the state after the last entries, each for the index of its entry.
+    /// The hashes of the states that were in force last, each for the index of its last entry.
     pub(crate) fn hashes(&self) -> MutexGuard<'_, Hashes> {
         self.hashes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// `hashes` are those after each new entry; none leaves what is known.
-    fn publish(&self, state: &Arc<MeshState>, hashes: &[(u64, [u8; 32])]) {
-        let mut kept = self.hashes();
-        hashes.iter().for_each(|(index, hash)| kept.push(*index, *hash));
-        let last = kept.last();
-        drop(kept);
-        if let Some((index, hash)) = last {
-            let state = Arc::clone(state);
-            self.in_force.store(Arc::new(InForce { state, index, hash }));
-        }
-        self.revision.send_if_modified(|revision| {
-            std::mem::replace(revision, state.revision) != state.revision
-        });
+    fn publish(&self, in_force: InForce) {
+        let now = in_force.state.revision;
+        self.hashes().push(in_force.index, in_force.hash);
+        self.in_force.store(Arc::new(in_force));
+        self.revision.send_if_modified(|revision| std::mem::replace(revision, now) != now);
     }
 }
 
@@ -181,6 +173,12 @@ impl Machine {
         Arc::clone(&self.published)
     }
 
+    fn publish(&self) {
+        let index = self.last_applied.map_or(0, |last| last.index);
+        let (state, hash) = (Arc::clone(&self.state), self.fold.hash(&self.state));
+        self.published.publish(InForce { state, index, hash });
+    }
+
     /// Ends the server for what this release does not speak.
     fn check_level(&self, found: u32, what: &dyn fmt::Display) -> io::Result<()> {
         LevelUnknown::check(self.level, found, what).map_err(|error| {
@@ -204,18 +202,16 @@ impl RaftStateMachine<TypeConfig> for Machine {
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
         let mut next = MeshState::clone(&self.state);
-        let (mut answers, mut hashes) = (Vec::new(), Vec::new());
+        let mut answers = Vec::new();
         while let Some((entry, responder)) = entries.try_next().await? {
             let index = entry.log_id.index;
             let outcome = match &entry.payload {
                 EntryPayload::Normal(Request(command)) => {
                     let what = format_args!("entry {index} of the log");
                     self.check_level(command.kind.level(), &what)?;
-                    let before = next.clone();
                     let outcome = next.apply(index, command);
                     let what = format_args!("the state after entry {index}");
                     self.check_level(next.feature_level, &what)?;
-                    self.fold.advance(&before, &next);
                     outcome
                 }
                 EntryPayload::Blank => Outcome::Done(next.revision),
@@ -225,11 +221,13 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 }
             };
             self.last_applied = Some(entry.log_id);
-            hashes.push((index, self.fold.hash(&next)));
             answers.extend(responder.map(|responder| (responder, outcome)));
         }
+        // Once for the batch: nobody sees a state in between. Followers end theirs where the leader
+        // has committed, as it does itself, and so have hashes to compare.
+        self.fold.advance(&self.state, &next);
         self.state = Arc::new(next);
-        self.published.publish(&self.state, &hashes);
+        self.publish();
         for (responder, outcome) in answers {
             responder.send(outcome);
         }
@@ -254,8 +252,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         self.last_applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         (self.state, self.fold) = (state, fold);
-        let hash = meta.last_log_id.map(|last| (last.index, fold.hash(&self.state)));
-        self.published.publish(&self.state, hash.as_slice());
+        self.publish();
         Ok(())
     }
 

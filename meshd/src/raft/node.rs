@@ -186,7 +186,7 @@ impl Node {
         self.cluster.published.in_force()
     }
 
-    /// The hash of the state after the entry `index`, if that was not long ago.
+    /// The hash of the state after the entry `index`, if that was in force not long ago.
     pub fn hash_at(&self, index: u64) -> Option<[u8; 32]> {
         self.cluster.published.hashes().at(index)
     }

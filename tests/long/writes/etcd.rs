@@ -1,20 +1,14 @@
 //! etcd: a cluster of its own processes, and puts over gRPC.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use http_body_util::{BodyExt, Full};
-use hyper::Request;
-use hyper::client::conn::http2::{SendRequest, handshake};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper::{Request, Uri};
 use serde_json::Value;
-use tokio::net::TcpStream;
-use tokio::task::JoinSet;
 
 use super::VALUE_BYTES;
-use super::load::{Writer, turn, value};
+use super::lines::{Lines, dial};
+use super::load::{Writer, value};
 use crate::eventually;
 use crate::net::Host;
 use crate::process::{Process, output};
@@ -76,44 +70,26 @@ fn leader_of(status: &str) -> Option<String> {
     status.as_array()?.iter().find(leads)?["Endpoint"].as_str().map(str::to_owned)
 }
 
-type Connection = SendRequest<Full<Bytes>>;
-
 /// Connections to one member.
 #[derive(Clone)]
-pub(super) struct Client {
-    address: Arc<str>,
-    connections: Arc<[Connection]>,
-    /// What drives them, until the last client is dropped.
-    _drivers: Arc<JoinSet<()>>,
-}
+pub(super) struct Client(Uri, Lines);
 
 impl Client {
     pub(super) async fn connect(address: &str, connections: usize) -> Self {
-        let mut drivers = JoinSet::new();
-        let mut open = Vec::new();
+        let mut streams = Vec::new();
         for _ in 0..connections {
-            let stream = TcpStream::connect(address).await.expect("etcd's port");
-            stream.set_nodelay(true).expect("a socket");
-            let made = handshake(TokioExecutor::new(), TokioIo::new(stream)).await;
-            let (sender, connection) = made.expect("HTTP/2");
-            drivers.spawn(async move { drop(connection.await) });
-            open.push(sender);
+            streams.push(dial(address).await);
         }
-        Self { address: address.into(), connections: open.into(), _drivers: Arc::new(drivers) }
+        let uri = format!("http://{address}/etcdserverpb.KV/Put").parse().expect("a URI");
+        Self(uri, Lines::over(streams).await)
     }
 }
 
 impl Writer for Client {
     async fn write(&self, client: usize, count: usize) -> Result<(), String> {
         let body = put(&format!("key-{client}"), &value(client, count, VALUE_BYTES));
-        let request = Request::post(format!("http://{}/etcdserverpb.KV/Put", self.address))
-            .header("content-type", "application/grpc")
-            .header("te", "trailers")
-            .body(Full::new(Bytes::from(body)))
-            .map_err(|why| why.to_string())?;
-        let mut connection = turn(&self.connections, client, count).clone();
-        let answer = connection.send_request(request).await.map_err(|why| why.to_string())?;
-        let body = answer.into_body().collect().await.map_err(|why| why.to_string())?;
+        let head = Request::post(&self.0).header("content-type", "application/grpc");
+        let body = self.1.send((client, count), head.header("te", "trailers"), body).await?;
         match body.trailers().and_then(|trailers| trailers.get("grpc-status")) {
             Some(status) if status == "0" => Ok(()),
             status => Err(format!("grpc-status {status:?}")),

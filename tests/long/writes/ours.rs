@@ -2,27 +2,30 @@
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
-use std::sync::Arc;
 
+use hyper::{Request, Uri};
 use mesh_core::api::{EnrolRequest, SyncRequest};
 use mesh_core::catalog::{Health, InstanceSpec};
 use mesh_core::name::NodeName;
 use mesh_core::trust::Bundle;
-use mesh_net::client::{Client, ClientBuilder, Trust};
+use mesh_net::client::{ClientBuilder, Trust};
 use mesh_net::csr;
-use mesh_net::telemetry::Chain;
-use mesh_net::tls::{Svid, SvidSource, TrustStore, roots_from_pem};
+use mesh_net::tls::{Expected, Svid, SvidSource, TrustStore, client_config, roots_from_pem};
 use mesh_net::token::JoinToken;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 
 use super::VALUE_BYTES;
-use super::load::{Writer, turn, value};
+use super::lines::{Lines, dial};
+use super::load::{Writer, value};
 
 /// What the nodes may host.
 pub(super) const SERVICE: &str = "written";
 
 /// The nodes that write.
 #[derive(Clone)]
-pub(super) struct Ours(Arc<[Client]>);
+pub(super) struct Ours(Uri, Lines);
 
 impl Ours {
     /// Enrols a node by each of `tokens`.
@@ -31,7 +34,8 @@ impl Ours {
         for (at, token) in tokens.iter().enumerate() {
             nodes.push(enrol(server, &format!("w-{at}"), token).await);
         }
-        Self(nodes.into())
+        let uri = format!("https://{server}/v1/node/instances").parse().expect("a URI");
+        Self(uri, Lines::over(nodes).await)
     }
 }
 
@@ -43,8 +47,9 @@ impl Writer for Ours {
             ..instance(client)
         };
         let request = SyncRequest { upsert: vec![spec], remove: Vec::new() };
-        let written = turn(&self.0, client, count).sync_instances(&request).await;
-        written.map(drop).map_err(|why| Chain(&why).to_string())
+        let body = serde_json::to_vec(&request).map_err(|why| why.to_string())?;
+        let head = Request::put(&self.0).header("content-type", "application/json");
+        self.1.send((client, count), head, body).await.map(drop)
     }
 }
 
@@ -61,12 +66,12 @@ fn instance(client: usize) -> InstanceSpec {
     }
 }
 
-async fn enrol(server: &str, node: &str, token: &str) -> Client {
+async fn enrol(server: &str, node: &str, token: &str) -> TlsStream<TcpStream> {
     let servers = vec![server.to_owned()];
     let node: NodeName = node.parse().expect("a node's name");
     let token = JoinToken::from_str(token).expect("a token");
     let (key, csr_pem) = csr::generate().expect("a key");
-    let pinned = ClientBuilder::new(servers.clone()).trust(Trust::Pin(token.ca)).build();
+    let pinned = ClientBuilder::new(servers).trust(Trust::Pin(token.ca)).build();
     let secret = token.secret_hex().to_string();
     let (address, port) = ([127, 0, 0, 1].into(), 7443);
     let request = EnrolRequest { token: token.id.clone(), secret, node, address, port, csr_pem };
@@ -77,9 +82,8 @@ async fn enrol(server: &str, node: &str, token: &str) -> Client {
         revoked: Vec::new(),
     };
     let svid = Svid::from_pem(&answer.chain_pem, &key).expect("a certificate");
-    ClientBuilder::new(servers)
-        .trust(Trust::Store(TrustStore::new(&bundle).expect("trust")))
-        .identity(SvidSource::new(svid))
-        .build()
-        .expect("a client")
+    let (own, trust) = (SvidSource::new(svid), TrustStore::new(&bundle).expect("trust"));
+    let config = client_config(Some(own), trust, Expected::AnyServer, &[b"h2"]).expect("TLS");
+    let name = "server".try_into().expect("a name");
+    TlsConnector::from(config).connect(name, dial(server).await).await.expect("a handshake")
 }

@@ -160,7 +160,8 @@ impl<IO: Transport> Client<IO> {
                 outcome => return outcome.map_err(|(why, _)| why),
             };
         }
-        let stream = connect().await?;
+        // boxed, for most calls find a connection
+        let stream = Box::pin(connect()).await?;
         call.exchange(Box::new(State::new(stream))).await.map_err(|(why, _)| why)
     }
 

@@ -12,12 +12,12 @@ use tokio_util::io::poll_read_buf;
 use super::answer::Ending;
 use super::chunked::{Chunked, Step};
 use super::raw::Raw;
-use crate::edge::Transport;
 use crate::edge::body::{BodyError, Source};
 use crate::edge::framing::Framing;
 use crate::edge::limits::{
     COPIED_MAX, GATHERED_MAX, HEAD_READ_SIZE, PIPELINED_MAX, READ_LEAST, READ_SIZE,
 };
+use crate::edge::{Transport, poll_write_slices};
 use crate::message::Part;
 
 /// A connection, shared with the body that is read from it.
@@ -89,7 +89,12 @@ impl Output {
 
     fn advance(&mut self, mut len: usize) {
         let first = len.min(self.first.len());
-        self.first.advance(first);
+        // an advance takes of the capacity
+        if first == self.first.len() {
+            self.first.clear()
+        } else {
+            self.first.advance(first)
+        }
         len -= first;
         let data = len.min(self.data.len());
         self.data.advance(data);
@@ -270,7 +275,7 @@ impl<IO: Transport> State<IO> {
     pub(super) fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.output.is_empty() {
             let slices = self.output.slices();
-            match ready!(Pin::new(&mut self.io).poll_write_vectored(cx, &slices))? {
+            match ready!(poll_write_slices(&mut self.io, cx, &slices))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 len => self.output.advance(len),
             }

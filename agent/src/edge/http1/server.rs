@@ -1,16 +1,16 @@
 //! One connection of a client: request after request, each answered before the next is begun.
 
 use std::future::poll_fn;
-use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::{Poll, ready};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
+use std::{io, mem};
 
 use bytes::Buf;
 use http::{Method, StatusCode};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::answer::{self, Asked, Ending};
@@ -128,28 +128,15 @@ enum Last<B> {
 async fn serve_requests<IO: Transport, S: Service>(
     conn: &Arc<Conn<IO>>, service: &S, config: &Config<'_>, closing: &CancellationToken,
 ) -> Last<S::Body> {
-    // an exchange's place, kept for the next one: requests that follow each other make none anew
-    let mut place = None;
     loop {
-        let request = match next(conn, config, closing, &mut place).await {
-            Next::Request(request) => request,
+        let head = match next(conn, config, closing).await {
+            Next::Request(head) => head,
             // boxed here and below, as what is over once the connection rests
             last => return Last::Ended(Box::pin(end(conn, service, last)).await),
         };
-        let this = exchange(conn, service, request, closing);
-        // boxed, so that a connection at rest need not hold the place of a call
-        let (mut exchange, kept) = match place.take() {
-            Some((mut before, kept)) => {
-                Pin::set(&mut before, this);
-                (before, Some(kept))
-            }
-            None => (Box::pin(this), None),
-        };
-        match exchange.as_mut().await {
-            Ok(After::Next) => match kept.or_else(|| config.places.keep()) {
-                Some(kept) => place = Some((exchange, kept)),
-                None => conn.lock().rest(),
-            },
+        match Box::pin(exchanges(conn, service, head, config, closing)).await {
+            Ok(After::Next) => conn.lock().rest(),
+            Ok(After::End(last)) => return Last::Ended(Box::pin(end(conn, service, last)).await),
             Ok(After::Switched(body)) => return Last::Switched(body),
             Ok(After::Close(waits)) => {
                 // in a drain it waits for nothing but what came already
@@ -165,6 +152,50 @@ async fn serve_requests<IO: Transport, S: Service>(
             }
         }
     }
+}
+
+/// Requests that follow each other closely, from `head` on: they share their memory and one timer.
+async fn exchanges<IO: Transport, S: Service>(
+    conn: &Arc<Conn<IO>>, service: &S, mut head: Head, config: &Config<'_>,
+    closing: &CancellationToken,
+) -> Result<After<S::Body>, Served> {
+    let look = PAUSE.min(config.rest) / 2;
+    let (mut timer, mut closed) = (pin!(sleep(look)), pin!(closing.cancelled()));
+    let mut kept = None;
+    loop {
+        let after = exchange(conn, service, head, closing).await?;
+        kept = kept.or_else(|| config.places.keep());
+        if kept.is_none() || !matches!(after, After::Next) {
+            return Ok(after);
+        }
+        let mut is_fresh = true;
+        let soon = poll_fn(|cx| {
+            if let Poll::Ready(next) = poll_whole(&mut conn.lock(), cx) {
+                return Poll::Ready(next);
+            }
+            // the first look may come right after this exchange, the second finds a pause
+            while timer.as_mut().poll(cx).is_ready() {
+                if !mem::take(&mut is_fresh) {
+                    return Poll::Ready(None);
+                }
+                timer.as_mut().reset(Instant::now() + look);
+            }
+            closed.as_mut().poll(cx).map(|()| None)
+        });
+        match soon.await {
+            Some(Next::Request(next)) => head = next,
+            Some(last) => return Ok(After::End(last)),
+            None => return Ok(After::Next),
+        }
+    }
+}
+
+/// What comes next, if it comes in one piece; `None` leaves it to [`next`].
+fn poll_whole<IO: Transport>(state: &mut State<IO>, cx: &mut Context<'_>) -> Poll<Option<Next>> {
+    if state.input.is_empty() && !matches!(ready!(state.poll_read(cx)), Ok(1..)) {
+        return Poll::Ready(Some(Next::Close));
+    }
+    Poll::Ready(if state.input.starts_with(b"\r") { None } else { take_head(state, &mut 0) })
 }
 
 /// Ends a connection on which no request comes next.
@@ -194,6 +225,8 @@ enum After<B> {
     Next,
     /// Nothing; it says whether something of this request was not read.
     Close(bool),
+    /// The client sends nothing more, or what is no request.
+    End(Next),
     /// Another protocol, under an answer with this body.
     Switched(B),
 }
@@ -209,12 +242,18 @@ async fn exchange<IO: Transport, S: Service>(
         Framing::Length(length) => RecvBody::new(Arc::<Conn<IO>>::clone(conn), turn, Some(length)),
         Framing::Chunked => RecvBody::new(Arc::<Conn<IO>>::clone(conn), turn, None),
     };
+    // RFC 9112 §9.6: nothing follows it, not even the empty line that some put behind a body
+    let is_last = !head.keep_alive && body.is_end() && head.method != Method::CONNECT;
     let Head { method, target, version, fields, keep_alive, .. } = head;
     let request = Request { method, target, version, fields, upgrade: None, body };
-    let answer = tokio::select! {
-        biased;
-        answer = service.call(request) => answer,
-        () = poll_fn(|cx| conn.lock().poll_gone(cx)) => return Err(Served::Gone),
+    let answer = {
+        // pinned first: `select!` would copy all of its state
+        let call = pin!(service.call(request));
+        tokio::select! {
+            biased;
+            answer = call => answer,
+            () = poll_fn(|cx| conn.lock().poll_gone(cx)) => return Err(Served::Gone),
+        }
     };
     if asked.is_left_by(answer.status) {
         return switch(conn, &asked, answer).await.map(After::Switched);
@@ -231,8 +270,10 @@ async fn exchange<IO: Transport, S: Service>(
     let keep = keep_alive && !closes && !unread && asked.method != Method::CONNECT;
     let keep = keep && !closing.is_cancelled();
     let kept = respond(conn, &asked, answer, keep).await?;
-    Ok(match (conn.lock().finish(), kept) {
+    let mut state = conn.lock();
+    Ok(match (state.finish(), kept) {
         (true, true) => After::Next,
+        (true, false) if is_last && state.input.is_empty() => After::End(Next::Close),
         (true, false) => After::Close(false),
         (false, _) => After::Close(true),
     })
@@ -254,14 +295,12 @@ async fn switch<IO: Transport, B: Body>(
 }
 
 /// Waits for the head of the next request.
-async fn next<IO: Transport, P>(
-    conn: &Conn<IO>, config: &Config<'_>, closing: &CancellationToken, place: &mut Option<P>,
+async fn next<IO: Transport>(
+    conn: &Conn<IO>, config: &Config<'_>, closing: &CancellationToken,
 ) -> Next {
     let mut blank = false;
     while is_resting(conn, &mut blank) {
-        // what rests for longer gives its memory back
-        let rest = if place.is_some() { PAUSE.min(config.rest) } else { config.rest };
-        let first = timeout(rest, poll_fn(|cx| conn.lock().poll_read(cx)));
+        let first = timeout(config.rest, poll_fn(|cx| conn.lock().poll_read(cx)));
         let first = tokio::select! {
             biased;
             first = first => first,
@@ -269,7 +308,6 @@ async fn next<IO: Transport, P>(
         };
         match first {
             Ok(Ok(1..)) => {}
-            Err(_) if place.take().is_some() => conn.lock().rest(),
             Ok(Ok(0) | Err(_)) | Err(_) => return Next::Close,
         }
     }
@@ -306,11 +344,9 @@ fn take_head<IO>(state: &mut State<IO>, looked: &mut usize) -> Option<Next> {
     match head::end(&state.input, *looked) {
         Err(reject) => Some(Next::Refuse(reject)),
         Ok(Some(end)) if end <= HEAD_BYTES_MAX => {
-            let head = state.input.split_to(end);
-            Some(match head::parse(&head) {
-                Ok(head) => Next::Request(head),
-                Err(reject) => Next::Refuse(reject),
-            })
+            let head = head::parse(&state.input[..end]);
+            state.input.advance(end);
+            Some(head.map_or_else(Next::Refuse, Next::Request))
         }
         Ok(None) if state.input.len() < HEAD_BYTES_MAX => {
             *looked = state.input.len().saturating_sub(3);

@@ -2,7 +2,6 @@
 
 mod call;
 
-use std::collections::HashMap;
 use std::future::{Future, poll_fn};
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -10,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::{Bytes, BytesMut};
+use hashbrown::HashMap;
 use http::Method;
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
@@ -106,10 +106,19 @@ impl Client {
         IO: Transport,
     {
         let mut call = Call::new(request, self.is_secure);
-        let until = Instant::now() + APP_STREAM_WAIT;
+        let mut until = None;
         for _ in 0..APP_TRIES_MAX {
-            let opened = timeout_at(until, self.open(address, &mut call, connect)).await;
-            let stream = opened.map_err(|_| unseen(address, "it takes no more streams"))??;
+            let at_once = self.app(address).open(&mut call);
+            let stream = match at_once {
+                Some(stream) => stream,
+                None => {
+                    let until = *until.get_or_insert_with(|| Instant::now() + APP_STREAM_WAIT);
+                    // boxed, for most calls find room
+                    let opening =
+                        Box::pin(timeout_at(until, self.open(address, &mut call, connect)));
+                    opening.await.map_err(|_| unseen(address, "it takes no more streams"))??
+                }
+            };
             match call.answer(stream).await {
                 Outcome::Answered(response) => return Ok(response),
                 Outcome::Unseen(again) => call = *again,

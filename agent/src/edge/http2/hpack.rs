@@ -148,14 +148,14 @@ pub(super) fn put_indexed(out: &mut BytesMut, index: u8) {
 
 /// Puts a field whose name has this index in the static table, in no table itself.
 pub(super) fn put_named(out: &mut BytesMut, index: u8, value: &[u8]) {
-    put_integer(&mut out.writer(), index.into(), 4, 0);
+    put_index(out, index);
     put_string(out, value);
 }
 
 /// Puts a field, in no table.
 pub(super) fn put_field(out: &mut BytesMut, name: &[u8], value: &[u8]) {
     match static_name(name) {
-        Some(index) => put_integer(&mut out.writer(), index.into(), 4, 0),
+        Some(index) => put_index(out, index),
         None => {
             out.put_u8(0);
             put_string(out, name);
@@ -164,13 +164,21 @@ pub(super) fn put_field(out: &mut BytesMut, name: &[u8], value: &[u8]) {
     put_string(out, value);
 }
 
+/// A name of the static table, which has 61: behind a prefix of 4 bits one more byte holds any.
+fn put_index(out: &mut BytesMut, index: u8) {
+    match index.checked_sub(15) {
+        None => out.extend_from_slice(&[index]),
+        Some(more) => out.extend_from_slice(&[15, more]),
+    }
+}
+
 fn put_string(out: &mut BytesMut, text: &[u8]) {
     match u8::try_from(text.len()) {
         // the short way to say what is nearly always said
-        Ok(len @ ..0x7f) => out.put_u8(len),
+        Ok(len @ ..0x7f) => out.extend_from_slice(&[len]),
         Ok(_) | Err(_) => put_integer(&mut out.writer(), text.len(), 7, 0),
     }
-    out.put_slice(text);
+    out.extend_from_slice(text);
 }
 
 /// Where a name stands in the static table (RFC 7541, appendix A).

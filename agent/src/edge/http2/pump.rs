@@ -13,11 +13,11 @@ use tokio_util::io::poll_read_buf;
 use super::clock::{Clock, Timing};
 use super::conn::{Conn, Over, Role};
 use super::output::Output;
-use crate::edge::Transport;
 use crate::edge::limits::{
     FRAMES_READ_SIZE, LINGER, LINGER_BYTES_MAX, LINGER_READ_LEAST, OWED_MAX, READ_LEAST, READ_SIZE,
     ROUNDS_MAX, WRITE_STALL,
 };
+use crate::edge::{Transport, poll_write_slices};
 
 /// A connection and its transport.
 pub(super) struct Pump<IO> {
@@ -169,7 +169,7 @@ impl<IO: Transport> Pump<IO> {
             }
             let (slices, count) = self.output.slices();
             let slices = slices.get(..count).unwrap_or_default();
-            match Pin::new(&mut self.io).poll_write_vectored(cx, slices) {
+            match poll_write_slices(&mut self.io, cx, slices) {
                 Poll::Ready(Ok(len @ 1..)) => {
                     self.clock.moved();
                     self.output.advance(len);

@@ -1,6 +1,7 @@
 //! One try of a call: over a link to another agent, or within this one.
 
 use std::future::{Future, poll_fn};
+use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -83,15 +84,18 @@ impl Call<'_> {
         let attempt = self.watched(endpoint);
         let local = endpoint.node == self.plan.snapshot.host.node;
         let upload = body.moved().filter(|_| limit.from_end);
-        let sending = async {
-            if local {
-                // boxed, for calls that leave the host need not carry its state
-                Box::pin(self.send_here(head, body)).await
-            } else {
-                self.send_over_link(endpoint, head, body, &flight).await
-            }
+        let sent = {
+            let sending = pin!(async {
+                if local {
+                    // boxed, for calls that leave the host need not carry its state
+                    Box::pin(self.send_here(head, body)).await
+                } else {
+                    self.send_over_link(endpoint, head, body, &flight).await
+                }
+            });
+            in_time(sending, limit, upload).await
         };
-        let sent = in_time(sending, limit, upload).await.unwrap_or_else(|| {
+        let sent = sent.unwrap_or_else(|| {
             let ms = u64::try_from(limit.allowed.as_millis()).unwrap_or(u64::MAX);
             let refusal = Refusal::Timeout { what: self.plan.service.to_string(), ms };
             Err(Failed::new(refusal, Some(Outcome::TooSlow), None))

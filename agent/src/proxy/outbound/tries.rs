@@ -121,16 +121,14 @@ impl<'a> Call<'a> {
     }
 
     /// Sends the call once it has a place among those of the host, and again as policy has it.
-    pub(super) fn send<'s>(
-        &'s self, head: &'s mut RequestHead, cargo: &'s mut Cargo, tries: &'s mut Tries,
-    ) -> impl Future<Output = Result<Response<ProxyBody>, Refusal>> {
+    pub(super) async fn send(
+        &self, head: &mut RequestHead, cargo: &mut Cargo, tries: &mut Tries,
+    ) -> Result<Response<ProxyBody>, Refusal> {
         match (&self.guard, self.plan.guarded()) {
             (Some(guard), Some(policy)) => {
-                // boxed, for calls that nobody guards need not carry its state
-                let sending = self.send_guarded((guard, policy), head, cargo, tries);
-                Either::Left(Box::pin(sending))
+                self.send_guarded((guard, policy), head, cargo, tries).await
             }
-            _ => Either::Right(self.try_each(head, cargo, tries)),
+            _ => self.try_each(head, cargo, tries).await,
         }
     }
 

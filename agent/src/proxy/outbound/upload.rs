@@ -1,6 +1,6 @@
 //! How long a call may take whose request takes its time: who uploads slowly is not answered late.
 
-use std::pin::pin;
+use std::pin::Pin;
 
 use tokio::time::{Instant, timeout_at};
 
@@ -8,30 +8,27 @@ use super::super::tcp::Moved;
 use super::send::Limit;
 
 /// What comes of `sending` within `limit`, which counts from the end of the request's body if that is
-/// watched, as long as it moves. `None` if that is too late.
-pub(super) fn in_time<T>(
-    sending: impl Future<Output = T>, limit: Limit, upload: Option<Moved>,
-) -> impl Future<Output = Option<T>> {
-    // no `async fn`, which holds its arguments twice
+/// watched, as long as it moves. `None` if that is too late. It stays where it is: given by value it
+/// would be held twice.
+pub(super) async fn in_time<T>(
+    mut sending: Pin<&mut impl Future<Output = T>>, limit: Limit, upload: Option<Moved>,
+) -> Option<T> {
     let (mut by, mut before) = (limit.by, 0);
-    async move {
-        let mut sending = pin!(sending);
-        loop {
-            if let Ok(sent) = timeout_at(by, sending.as_mut()).await {
-                return Some(sent);
-            }
-            let upload = upload.as_ref()?;
-            let (now, moved) = (Instant::now(), upload.get());
-            by = match upload.sent_at() {
-                Some(sent) => sent + limit.allowed,
-                None if moved != before => now + limit.allowed,
-                None => return None,
-            };
-            if by <= now {
-                return None;
-            }
-            before = moved;
+    loop {
+        if let Ok(sent) = timeout_at(by, sending.as_mut()).await {
+            return Some(sent);
         }
+        let upload = upload.as_ref()?;
+        let (now, moved) = (Instant::now(), upload.get());
+        by = match upload.sent_at() {
+            Some(sent) => sent + limit.allowed,
+            None if moved != before => now + limit.allowed,
+            None => return None,
+        };
+        if by <= now {
+            return None;
+        }
+        before = moved;
     }
 }
 
@@ -60,7 +57,7 @@ mod tests {
             moved.sent();
             sleep(Duration::from_secs(answer)).await;
         };
-        let sent = in_time(sending, limit, Some(moved.clone())).await;
+        let sent = in_time(std::pin::pin!(sending), limit, Some(moved.clone())).await;
         (began.elapsed().as_secs(), sent.is_some())
     }
 

@@ -11,8 +11,8 @@ use tokio::net::TcpStream;
 use tokio_util::io::poll_read_buf;
 
 use super::{Counted, Counter};
-use crate::edge::Transport;
 use crate::edge::http1::Raw;
+use crate::edge::{Transport, poll_write_slices};
 use crate::link::{LinkStream, Output, Slices};
 
 /// One end of a connection. That of a link gives and takes bytes where they lie.
@@ -29,7 +29,7 @@ pub(in crate::proxy) trait End: AsyncRead + AsyncWrite + Unpin {
     fn poll_take(&mut self, cx: &mut Context<'_>, parts: &mut Slices) -> Poll<io::Result<usize>> {
         let (slices, count) = parts.first();
         let slices = slices.get(..count).unwrap_or_default();
-        let len = ready!(Pin::new(self).poll_write_vectored(cx, slices))?;
+        let len = ready!(poll_write_slices(self, cx, slices))?;
         parts.advance(len);
         Poll::Ready(Ok(len))
     }
@@ -157,7 +157,7 @@ impl Way {
     fn poll_some<R: End, W: End>(
         &mut self, cx: &mut Context<'_>, from: &mut R, to: &mut W, bytes: &Counter,
     ) -> Poll<io::Result<usize>> {
-        let mut space = [const { MaybeUninit::uninit() }; COPY_SIZE];
+        let mut space = [const { MaybeUninit::uninit() }; MUCH];
         let mut read = ReadBuf::uninit(&mut space);
         ready!(Pin::new(from).poll_read(cx, &mut read))?;
         let mut found = read.filled();
@@ -196,5 +196,5 @@ fn wrote(len: usize) -> io::Result<usize> {
 
 /// Bytes of one read: four full frames of a link.
 const COPY_SIZE: usize = 4 * 16_376;
-/// So many are much.
-const MUCH: usize = 16 << 10;
+/// So many are much: one full frame. No more lie on the stack, each page of which is touched at each read.
+const MUCH: usize = 16_376;

@@ -24,8 +24,8 @@ impl MeshState {
             Ok(outcome) => {
                 next.give_addresses(self);
                 let (kind, request) = command.kind.asked();
-                next.record(self, &command.by, request, kind);
-                *self = next;
+                let before = std::mem::replace(self, next);
+                self.record(before, &command.by, request, kind);
                 outcome
             }
             Err(why) => Outcome::Rejected(why),

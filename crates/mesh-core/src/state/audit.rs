@@ -19,12 +19,12 @@ const LEVEL: u32 = 2;
 impl MeshState {
     /// Adds to the audit log what `kind` made of the state `before`, if anything.
     pub(super) fn record(
-        &mut self, before: &Self, by: &Principal, request: Option<&RequestId>, kind: &CommandKind,
+        &mut self, before: Self, by: &Principal, request: Option<&RequestId>, kind: &CommandKind,
     ) {
         if self.feature_level < LEVEL {
             return;
         }
-        let Some(said) = describe(before, self, kind) else { return };
+        let Some(said) = describe(&before, self, kind) else { return };
         let changes_nothing = matches!(kind, CommandKind::Tap1(_) | CommandKind::TapDenied1(_));
         if !changes_nothing && self.same_but_for_time(before) {
             return;
@@ -115,9 +115,10 @@ impl MeshState {
         self.audit_logs().try_for_each(|log| log.verify())
     }
 
-    fn same_but_for_time(&self, before: &Self) -> bool {
+    /// Takes `before`, which so shares the logs no more: they grow in place.
+    fn same_but_for_time(&self, before: Self) -> bool {
         let (revision, clock) = (self.revision, self.clock);
-        Self { revision, clock, ..before.clone() } == *self
+        Self { revision, clock, ..before } == *self
     }
 }
 
@@ -136,9 +137,7 @@ fn log_of(by: &Principal) -> AuditOf {
 }
 
 fn append(log: &mut Option<Arc<AuditLog>>, asker: Asker, said: Said) {
-    let mut next = log.as_deref().cloned().unwrap_or_default();
-    next.push(asker, said);
-    *log = Some(Arc::new(next));
+    Arc::make_mut(log.get_or_insert_default()).push(asker, said);
 }
 
 /// What `kind` did; none for what is observed and not decided: health and liveness.

@@ -99,9 +99,8 @@ pub(super) fn instances<'a>(
     ids: impl Iterator<Item = &'a InstanceId>,
 ) -> (String, String) {
     let ids: BTreeSet<_> = ids.collect();
-    // one pass over each state: a host may have a thousand of them
     let of = |state: &MeshState| -> BTreeMap<InstanceId, Arc<Instance>> {
-        let named = state.instances_on(node).filter(|known| ids.contains(&known.spec.id));
+        let named = state.instances_named(node, &ids).into_iter();
         named.map(|known| (known.spec.id.clone(), Arc::clone(known))).collect()
     };
     let (old, new) = (of(before), of(after));

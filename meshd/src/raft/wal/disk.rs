@@ -16,11 +16,17 @@ pub(super) struct Disk {
     vfs: Arc<dyn Vfs>,
     dir: PathBuf,
     segment_bytes: u64,
+    zeroed_bytes: u64,
     /// In order, without a hole; the last one is written to.
     segments: VecDeque<Segment>,
     file: Box<dyn VfsFile>,
     /// Bytes of the last segment that are written, all of them synced.
     end: u64,
+    /// Bytes of its file. Those behind `end` are zeros, which read as a torn end: so only the last
+    /// segment may have any.
+    len: u64,
+    /// Bytes of all batches since it was opened.
+    written: u64,
     /// Bytes of the last segment before its first batch.
     start: u64,
     next_batch: u64,
@@ -78,7 +84,10 @@ impl Disk {
             segment_bytes,
             segments,
             file,
+            zeroed_bytes: options.zeroed_bytes,
             end,
+            len: end,
+            written: 0,
             start,
             next_batch,
             sealed,
@@ -99,7 +108,8 @@ impl Disk {
         let records = records.into_iter();
         let marker = Record::Batch(self.next_batch);
         let size: usize = marker.len() + records.clone().map(Record::len).sum::<usize>();
-        if self.end + size as u64 > self.segment_bytes && self.end > self.start {
+        let is_full = self.end + size as u64 > self.segment_bytes && self.end > self.start;
+        if is_full && self.end == self.len {
             self.roll()?;
         }
         let number = self.number();
@@ -108,10 +118,19 @@ impl Disk {
         for record in records.clone() {
             record.encode(number, self.end, &mut bytes);
         }
+        let end = self.end + bytes.len() as u64;
+        if end > self.len {
+            // by its use, so that a quiet log takes no room that it does not need
+            let room = self.segment_bytes.saturating_sub(end);
+            let zeros = (self.written / 4).min(self.zeroed_bytes).min(room);
+            bytes.resize(bytes.len() + zeros as usize, 0);
+            self.len = end + zeros;
+        }
         let path = segment::path(&self.dir, number);
         self.file.write_at(self.end, &bytes).map_err(|e| WalError::io("append to", &path, e))?;
         self.file.sync().map_err(|e| WalError::io("sync", &path, e))?;
-        self.end += bytes.len() as u64;
+        self.written += end - self.end;
+        self.end = end;
         self.next_batch += 1;
         self.sealed = true;
         records.for_each(|record| self.note(record));
@@ -170,7 +189,7 @@ impl Disk {
         }
         self.file = install(&*self.vfs, &self.dir, number, &bytes)?;
         self.end = bytes.len() as u64;
-        self.start = self.end;
+        (self.start, self.len) = (self.end, self.end);
         self.segments.push_back(Segment { number, max_index: None });
         Ok(())
     }

@@ -56,8 +56,12 @@ use self::writer::{Op, Shared, State};
 /// Sizes and waits of one log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// A segment that a batch would bring over this many bytes is closed first. Default 16 MiB.
+    /// A segment that a batch would bring over this many bytes is closed first, or after that
+    /// batch if it has zeros to cover. Default 16 MiB.
     pub segment_bytes: u64,
+    /// Most zeros that are written ahead of the log's end. A sync within them has no length and no
+    /// blocks to make durable, and takes a fraction of the time. Default 1 MiB.
+    pub zeroed_bytes: u64,
     /// Most bytes of one batch, unless one record is larger. Default 4 MiB.
     pub batch_bytes: usize,
     /// [`Wal::room`] waits while more bytes than this are queued. Default 64 MiB.
@@ -72,6 +76,7 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             segment_bytes: 16 << 20,
+            zeroed_bytes: 1 << 20,
             batch_bytes: 4 << 20,
             queue_bytes: 64 << 20,
             commit_delay: Duration::from_millis(50),

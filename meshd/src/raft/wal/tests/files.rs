@@ -12,7 +12,8 @@ use crate::raft::wal::{Options, Wal, WalError};
 use super::{body, mark, small};
 
 fn open(dir: &Path) -> Result<Wal, WalError> {
-    Wal::open(dir, small())
+    // without zeros, so that the end of a file is that of its last record
+    Wal::open(dir, Options { zeroed_bytes: 0, ..small() })
 }
 
 fn segments(dir: &Path) -> Vec<PathBuf> {
@@ -245,4 +246,27 @@ proptest! {
             prop_assert_eq!(&found, &(1..=found.len() as u64).collect::<Vec<u64>>());
         }
     }
+}
+
+#[test]
+fn a_busy_log_seldom_grows_its_file_and_its_zeros_hide_no_damage() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = Options { segment_bytes: 20_000, ..small() };
+    let wal = Wal::open(dir.path(), options.clone()).unwrap();
+    let mut sizes = Vec::new();
+    for index in 1..=200 {
+        fill_from(&wal, index, index);
+        sizes.push(fs::metadata(segments(dir.path()).pop().unwrap()).unwrap().len());
+    }
+    wal.close().unwrap();
+    sizes.dedup();
+    assert!(sizes.len() < 40 && segments(dir.path()).len() == 3, "{sizes:?}");
+    let path = segments(dir.path()).pop().unwrap();
+    let mut bytes = fs::read(&path).unwrap();
+    assert!(bytes.ends_with(&[0; 100]));
+    assert_eq!(indices(&Wal::open(dir.path(), options.clone()).unwrap()).len(), 200);
+    let last_entry = bytes.windows(8).rposition(|some| some == b"xxxxxxxx").unwrap();
+    bytes[last_entry] ^= 1;
+    fs::write(&path, bytes).unwrap();
+    assert!(matches!(Wal::open(dir.path(), options), Err(WalError::Corrupt { .. })));
 }

@@ -1,0 +1,57 @@
+//! Connections of HTTP/2. The clients share the processors with what they measure, so both systems
+//! get the same ones.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Collected, Full};
+use hyper::client::conn::http2::{SendRequest, handshake};
+use hyper::http::request::Builder;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+
+use super::load::turn;
+
+/// Connections to one server.
+#[derive(Clone)]
+pub(super) struct Lines {
+    senders: Arc<[SendRequest<Full<Bytes>>]>,
+    /// What drives them, until the last client is dropped.
+    _drivers: Arc<JoinSet<()>>,
+}
+
+impl Lines {
+    pub(super) async fn over<T>(streams: Vec<T>) -> Self
+    where
+        T: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    {
+        let (mut drivers, mut senders) = (JoinSet::new(), Vec::new());
+        for stream in streams {
+            let made = handshake(TokioExecutor::new(), TokioIo::new(stream)).await;
+            let (sender, connection) = made.expect("HTTP/2");
+            drivers.spawn(async move { drop(connection.await) });
+            senders.push(sender);
+        }
+        Self { senders: senders.into(), _drivers: Arc::new(drivers) }
+    }
+
+    /// Sends the `count`th request of `client`; all of its answer, if that has status 200.
+    pub(super) async fn send(
+        &self, (client, count): (usize, usize), head: Builder, body: Vec<u8>,
+    ) -> Result<Collected<Bytes>, String> {
+        let request = head.body(Full::from(body)).map_err(|why| why.to_string())?;
+        let mut sender = turn(&self.senders, client, count).clone();
+        let answer = sender.send_request(request).await.map_err(|why| why.to_string())?;
+        let status = answer.status();
+        let body = answer.into_body().collect().await.map_err(|why| why.to_string())?;
+        if status == 200 { Ok(body) } else { Err(format!("{status}: {:?}", body.to_bytes())) }
+    }
+}
+
+pub(super) async fn dial(address: &str) -> TcpStream {
+    let stream = TcpStream::connect(address).await.expect("a server's port");
+    stream.set_nodelay(true).expect("a socket");
+    stream
+}
