@@ -268,6 +268,12 @@ pub(crate) mod raft {
     pub(crate) const CHECKPOINTS_KEPT: usize = 2;
     /// Hashes of the state kept, one per entry: as far as a server may be behind and be compared.
     pub(crate) const HASHES_KEPT: usize = 4096;
+    /// A follower is busy after so many messages in a row ...
+    pub(crate) const BUSY_MESSAGES: u32 = 32;
+    /// ... for each of which it waited less than this.
+    pub(crate) const BUSY_GAP: Duration = Duration::from_millis(5);
+    /// How long the news of a commit then waits for entries to go with.
+    pub(crate) const COMMIT_WAIT: Duration = Duration::from_millis(1);
     /// How often the log's bytes are looked at.
     pub(crate) const COMPACT_EVERY: Duration = Duration::from_secs(1);
     pub(crate) const MANIFEST_BYTES_MAX: u64 = 1 << 20;

@@ -209,6 +209,11 @@ impl BodySink {
         shared.with(|connection| connection.send_data(*id, data, end))
     }
 
+    pub(super) fn queue_max(&self) -> usize {
+        let SendHalf { shared, id } = &self.half;
+        shared.with(|connection| connection.queue_max(*id))
+    }
+
     pub(super) fn poll_room(&self, cx: &Context<'_>) -> Poll<Result<usize, LinkError>> {
         let SendHalf { shared, id } = &self.half;
         shared.with(|connection| connection.poll_room(*id, cx))

@@ -26,7 +26,8 @@ pub struct Limits {
     pub streams_max: u32,
     /// Streams opened by the peer and not yet accepted here; more are refused.
     pub backlog_max: usize,
-    /// Bytes a stream may hold here, given but not yet sent; less while very many are open.
+    /// Bytes a stream may hold here, given but not yet sent; less while very many are open, and up
+    /// to `write_batch` of what the peer has given credit for.
     pub send_queue: usize,
     /// Bytes gathered for one write to the transport, give or take one frame.
     pub write_batch: usize,
@@ -57,7 +58,7 @@ impl Default for Limits {
             // whoever accepts may share its thread with who reads: a burst is no reason to refuse
             backlog_max: 16_384,
             send_queue: 64 << 10,
-            write_batch: 64 << 10,
+            write_batch: 256 << 10,
             quiet_max: 1000,
             quiet_period: Duration::from_secs(10),
             rapid_reset: Duration::from_millis(100),
@@ -115,7 +116,10 @@ pub(super) const AHEAD_SIZE: usize = 64 << 10;
 pub(super) const AHEAD_MUCH: usize = 16 << 10;
 
 /// Bytes taken from a stream to be written together, give or take one frame.
-pub(super) const TAKEN_MAX: usize = 64 << 10;
+pub(super) const TAKEN_MAX: usize = 256 << 10;
+
+/// The window that every stream grows to, whether its reader keeps up or not.
+pub(super) const WINDOW_FOR_ALL: u32 = 128 << 10;
 
 /// A stream that moved this much ...
 pub(super) const BULK_BYTES: u32 = 1 << 20;
@@ -133,7 +137,7 @@ pub(super) const OWED_MAX: usize = 1 << 20;
 pub(super) const GIVEN_LEAST: usize = 4 << 10;
 
 /// Parts written at once.
-pub(super) const SLICES_MAX: usize = 32;
+pub(super) const SLICES_MAX: usize = 40;
 
 /// A buffer for writing of as many bytes is kept while the link is busy; smaller ones cost little.
 pub(super) const KEPT_LEAST: usize = 16 << 10;
@@ -158,7 +162,7 @@ pub(super) const LINGER_BYTES_MAX: usize = 8 << 20;
 pub(super) const LINGER_READ_LEAST: usize = 4 << 10;
 
 /// Bytes that are sealed for one write of the socket.
-pub(super) const BATCH_SIZE: usize = 160 << 10;
+pub(super) const BATCH_SIZE: usize = 272 << 10;
 
 /// Room for them as records, and for one read.
 pub(super) const TLS_BUFFER_SIZE: usize = BATCH_SIZE + (1 << 10);

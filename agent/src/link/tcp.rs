@@ -84,6 +84,11 @@ impl LinkStream {
         Poll::Ready(Ok(len))
     }
 
+    /// How many bytes it would take at once if it held none.
+    pub fn appetite(&self) -> usize {
+        self.sink.queue_max()
+    }
+
     fn put_rest(&mut self, buf: &mut ReadBuf<'_>) {
         let len = self.rest.len().min(buf.remaining());
         buf.put_slice(&self.rest[..len]);

@@ -11,6 +11,7 @@
 
 mod types;
 
+mod coalesce;
 mod codec;
 
 mod options;

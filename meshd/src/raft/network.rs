@@ -5,20 +5,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use futures_util::Stream;
 use mesh_core::state::MeshState;
 use mesh_core::time::UnixMillis;
 use openraft::alias::{SnapshotOf, VoteOf};
+use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
-use openraft::raft::{TransferLeaderRequest, TransferLeaderResponse};
+use openraft::raft::{StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep_until};
 
 use super::backup::encode_backup;
+use super::coalesce::coalesce;
 use super::codec;
 use super::peers::{Peer, Peers};
 use super::quorum::Quorum;
@@ -107,6 +110,9 @@ impl Network {
     }
 }
 
+/// What a follower says to one message after the other.
+type Appended<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+
 impl RaftNetworkV2<TypeConfig> for Network {
     type SnapshotData = Arc<MeshState>;
 
@@ -116,6 +122,16 @@ impl RaftNetworkV2<TypeConfig> for Network {
         let limit = self.append_max.unwrap_or(option.hard_ttl());
         let quorum_ms = self.quorum.age().map(millis);
         Ok(self.call(wire::APPEND, &Append { quorum_ms, rpc: &rpc }, limit).await?)
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self, input: S, option: RPCOption,
+    ) -> BoxFuture<'s, Result<Appended<'s>, RPCError<TypeConfig>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+    {
+        let input = Box::pin(coalesce(input, |rpc| rpc.entries.is_empty()));
+        stream_append_sequential(self, input, option)
     }
 
     async fn vote(

@@ -401,22 +401,24 @@ impl Node {
     /// but by
     /// [`Node::shutdown`].
     pub fn failed(&self) -> impl Future<Output = NodeFailed> + Send + use<> {
-        let mut metrics = self.cluster.raft.metrics();
+        // the first change with each write, the second seldom; both end with the core
+        let (metrics, mut role) = (self.cluster.raft.metrics(), self.cluster.raft.server_metrics());
         let mut log = self.wal.failed();
         let mut halted = self.cluster.published.halted();
         async move {
+            let mut ended = false;
             loop {
                 // Raft may have stopped because of it, and says less.
                 if let Some(why) = &*halted.borrow() {
                     return NodeFailed::Halted(why.clone());
                 }
-                if let Err(fatal) = &metrics.borrow_watched().running_state {
-                    return NodeFailed::Raft(describe(fatal));
+                match &metrics.borrow_watched().running_state {
+                    Err(fatal) => return NodeFailed::Raft(describe(fatal)),
+                    Ok(()) if ended => return NodeFailed::Raft("its core ended".to_owned()),
+                    Ok(()) => {}
                 }
                 tokio::select! {
-                    changed = metrics.changed() => if changed.is_err() {
-                        return NodeFailed::Raft("its core ended".to_owned());
-                    },
+                    changed = role.changed() => ended = changed.is_err(),
                     Ok(error) = log.wait_for(Option::is_some) => {
                         let error = error.clone();
                         let text = error.map_or_else(String::new, |error| describe(&error));

@@ -13,7 +13,7 @@ use crate::link::frame::{
     DATA, Frame, GOAWAY, HEAD, OPEN, PONG, RESET, SETTINGS, TRAILERS, WINDOW,
 };
 use crate::link::head::{Open, ResponseHead};
-use crate::link::limits::{BULK_SPAN, HEADS_MAX, INFORMED_MAX, TAKEN_MAX, WINDOW_MAX};
+use crate::link::limits::{BULK_SPAN, HEADS_MAX, INFORMED_MAX, WINDOW_FOR_ALL, WINDOW_MAX};
 use crate::link::settings::Settings;
 use crate::link::stream::Stream;
 use crate::message::Fields;
@@ -341,7 +341,7 @@ impl Connection {
         let share = self.limits.unread_max / 2 / self.bulk.max(1);
         let most = self.limits.stream_window_max.min(share).clamp(initial, WINDOW_MAX);
         let keeps_up = std::mem::take(&mut recv.hungry);
-        if !pressed && (keeps_up || (recv.target as usize) < 2 * TAKEN_MAX) {
+        if !pressed && (keeps_up || recv.target < WINDOW_FOR_ALL) {
             recv.target = recv.target.saturating_mul(2);
         }
         recv.target = recv.target.min(most);

@@ -121,7 +121,7 @@ impl Connection {
 
     /// How many bytes the stream may queue, 1 or more; waits while its queue is full.
     pub fn poll_room(&mut self, id: u32, cx: &Context<'_>) -> Poll<Result<usize, LinkError>> {
-        let max = self.limits.send_queue.min(QUEUED_MAX / self.active.max(1) as usize);
+        let max = self.queue_max(id);
         let stream = match self.body_sender(id) {
             Ok(stream) => stream,
             Err(error) => return Poll::Ready(Err(error)),
@@ -133,6 +133,14 @@ impl Connection {
             }
             room => Poll::Ready(Ok(room)),
         }
+    }
+
+    /// Bytes that the stream may hold. More than usual only of what can leave: one whose reader stalls
+    /// has no credit.
+    pub fn queue_max(&self, id: u32) -> usize {
+        let credit = self.streams.get(&id).map_or(0, |stream| stream.send.window as usize);
+        let wanted = credit.min(self.limits.write_batch).max(self.limits.send_queue);
+        wanted.min(QUEUED_MAX / self.active.max(1) as usize)
     }
 
     /// Waits until the stream failed, for whoever works on an answer nobody may want.

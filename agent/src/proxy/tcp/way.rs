@@ -25,6 +25,11 @@ pub(in crate::proxy) trait End: AsyncRead + AsyncWrite + Unpin {
         None
     }
 
+    /// How many bytes are worth reading for it at once: what it does not take is held meanwhile.
+    fn appetite(&self) -> usize {
+        4 * FRAME
+    }
+
     /// Takes some of `parts`, which are not empty; how many bytes.
     fn poll_take(&mut self, cx: &mut Context<'_>, parts: &mut Slices) -> Poll<io::Result<usize>> {
         let (slices, count) = parts.first();
@@ -42,6 +47,10 @@ impl<T: Transport> End for Counted<T> {}
 impl End for tokio::io::DuplexStream {}
 
 impl End for LinkStream {
+    fn appetite(&self) -> usize {
+        LinkStream::appetite(self)
+    }
+
     fn poll_parts(
         &mut self, cx: &mut Context<'_>, parts: &mut Slices,
     ) -> Option<Poll<io::Result<usize>>> {
@@ -54,6 +63,10 @@ impl End for LinkStream {
 }
 
 impl<T: End> End for &mut T {
+    fn appetite(&self) -> usize {
+        T::appetite(self)
+    }
+
     fn poll_parts(
         &mut self, cx: &mut Context<'_>, parts: &mut Slices,
     ) -> Option<Poll<io::Result<usize>>> {
@@ -71,8 +84,8 @@ impl<T: End> End for &mut T {
 pub(super) struct Way {
     /// Read, and not yet written.
     rest: Slices,
-    /// The last read brought much: the next one may as well, and is not copied from the stack.
-    much: bool,
+    /// Full frames that the last read brought. After any the next one is not copied from the stack.
+    frames: u8,
     stage: Stage,
 }
 
@@ -86,7 +99,7 @@ enum Stage {
 
 impl Way {
     pub(super) fn new() -> Self {
-        Self { rest: Slices::default(), much: false, stage: Stage::Copying }
+        Self { rest: Slices::default(), frames: 0, stage: Stage::Copying }
     }
 
     /// Copies what can be copied; ready once the end was.
@@ -104,7 +117,7 @@ impl Way {
                 Stage::Copying => {
                     let come = match from.poll_parts(cx, &mut self.rest) {
                         Some(come) => come?,
-                        None if self.much => self.poll_much(cx, from)?,
+                        None if self.frames > 0 => self.poll_much(cx, from, to.appetite())?,
                         None => self.poll_some(cx, from, to, bytes)?,
                     };
                     match come {
@@ -134,7 +147,7 @@ impl Way {
             }
             let come = match from.poll_parts(cx, &mut self.rest) {
                 Some(come) => come,
-                None => self.poll_much(cx, from),
+                None => self.poll_much(cx, from, to.appetite()),
             };
             if !matches!(come, Poll::Ready(Ok(1..))) {
                 return Pin::new(&mut *to).poll_flush(cx).map(drop);
@@ -143,10 +156,14 @@ impl Way {
     }
 
     /// Reads what stays where it is until it is written.
-    fn poll_much<R: End>(&mut self, cx: &mut Context<'_>, from: &mut R) -> Poll<io::Result<usize>> {
-        let mut space = BytesMut::with_capacity(COPY_SIZE);
+    fn poll_much<R: End>(
+        &mut self, cx: &mut Context<'_>, from: &mut R, wanted: usize,
+    ) -> Poll<io::Result<usize>> {
+        // in steps, for all of it is held however little comes
+        let frames = (4 * usize::from(self.frames)).min(wanted / FRAME).clamp(1, READ_FRAMES);
+        let mut space = BytesMut::with_capacity(frames * FRAME);
         let read = poll_read_buf(Pin::new(from), cx, &mut space);
-        self.much = matches!(read, Poll::Ready(Ok(MUCH..)));
+        self.frames = u8::try_from(space.len() / FRAME).unwrap_or(u8::MAX);
         if !space.is_empty() {
             self.rest.give(space.freeze());
         }
@@ -157,12 +174,12 @@ impl Way {
     fn poll_some<R: End, W: End>(
         &mut self, cx: &mut Context<'_>, from: &mut R, to: &mut W, bytes: &Counter,
     ) -> Poll<io::Result<usize>> {
-        let mut space = [const { MaybeUninit::uninit() }; MUCH];
+        let mut space = [const { MaybeUninit::uninit() }; FRAME];
         let mut read = ReadBuf::uninit(&mut space);
         ready!(Pin::new(from).poll_read(cx, &mut read))?;
         let mut found = read.filled();
         let all = found.len();
-        self.much = all >= MUCH;
+        self.frames = u8::from(all == FRAME);
         if all > 0
             && let Poll::Ready(len) = Pin::new(to).poll_write(cx, found)?
         {
@@ -194,7 +211,7 @@ fn wrote(len: usize) -> io::Result<usize> {
     if len == 0 { Err(io::ErrorKind::WriteZero.into()) } else { Ok(len) }
 }
 
-/// Bytes of one read: four full frames of a link.
-const COPY_SIZE: usize = 4 * 16_376;
-/// So many are much: one full frame. No more lie on the stack, each page of which is touched at each read.
-const MUCH: usize = 16_376;
+/// Bytes of a full frame of a link. No more lie on the stack, each page of which a read touches.
+const FRAME: usize = 16_376;
+/// Frames of the largest read: with their headers and records they leave in four full segments.
+const READ_FRAMES: usize = 15;
