@@ -209,6 +209,10 @@ impl BodySink {
         shared.with(|connection| connection.send_data(*id, data, end))
     }
 
+    pub(super) fn batch_max(&self) -> usize {
+        self.half.shared.with(|connection| connection.batch_max())
+    }
+
     pub(super) fn queue_max(&self) -> usize {
         let SendHalf { shared, id } = &self.half;
         shared.with(|connection| connection.queue_max(*id))

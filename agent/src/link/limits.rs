@@ -116,7 +116,10 @@ pub(super) const AHEAD_SIZE: usize = 64 << 10;
 pub(super) const AHEAD_MUCH: usize = 16 << 10;
 
 /// Bytes taken from a stream to be written together, give or take one frame.
-pub(super) const TAKEN_MAX: usize = 256 << 10;
+pub(super) const TAKEN_SIZE: usize = 64 << 10;
+
+/// Bytes that the streams of a link share for batches that are larger than usual.
+pub(super) const BATCHES_MAX: usize = 4 << 20;
 
 /// The window that every stream grows to, whether its reader keeps up or not.
 pub(super) const WINDOW_FOR_ALL: u32 = 128 << 10;
@@ -163,6 +166,9 @@ pub(super) const LINGER_READ_LEAST: usize = 4 << 10;
 
 /// Bytes that are sealed for one write of the socket.
 pub(super) const BATCH_SIZE: usize = 272 << 10;
+
+/// The same after one that had to wait. A slow transport is seen to move only when a batch has left.
+pub(super) const SLOW_BATCH_SIZE: usize = 64 << 10;
 
 /// Room for them as records, and for one read.
 pub(super) const TLS_BUFFER_SIZE: usize = BATCH_SIZE + (1 << 10);

@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::body::{BodySink, LinkBody};
 use super::connection::Chunk;
 use super::error::{Code, LinkError};
-use super::limits::TAKEN_MAX;
+use super::limits::TAKEN_SIZE;
 use super::output::{Output, Slices};
 
 /// The bytes of one connection, carried by a link. Shutting down its write side is a half-close;
@@ -60,7 +60,7 @@ impl LinkStream {
         if !rest.is_empty() {
             parts.give(rest);
         }
-        while parts.size() < TAKEN_MAX {
+        while parts.size() < TAKEN_SIZE || parts.size() < self.sink.batch_max() {
             match self.body.poll_chunk(cx) {
                 Poll::Ready(Some(Ok(Chunk::Data(data)))) => parts.give(data),
                 // the end, or whatever it is, comes again

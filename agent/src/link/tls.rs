@@ -17,7 +17,7 @@ use tokio_rustls::rustls;
 use tokio_util::io::poll_read_buf;
 
 use self::record::{Opened, Records};
-use super::limits::{BATCH_SIZE, TLS_BUFFER_SIZE};
+use super::limits::{BATCH_SIZE, SLOW_BATCH_SIZE, TLS_BUFFER_SIZE};
 
 pub use handshake::{Shaken, accept, connect};
 
@@ -33,6 +33,8 @@ pub struct Session<IO> {
     /// Sealed records, of which the transport took `written` bytes.
     output: Vec<u8>,
     written: usize,
+    /// Bytes to seal next, at most.
+    batch: usize,
     /// Nothing more is read: the peer said so, or broke the protocol.
     ended: Option<Result<(), rustls::Error>>,
     /// The last alert was sealed.
@@ -48,8 +50,8 @@ impl<IO> Session<IO> {
     /// Goes on where a handshake on `io` ended.
     pub fn new(io: IO, shaken: Shaken) -> Self {
         let Shaken { records, rest: input, .. } = shaken;
-        let (plain, output) = (0..0, Vec::new());
-        Self { io, records, input, next: 0, plain, output, written: 0, ended: None, shut: false }
+        let (plain, output, batch, ended) = (0..0, Vec::new(), BATCH_SIZE, None);
+        Self { io, records, input, next: 0, plain, output, written: 0, batch, ended, shut: false }
     }
 }
 
@@ -157,9 +159,10 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Session<IO> {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         ready!(this.poll_output(cx))?;
-        let taken = this.fill(|records, output| records.seal(bufs, BATCH_SIZE, output))?;
+        let batch = this.batch;
+        let taken = this.fill(|records, output| records.seal(bufs, batch, output))?;
         // what the transport has no room for waits for a flush
-        let _rest = this.poll_output(cx)?;
+        this.batch = if this.poll_output(cx)?.is_ready() { BATCH_SIZE } else { SLOW_BATCH_SIZE };
         Poll::Ready(Ok(taken))
     }
 

@@ -192,14 +192,15 @@ impl Endpoints {
         None
     }
 
-    /// Whether each endpoint that `choice` prefers is `ejected`, or refused its last call a moment ago.
+    /// Whether each endpoint that could be picked refused its last call a moment ago.
     pub(super) fn all_refuse(&self, choice: &Choice<'_>, ejected: Ejected<'_>) -> bool {
         let now_ns = self.now_ns();
         let group = self.group(choice, now_ns);
-        let tiers = group.tiers(choice.balance.panic_percent);
-        tiers.into_iter().find(|tier| !tier.is_empty()).unwrap_or_default().iter().all(|at| {
-            group.load(*at).is_some_and(|load| load.is_refusing(now_ns))
-                || choice.endpoints.endpoints.get(group.place(*at)).is_some_and(ejected)
+        let is_out = |at| choice.endpoints.endpoints.get(group.place(at)).is_some_and(ejected);
+        let refuses = |at| group.load(at).is_some_and(|load| load.is_refusing(now_ns));
+        group.tiers(choice.balance.panic_percent).into_iter().all(|tier| {
+            let panics = choice.panics(tier.iter().filter(|at| !is_out(**at)).count(), tier.len());
+            tier.iter().all(|&at| refuses(at) || (!panics && is_out(at)))
         })
     }
 

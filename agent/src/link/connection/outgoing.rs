@@ -9,7 +9,7 @@ use super::{Connection, Role};
 use crate::link::error::{Code, LinkError};
 use crate::link::frame::{DATA, HEAD, OPEN, TRAILERS, put_header, put_with};
 use crate::link::head::{Opening, ResponseHead, encode_trailers};
-use crate::link::limits::{INFORMED_MAX, QUEUED_MAX};
+use crate::link::limits::{BATCHES_MAX, INFORMED_MAX, QUEUED_MAX};
 use crate::link::output::Output;
 use crate::link::stream::{Stream, Tail};
 use crate::message::Fields;
@@ -139,8 +139,14 @@ impl Connection {
     /// has no credit.
     pub fn queue_max(&self, id: u32) -> usize {
         let credit = self.streams.get(&id).map_or(0, |stream| stream.send.window as usize);
-        let wanted = credit.min(self.limits.write_batch).max(self.limits.send_queue);
+        let wanted = credit.min(self.batch_max()).max(self.limits.send_queue);
         wanted.min(QUEUED_MAX / self.active.max(1) as usize)
+    }
+
+    /// Bytes that a stream may move at once, if that is more than usual. Only while there are few:
+    /// each holds its last batch for as long as its reader stalls.
+    pub fn batch_max(&self) -> usize {
+        self.limits.write_batch.min(BATCHES_MAX / self.active.max(1) as usize)
     }
 
     /// Waits until the stream failed, for whoever works on an answer nobody may want.
@@ -243,16 +249,19 @@ impl Connection {
             return;
         }
         stream.send.listed = true;
-        if self.send_window == 0 && stream.send.needs_credit() {
+        // who took the last credit must not get before those that are still in line
+        if self.send_window == 0 && stream.send.needs_credit() && self.ready.is_empty() {
             self.stalled.push(id);
         } else {
             self.ready.push_back(id);
         }
     }
 
-    /// Back in line, now that the connection has credit.
+    /// Back at the head of the line, now that the connection has credit.
     pub(super) fn unstall(&mut self) {
-        self.ready.extend(self.stalled.drain(..));
+        for id in self.stalled.drain(..).rev() {
+            self.ready.push_front(id);
+        }
     }
 
     fn sender(&mut self, id: u32) -> Result<&mut Stream, LinkError> {
