@@ -266,7 +266,7 @@ pub(crate) mod raft {
     use mesh_core::limits::RESTORE_BYTES_MAX;
 
     pub(crate) const CHECKPOINTS_KEPT: usize = 2;
-    /// Hashes of the state kept, one per entry: as far as a server may be behind and be compared.
+    /// Hashes of the state kept, one per batch: as far as a server may be behind and be compared.
     pub(crate) const HASHES_KEPT: usize = 4096;
     /// A follower is busy after so many messages in a row ...
     pub(crate) const BUSY_MESSAGES: u32 = 32;

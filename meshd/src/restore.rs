@@ -159,7 +159,7 @@ impl Plan {
             api_address: config.api_address.clone(),
             raft_address: config.raft_address.clone(),
             key,
-            feature_level: FEATURE_LEVEL,
+            feature_level: config.feature_level.max(backup.feature_level),
         })?;
         let me = ServerIdentity {
             id: state.server_id_last,

@@ -260,11 +260,12 @@ fn pages_of_the_tree() -> Vec<(String, String)> {
 fn commands(line: &str) -> Vec<Vec<String>> {
     let mut all = vec![Vec::new()];
     let mut word = String::new();
-    let mut quoted = false;
+    let mut quote = None;
     for c in line.strip_prefix("$ ").unwrap_or(line).chars().chain([' ']) {
         match c {
-            '"' => quoted = !quoted,
-            c if quoted || !c.is_whitespace() => word.push(c),
+            '"' | '\'' if quote.is_none() => quote = Some(c),
+            c if quote == Some(c) => quote = None,
+            c if quote.is_some() || !c.is_whitespace() => word.push(c),
             _ => match std::mem::take(&mut word).as_str() {
                 "" => {}
                 "#" => break,

@@ -133,7 +133,8 @@ pub(super) fn notes(status: &ServerStatus, servers: &[Asked]) -> Vec<String> {
         let behind = servers.iter().filter(|one| one.info.feature_level < most);
         let behind: Vec<&str> = behind.map(|one| one.info.name.as_str()).collect();
         notes.push(format!(
-            "feature level {} is in force, some servers speak {most}: upgrade {}",
+            "feature level {} is in force, some servers speak {most}: upgrade {}, or lift \
+             `feature_level` in meshd.toml there",
             status.feature_level,
             behind.join(", ")
         ));
@@ -285,7 +286,8 @@ autopilot of ctl-2: a newcomer votes once it kept up for 10s; one that is silent
         assert!(found.len() == 1 && found[0].contains("mesh server remove ctl-2"), "{found:?}");
         let want = [
             "ctl-2 follows, and votes once it kept up",
-            "feature level 1 is in force, some servers speak 2: upgrade ctl-2",
+            "feature level 1 is in force, some servers speak 2: upgrade ctl-2, or lift \
+             `feature_level` in meshd.toml there",
         ];
         assert_eq!(notes(&samples::status(), &asked), want);
     }

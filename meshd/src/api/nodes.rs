@@ -82,7 +82,11 @@ fn check_room(state: &MeshState, sync: &SyncInstances1) -> Result<(), Failure> {
     let changed: BTreeSet<&InstanceId> = upsert.iter().map(|spec| &spec.id).chain(remove).collect();
     let replaced = state.instances_named(node, &changed);
     let (gone, new) = (bytes(replaced.iter().map(|instance| &instance.spec))?, bytes(upsert)?);
-    if new <= gone {
+    // What is removed does not count here: several requests under way may each remove the same.
+    if let ([was], [is]) = (&replaced[..], &upsert[..])
+        && was.spec.id == is.id
+        && new <= gone
+    {
         return Ok(());
     }
     let found = bytes(state.instances_on(node).map(|instance| &instance.spec))? - gone + new;

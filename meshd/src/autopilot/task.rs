@@ -180,12 +180,14 @@ async fn show(server: &Server, memory: &Memory, now: u64, seen: &[Seen]) {
         let Health { well, since_ms, heard_at_ms } = health;
         let asked = well && one.part != Part::Outside;
         let told = if asked { ask(server, one).await } else { Told::default() };
+        // under load a server may name an entry in the middle of a batch of ours, which acquits none
+        let before = server.view.own().get(&one.id).and_then(|health| health.same_state);
         let health = ServerHealth {
             well,
             for_ms: now.saturating_sub(since_ms),
             silent_ms: now.saturating_sub(heard_at_ms),
             behind: one.behind,
-            same_state: told.same_state,
+            same_state: told.same_state.or(before.filter(|same| asked && !same)),
             clock_off_ms: told.ahead_ms,
         };
         (one.id, health)

@@ -223,8 +223,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
             self.last_applied = Some(entry.log_id);
             answers.extend(responder.map(|responder| (responder, outcome)));
         }
-        // Once for the batch: nobody sees a state in between. Followers end theirs where the leader
-        // has committed, as it does itself, and so have hashes to compare.
+        // Once for the batch: nobody sees a state in between. Followers mostly end theirs where the
+        // leader did, and always once writes pause, and so have hashes to compare.
         self.fold.advance(&self.state, &next);
         self.state = Arc::new(next);
         self.publish();

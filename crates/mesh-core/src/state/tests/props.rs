@@ -111,7 +111,7 @@ proptest! {
 /// Whether every service has an address, no two share one, and who had one has it still.
 fn addresses_hold(before: &MeshState, after: &MeshState) -> bool {
     let given = &after.addresses.by_service;
-    let distinct: std::collections::BTreeSet<_> = given.values().collect();
+    let distinct: BTreeSet<_> = given.values().collect();
     let has = |name: &ServiceName| given.contains_key(name);
     distinct.len() == given.len()
         && before.addresses.by_service.is_submap(given)
@@ -173,7 +173,7 @@ impl Changes for Objects {
 /// The drawn logs reach most of what can happen; else they would prove little.
 #[test]
 fn drawn_logs_reach_every_kind_of_outcome() {
-    let mut seen = std::collections::BTreeSet::new();
+    let mut seen = BTreeSet::new();
     for seed in 0..150 {
         let mut draw = Draw(seed);
         let words: Vec<_> = (0..100).map(|_| draw.below(u64::MAX)).collect();
