@@ -22,6 +22,7 @@ TESTS = {
     "grpc_4x32":  ("h2", "h2 --grpc --conns 4 --streams 32", 1, "rps", True, "h2"),
     "grpc_r2000": ("h2", "h2 --grpc --conns 8 --streams 8 --rate 2000", 5, "p50", False, "rate"),
     "tcp_pp1":    ("tcp", "tcp --mode pingpong --conns 1", 1, "p50", False, "tcp"),
+    "tcp_beside": ("tcp", "tcp --mode pingpong --conns 1", 1, "p90", False, "tcp"),
     "tcp_pp64":   ("tcp", "tcp --mode pingpong --conns 64", 1, "rps", True, "tcp"),
     "tcp_up1":    ("tcp", "tcp --mode upload --conns 1", 1, "gbps", True, "tcp"),
     "tcp_up8":    ("tcp", "tcp --mode upload --conns 8", 1, "gbps", True, "tcp"),
@@ -178,6 +179,11 @@ def client(a, peer, test, secs=None, rt=False, host=None, requests=None):
     spin = []
     if TESTS[test][3] == "p50" and a.keep_awake:
         spin = [sp.Popen(["taskset", "-c", str(c), MB, "spin", "--secs", str(d + a.warmup + 5)], preexec_fn=lowest) for c in range(os.cpu_count())]
+    if test == "tcp_beside":
+        # head-of-line blocking: an upload to the same service, which begins first
+        upload = [{"pingpong": "upload"}.get(word, word) for word in cmd]
+        upload[upload.index("--duration") + 1] = str(d + 1)
+        spin = [sp.Popen(upload, stdout=sp.DEVNULL)]; time.sleep(0.1)
     if rt:
         realtime(peer.pids + [a.be_pid], True)
         cmd = ["chrt", "-f", "1"] + cmd
@@ -419,7 +425,7 @@ def main():
                         except Exception as e: print("!!", n, size, e, file=sys.stderr)
                     try:
                         if "size" in phases:
-                            for rep in range(2):
+                            for rep in range(8 if n in subj else 1):
                                 for p in live: rec(rec="size", peer=n, round=rnd, services=p.services, res=client(a, p, "h1_c64"))
                         if "mem" in phases and live:
                             live[0].stop(); live[0].start(); time.sleep(0.5)
@@ -452,7 +458,8 @@ def main():
                 for t in tests:
                     line = []
                     rt = bool(a.rt) and TESTS[t][3] == "p50"
-                    for p in peers:
+                    # there and back: none is always the first
+                    for p in peers[::-1 if rnd % 2 else 1]:
                         r = client(a, p, t, rt=rt)
                         rec(rec="run", peer=p.name, test=t, round=rnd, res=r)
                         if r and "failed" not in r:

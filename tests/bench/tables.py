@@ -1,15 +1,16 @@
 #!/usr/bin/env python3
 """Writes the tables of docs/performance.md from results, so that no figure is typed by hand.
 
-    ./tables.py digest results/RUN.jsonl [SUBJECT]   results of run.py -> tests/results/bench.json
+    ./tables.py digest PIN1.jsonl [FREE2.jsonl]      results of run.py, by profile -> tests/results/bench.json
     ./tables.py features results/RUN.jsonl...        what its phase `instructions` counted -> tests/results/features.json
     ./tables.py telemetry results/RUN.jsonl          ours beside ours-telemetry -> tests/results/telemetry.json
-    ./tables.py write                                tests/results/{bench,features,telemetry,scale}.json -> docs/performance.md
+    ./tables.py before results/RUN.jsonl             ours beside the subject `before` -> tests/results/before.json
+    ./tables.py write                                tests/results -> docs/performance.md
     ./tables.py check                                whether the page says what the results say
 """
 import json, os, re, subprocess, sys
 
-import control
+import control, goals
 import run as harness
 from control import dig, lines_of
 
@@ -21,6 +22,7 @@ BASELINES = ("direct", "floor")
 # label, test, column of its runs, whether more is better
 ROWS = [
     ("HTTP/1.1, 1 connection: p50, us", "h1_c1", "p50", False),
+    ("HTTP/1.1, 16 connections: requests/s per proxy core", "h1_c16", "rps_core", True),
     ("HTTP/1.1, 64 connections: requests/s per proxy core", "h1_c64", "rps_core", True),
     ("... CPU seconds per 100,000 requests, both proxies", "h1_c64", "cpu_100k", False),
     ("HTTP/1.1, 256 connections: requests/s per proxy core", "h1_c256", "rps_core", True),
@@ -31,6 +33,7 @@ ROWS = [
     ("gRPC, 4 connections of 32 streams: calls/s per proxy core", "grpc_4x32", "rps_core", True),
     ("gRPC, 2,000 calls/s: p50, us", "grpc_r2000", "p50", False),
     ("TCP, 64 bytes there and back: p50, us", "tcp_pp1", "p50", False),
+    ("... beside an upload to the same service: p50, us", "tcp_beside", "p50", False),
     ("TCP, the same on 64 connections: per second and proxy core", "tcp_pp64", "rps_core", True),
     ("TCP, upload, 1 stream: Gb/s per proxy core", "tcp_up1", "gbps_core", True),
     ("TCP, upload, 8 streams: Gb/s per proxy core", "tcp_up8", "gbps_core", True),
@@ -87,7 +90,7 @@ def three(values):
     found = [v for v in values if v is not None]
     return [harness.med(found), min(found), max(found)] if found else None
 
-def digest(path, subject="ours"):
+def digest(path, free2=None, subject="ours"):
     recs = [json.loads(line) for line in open(path)]
     runs = [r for r in recs if r["rec"] == "run"]
     mem = [r for r in recs if r["rec"] == "mem"]
@@ -105,7 +108,10 @@ def digest(path, subject="ours"):
     rates = {(peer, n): three([r["res"]["rps_core"] for r in size if r["peer"] == peer and r["services"] == n]) for peer in peers for n in sizes}
     kept = {peer: rates[peer, sizes[-1]][0] / rates[peer, sizes[0]][0] for peer in peers if len(sizes) > 1 and rates[peer, sizes[0]] and rates[peer, sizes[-1]]}
     memory = {peer: {" ".join(path): three([dig(r, path) for r in mem if r["peer"] == peer]) for _, path in MEMORY} for peer in peers}
-    result = {"name": "bench", "commit": described(), "subject": subject, "meta": meta, "peers": peers, "tests": tests, "memory": memory, "kept_with_1000_services": kept}
+    result = {"name": "bench", "commit": described(), "subject": subject, "meta": meta, "peers": peers, "tests": tests, "memory": memory, "kept_with_1000_services": kept, "ratios": goals.ratios(recs, subject)}
+    rate = lambda recs, peer: harness.med(goals.by_round(recs, peer, "h1_c64", "rps_core").values())
+    two = [json.loads(line) for line in open(free2)] if free2 else []
+    result["kept_with_two_workers"] = {peer: rate(two, peer) / rate(recs, peer) for peer in peers if rate(two, peer) and rate(recs, peer)}
     os.makedirs(RESULTS, exist_ok=True)
     with open(os.path.join(RESULTS, "bench.json"), "w") as out: out.write(json.dumps(result, indent=1, sort_keys=True) + "\n")
 
@@ -147,27 +153,29 @@ STREAMS = [
     ("ours-streams-limit", "a `[[limit]]`"),
 ]
 
-TOLD = [row for row in ROWS if row[1] in ("h1_c64", "h1_r2000")]
+# result: the subject that is compared with and the one that is judged, each with its heading
+PAIRS = {
+    "telemetry": {"ours": "metrics and flows, as always", "ours-telemetry": "and every call logged, 1 % traced"},
+    "before": {"before": "without the features", "ours": "with all of them, none configured"},
+}
 
-def telemetry(path):
+def pair(name, path):
     recs = [json.loads(line) for line in open(path)]
-    runs = [r for r in recs if r["rec"] == "run" and r["res"] and "failed" not in r["res"]]
-    tests = {}
-    for _, test, column, _ in TOLD:
-        for peer in ("ours", "ours-telemetry"):
-            tests.setdefault(test, {}).setdefault(peer, {})[column] = three([r["res"].get(column) for r in runs if (r["peer"], r["test"]) == (peer, test)])
-    meta = {k: v for k, v in recs[0].items() if k not in ("rec", "versions")}
-    with open(os.path.join(RESULTS, "telemetry.json"), "w") as out:
-        out.write(json.dumps({"name": "telemetry", "commit": described(), "meta": meta, "tests": tests}, indent=1, sort_keys=True) + "\n")
+    (base, subject), tests = PAIRS[name], {}
+    for _, test, column, _ in ROWS:
+        ratio = goals.paired(recs, subject, base, test, column)
+        each = {peer: three(goals.by_round(recs, peer, test, column).values()) for peer in PAIRS[name]}
+        if ratio: tests.setdefault(test, {})[column] = {"ratio": ratio, "rounds": len(goals.by_round(recs, subject, test, column)), **each}
+    meta = {k: v for k, v in recs[0].items() if k not in ("rec", "versions", "rounds")}
+    with open(os.path.join(RESULTS, name + ".json"), "w") as out:
+        out.write(json.dumps({"name": name, "commit": described(), "meta": meta, "tests": tests}, indent=1, sort_keys=True) + "\n")
 
-def telemetry_table(result):
-    rows = []
-    for label, test, column, _ in TOLD:
-        plain, told = (result["tests"][test][peer][column] for peer in ("ours", "ours-telemetry"))
-        rows.append([label, cell(plain), cell(told), f"{(told[0] / plain[0] - 1) * 100:+.0f} %"])
-    meta = result["meta"]
-    about = f"Run of {meta['time']} at {result['commit']}, {meta['rounds']} rounds of {meta['secs']} s in turns. Median (least-most)."
-    return [about, ""] + lines_of(["", "metrics and flows, as always", "and every call logged, 1 % traced", ""], rows)
+def pair_table(result):
+    heads, meta = PAIRS[result["name"]], result["meta"]
+    found = [(label, dig(result["tests"], (test, column))) for label, test, column, _ in ROWS]
+    rows = [[label, *(cell(of[peer]) for peer in heads), str(of["rounds"]), goals.show(of["ratio"])] for label, of in found if of]
+    about = f"Run of {meta['time']} at {result['commit']}, rounds of {meta['secs']} s in turns, five times that at fixed rates. Median (least-most); the ratio is the median of the rounds' ratios (its 95 % interval)."
+    return [about, ""] + lines_of(["", *heads.values(), "rounds", "ratio"], rows)
 
 def cell(three_, entry=None):
     if entry and entry.get("not_supported"): return "not supported"
@@ -195,8 +203,9 @@ def bench_table(result):
     for label, path in MEMORY:
         values = {p: result["memory"].get(p, {}).get(" ".join(path)) for p in peers}
         if any(values.values()): rows.append(row(label, values, None, peers, subject, False))
-    kept = {p: [share] * 3 for p, share in result["kept_with_1000_services"].items()}
-    if kept: rows.append(row("Requests/s with 1,000 services, as a share of those with 10", kept, None, peers, subject, True))
+    for label, key in (("Requests/s with 1,000 services, as a share of those with 10", "kept_with_1000_services"), ("Requests/s per core with two workers and nothing pinned, as a share of those with one", "kept_with_two_workers")):
+        kept = {p: [share] * 3 for p, share in result[key].items()}
+        if kept: rows.append(row(label, kept, None, peers, subject, True))
     about = [
         f"Run of {meta['time']} at {result['commit']}: {meta.get('cpu', '?')}, {meta.get('cores', '?')} cores, {meta.get('memory_gib', '?')} GiB, {meta.get('os', '?')}, Linux {meta['kernel'].split('-')[0]}, congestion control {meta['cc']}.",
         f"Profile `{meta['profile']}`, {meta['rounds']} round(s) of {meta['secs']} s, five times that at fixed rates. Median (least-most). The ratio is {subject} to the best peer: for rates more is better, for times, CPU and memory less.",
@@ -207,8 +216,8 @@ def bench_table(result):
 def page():
     """the page as the results have it"""
     text = open(PAGE).read()
-    for name, table in (("bench", bench_table), ("features", features_table), ("telemetry", telemetry_table), *control.TABLES):
-        result = control.recorded(os.path.join(RESULTS, name))
+    for name, table in (("bench", bench_table), ("goals", goals.table), ("features", features_table), *((name, pair_table) for name in PAIRS), *control.TABLES):
+        result = control.recorded(os.path.join(RESULTS, "bench" if name == "goals" else name))
         body = "\n".join(table(result)) if result else "No run is recorded yet."
         text, found = re.subn(rf"(<!-- {name}: [^\n]*-->\n).*?(<!-- /{name} -->)", lambda m: m[1] + body + "\n" + m[2], text, flags=re.S)
         if found != 1: sys.exit(f"{PAGE} has {found} places for {name}, expected one")
@@ -218,7 +227,7 @@ def main():
     what = sys.argv[1] if len(sys.argv) > 1 else ""
     if what == "digest" and len(sys.argv) in (3, 4): digest(*sys.argv[2:])
     elif what == "features" and len(sys.argv) > 2: features(sys.argv[2:])
-    elif what == "telemetry" and len(sys.argv) == 3: telemetry(sys.argv[2])
+    elif what in PAIRS and len(sys.argv) == 3: pair(what, sys.argv[2])
     elif what == "write":
         text = page()
         open(PAGE, "w").write(text)
