@@ -64,6 +64,8 @@ pub(crate) fn stat(service: &ServiceName, answer: &EdgesAnswer) -> String {
 /// Four numbers of the calls that came, each with its course.
 fn course(callers: &[&Edge], answer: &EdgesAnswer) -> String {
     let (from, to, step) = (answer.window.from.0, answer.window.to.0, answer.step_ms.max(1));
+    // the first step holds some seconds of before it
+    let from = from.checked_next_multiple_of(step).unwrap_or(from);
     let mut all = Traffic::default();
     let steps = usize::try_from((to.saturating_sub(from) / step) + 1).unwrap_or(1);
     let mut series = vec![Traffic::default(); steps];
@@ -183,7 +185,8 @@ mod tests {
     }
 
     fn answer() -> EdgesAnswer {
-        let from = UnixMillis(NOW.0 - 300_000);
+        let to = UnixMillis(NOW.0 - NOW.0 % 60_000);
+        let from = UnixMillis(to.0 - 300_000);
         let edge = |src: &str, dst: &str, traffic: Traffic| {
             let point =
                 |minute: u64| Point { at: from.plus(minute * 60_000), traffic: traffic.clone() };
@@ -195,7 +198,7 @@ mod tests {
             edge("orders", "payments", traffic(30, 3, 0)),
             edge("web", "orders", traffic(15_000, 15, 0)),
         ];
-        let window = Window { from, to: NOW, known_since: UnixMillis(0), gaps: vec![] };
+        let window = Window { from, to, known_since: UnixMillis(0), gaps: vec![] };
         EdgesAnswer { window, step_ms: 60_000, edges }
     }
 

@@ -87,8 +87,37 @@ impl Flows {
 fn window(kept: &Kept, grain: Grain, from: UnixMillis, now: UnixMillis) -> Window {
     // the slot that the time begins in counts whole
     let from = UnixMillis(from.0 - from.0 % grain.step_ms());
+    // and its first reports hold what was called since those before, or every rate would look higher
+    let before = kept.ring.newest_before(grain, from);
+    let from = before.filter(|at| from.since(*at) < REPORTED_MS).unwrap_or(from);
     // what is called right now is not reported yet, and would make every rate look lower
     let to = kept.newest.clamp(UnixMillis(now.0.saturating_sub(REPORTED_MS)), now).max(from);
     let gaps = kept.gaps.iter().filter(|gap| gap.gap.to > from).cloned().collect();
     Window { from, to, known_since: kept.since, gaps }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_core::flow::FlowReport1;
+
+    use super::*;
+    use crate::flows::tests::{flow, sums};
+
+    #[test]
+    fn a_steady_rate_is_told_as_it_is_whenever_its_agent_reports() {
+        for phase_ms in [0, 1, 1_000, 2_500, 4_999] {
+            let (mut kept, mut at) = (Kept::default(), UnixMillis(1_800_000_000_000 + phase_ms));
+            for number in 1..=12 {
+                at.0 += 5_000;
+                let flows = vec![(flow("web", "/"), sums(500))];
+                let report = FlowReport1 { number, at, flows, ..FlowReport1::default() };
+                kept.take(&"n1".parse().unwrap(), &report, at);
+            }
+            let from = UnixMillis(at.0 - 20_000);
+            let (grain, slots) = kept.ring.since(from, at, UnixMillis(0), true);
+            let all = slots.iter().flat_map(|(_, flows)| flows.values());
+            let calls: u64 = all.map(|sums| sums.calls).sum();
+            assert_eq!(window(&kept, grain, from, at).known_ms(), calls * 10, "{phase_ms}");
+        }
+    }
 }

@@ -60,6 +60,8 @@ struct Called {
     flows: Arc<Flows>,
     /// How many of them have a path.
     paths: usize,
+    /// When its last report was made. Not on disk.
+    newest: UnixMillis,
 }
 
 /// See the module.
@@ -128,6 +130,7 @@ impl Ring {
                 continue;
             }
             let called = self.slots.entry(slot).or_default();
+            called.newest = called.newest.max(at);
             let paths_max = called.paths_max();
             for (whole, edge, sums) in &flows {
                 let key = if grain == Grain::Day { edge } else { whole };
@@ -201,6 +204,12 @@ impl Ring {
             (UnixMillis(slot * step), Arc::clone(&called.flows))
         };
         (grain, slots.map(at).collect())
+    }
+
+    /// When the last report was made of the slot before the one that `at` lies in.
+    pub(super) fn newest_before(&self, grain: Grain, at: UnixMillis) -> Option<UnixMillis> {
+        let before = (at.0 / grain.step_ms()).checked_sub(1)?;
+        Some(self.slots.get(&(grain, before))?.newest)
     }
 
     /// How many sums are in memory.
