@@ -183,7 +183,7 @@ impl World {
 
     fn send_data(&mut self, id: u32, len: usize) {
         if let Poll::Ready(Ok(room)) = self.connection.poll_room(id, &waiting()) {
-            assert!((1..=self.limits.send_queue).contains(&room));
+            assert!((1..=self.limits.write_batch).contains(&room));
             let data = Bytes::from(vec![b'x'; len.min(room)]);
             drop(self.connection.send_data(id, data, len % 512 == 0));
         }
