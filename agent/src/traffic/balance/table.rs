@@ -61,9 +61,8 @@ pub(super) mod tests {
             let (moved, to_last) = moved_by(&maglev::fill(&few), &maglev::fill(&more), last);
             println!("maglev, {count} and one: {moved:.4} moved, {share:.4} are its share");
             assert!((to_last - share).abs() < 0.005, "{count}: {to_last} are its own");
-            // the paper's small disruption (Eisenbud et al. 2016, section 5.3)
-            assert!(moved < share + 0.005, "{count}: {moved} moved, {share} are its share");
-            // a ring moves nothing but what the new one gets; its shares are uneven
+            assert_eq!(moved, to_last, "{count}: nothing moves but what the new one gets");
+            // the shares of a ring are uneven
             let (moved, to_last) = moved_by(&ring::place(&few), &ring::place(&more), last);
             println!("ring, {count} and one: {moved:.4} moved, {share:.4} are its share");
             assert_eq!(moved, to_last, "{count}");
