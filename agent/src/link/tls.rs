@@ -3,6 +3,8 @@
 //! rustls shakes hands, verifies the peer and derives every key. Records are then sealed and opened
 //! where they lie, as a kernel with kTLS would do it. A session at rest holds no buffer.
 
+#[cfg(feature = "fuzzing")]
+mod fuzzing;
 mod handshake;
 mod record;
 

@@ -41,7 +41,7 @@ struct Key {
 }
 
 /// A first sequence number, with key and IV.
-type Secrets = (u64, ConnectionTrafficSecrets);
+pub(super) type Secrets = (u64, ConnectionTrafficSecrets);
 
 /// rustls' key schedule (RFC 8446 §7.2), of either side.
 pub(super) trait Schedule: Send + 'static {
