@@ -153,28 +153,21 @@ impl Status {
             let failed = || self.identity_errors.contains_key(&format!("service {service}"));
             self.refused.contains_key(id) || (alone && failed())
         };
-        let mut instances = self.instances.iter();
+        let (mut instances, certified) = (self.instances.iter(), self.certified());
         self.ready().is_ok()
-            && instances.all(|(id, of)| self.has_leaf(&of.service) || cannot(id, &of.service))
+            && instances
+                .all(|(id, of)| certified.contains(of.service.as_str()) || cannot(id, &of.service))
     }
 
     /// The services of this host that have no certificate.
     pub fn uncertified(&self) -> Vec<&str> {
-        let mut all: Vec<&str> = self
-            .instances
-            .values()
-            .map(|line| &line.service)
-            .filter(|service| !self.has_leaf(service))
-            .map(ServiceName::as_str)
-            .collect();
-        all.sort_unstable();
-        all.dedup();
-        all
+        let hosted = self.instances.values().map(|line| line.service.as_str());
+        hosted.collect::<BTreeSet<_>>().difference(&self.certified()).copied().collect()
     }
 
-    fn has_leaf(&self, service: &ServiceName) -> bool {
-        let end = format!("/svc/{service}");
-        self.leaves.keys().any(|id| id.ends_with(&end))
+    /// The services that have a certificate.
+    fn certified(&self) -> BTreeSet<&str> {
+        self.leaves.keys().filter_map(|id| Some(id.rsplit_once("/svc/")?.1)).collect()
     }
 
     /// Whether the agent serves.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use mesh_core::snapshot::{HostIdentity, ProxySnapshot};
 use mesh_net::telemetry::Chain;
 use mesh_net::{files, pack};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
@@ -49,17 +50,19 @@ impl Cache {
     /// `host`. Blocks on the disk.
     pub fn open(data_dir: &Path, host: &HostIdentity) -> (Self, Found) {
         let dir = data_dir.join("cache");
-        let mut good: Vec<Kept> = Vec::new();
-        let mut bad: Vec<String> = Vec::new();
+        let (mut written, mut bad) = (Vec::new(), Vec::new());
         for slot in 0..2 {
-            match read(&slot_path(&dir, slot), host) {
-                Ok(kept) => good.extend(kept),
+            match Written::read(slot_path(&dir, slot)) {
+                Ok(found) => written.extend(found),
                 Err(why) => bad.push(why),
             }
         }
-        good.sort_by_key(|kept| kept.sequence);
-        let next = good.last().map_or(0, |kept| kept.sequence + 1);
-        let snapshot = good.pop().map(|kept| kept.snapshot);
+        // The older one is decoded only if it is needed: what that took would stay with the process.
+        written.sort_by_key(|one| one.sequence);
+        let decoded = |one: Written| one.decode(host).map_err(|why| bad.push(why)).ok();
+        let newest = written.into_iter().rev().find_map(decoded);
+        let next = newest.as_ref().map_or(0, |kept| kept.sequence + 1);
+        let snapshot = newest.map(|kept| kept.snapshot);
         let note = note(snapshot.as_ref(), &bad);
         if !bad.is_empty() {
             tracing::error!("{note}");
@@ -98,6 +101,9 @@ pub async fn run(
             cache = write(cache, now.clone()).await;
             kept = now;
             let _ = shutdown.run_until_cancelled(tokio::time::sleep(WRITE_PAUSE)).await;
+        } else if !live.hopes() {
+            // It says the same, and so no second one is held in memory.
+            kept = now;
         }
         if stopping {
             return;
@@ -139,21 +145,42 @@ fn slot_path(dir: &Path, slot: u64) -> PathBuf {
     dir.join(format!("snapshot.{slot}"))
 }
 
-/// `None` if there is no such file.
-fn read(path: &Path, host: &HostIdentity) -> Result<Option<Kept>, String> {
-    let bytes = match files::read_checked(path, CACHE_BYTES_MAX) {
-        Ok(bytes) => bytes,
-        Err(why) if why.is_not_found() => return Ok(None),
-        Err(why) => return Err(Chain(&why).to_string()),
-    };
-    let kept: Kept =
-        pack::from_slice(&bytes).map_err(|why| format!("{}: {}", path.display(), Chain(&why)))?;
-    let found = &kept.snapshot.host;
-    if found != host {
-        let (found, expected) = (found.node_id(), host.node_id());
-        return Err(format!("{} is of {found}, expected {expected}", path.display()));
+/// A file of the cache whose checksum holds.
+struct Written {
+    path: PathBuf,
+    bytes: Vec<u8>,
+    sequence: u64,
+}
+
+impl Written {
+    /// `None` if there is no such file.
+    fn read(path: PathBuf) -> Result<Option<Self>, String> {
+        #[derive(Deserialize)]
+        struct Head {
+            sequence: u64,
+        }
+        let bytes = match files::read_checked(&path, CACHE_BYTES_MAX) {
+            Ok(bytes) => bytes,
+            Err(why) if why.is_not_found() => return Ok(None),
+            Err(why) => return Err(Chain(&why).to_string()),
+        };
+        let Head { sequence } = decode(&path, &bytes)?;
+        Ok(Some(Self { path, bytes, sequence }))
     }
-    Ok(Some(kept))
+
+    fn decode(self, host: &HostIdentity) -> Result<Kept, String> {
+        let kept: Kept = decode(&self.path, &self.bytes)?;
+        let found = &kept.snapshot.host;
+        if found != host {
+            let (found, expected) = (found.node_id(), host.node_id());
+            return Err(format!("{} is of {found}, expected {expected}", self.path.display()));
+        }
+        Ok(kept)
+    }
+}
+
+fn decode<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> Result<T, String> {
+    pack::from_slice(bytes).map_err(|why| format!("{}: {}", path.display(), Chain(&why)))
 }
 
 fn note(snapshot: Option<&ProxySnapshot>, bad: &[String]) -> String {

@@ -17,9 +17,9 @@ use mesh_net::tls::Svid;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::standing::{Standing, standing};
+use super::standing::{Standing, Standings};
 use super::store::KeptSvid;
-use super::{Enrolled, Identities, IdentityStore, StoreError, leaf, renew_at};
+use super::{Enrolled, Identities, IdentityStore, StoreError, leaf, naming, renew_at};
 use crate::Clock;
 use crate::control::Clients;
 use crate::control::backoff;
@@ -99,20 +99,22 @@ pub(crate) fn restore(
     store: &IdentityStore, host: &HostIdentity, identities: &Identities, services: &[ServiceName],
     now: UnixMillis,
 ) {
-    for service in services {
-        let read = || -> Result<Option<Svid>, Box<dyn std::error::Error>> {
-            let Some(kept) = store.svid(service)? else { return Ok(None) };
-            Ok(Some(leaf(&kept.chain_pem, &kept.key_der, &host.service_id(service))?))
-        };
-        match read() {
-            Ok(Some(svid)) if svid.not_after > now => identities.put(service, svid),
+    let read = |service: &ServiceName| -> Result<Option<Svid>, Box<dyn std::error::Error>> {
+        let Some(kept) = store.svid(service)? else { return Ok(None) };
+        let svid = Svid::from_kept(&kept.chain_pem, &kept.key_der)?;
+        Ok(Some(naming(svid, &host.service_id(service))?))
+    };
+    identities.begin_with(services.iter().filter_map(|service| {
+        match read(service) {
+            Ok(Some(svid)) if svid.not_after > now => return Some((service.clone(), svid)),
             Ok(Some(_)) => tracing::info!(%service, "kept certificate has expired"),
             Ok(None) => {}
             Err(why) => {
                 tracing::warn!(%service, "kept certificate is not used: {}", Chain(&*why));
             }
         }
-    }
+        None
+    }));
 }
 
 impl Slot {
@@ -142,7 +144,7 @@ impl Slot {
     }
 }
 
-/// Gives each of `services` a slot, and marks those of others as unused.
+/// Gives each of `services`, which are in order, a slot, and marks those of others as unused.
 fn follow(slots: &mut BTreeMap<Owner, Slot>, services: &[ServiceName], now: UnixMillis) {
     for service in services {
         let slot = slots.entry(Owner::Service(service.clone())).or_insert(Slot::new(now));
@@ -150,7 +152,7 @@ fn follow(slots: &mut BTreeMap<Owner, Slot>, services: &[ServiceName], now: Unix
     }
     for (owner, slot) in slots.iter_mut() {
         match owner {
-            Owner::Service(service) if !services.contains(service) => {
+            Owner::Service(service) if services.binary_search(service).is_err() => {
                 slot.unused.get_or_insert(now);
                 slot.due = UnixMillis(u64::MAX);
             }
@@ -199,13 +201,14 @@ impl Keeper {
             return;
         }
         *checked = Some(bundle);
+        let mut standings = Standings::new(&trust, now);
         for (owner, slot) in slots.iter_mut().filter(|(_, slot)| slot.unused.is_none()) {
             let source = match owner {
                 Owner::Node => Some(self.identities.node()),
                 Owner::Service(service) => self.identities.service(service),
             };
             let Some(svid) = source.map(|source| source.current()) else { continue };
-            let wait = match standing(&svid, &trust, now) {
+            let wait = match standings.of(&svid) {
                 Standing::Keep => continue,
                 Standing::Lost => {
                     let (name, why) = (owner.name(), LOST.to_owned());
@@ -331,14 +334,14 @@ impl Keeper {
 
     fn show(&self) {
         let leaves = self.identities.leaves();
-        let names: Vec<String> = self.identities_wanted();
+        let names = self.identities_wanted();
         self.board.update(|status| {
             status.leaves = leaves;
             status.identity_errors.retain(|name, _| names.contains(name));
         });
     }
 
-    fn identities_wanted(&self) -> Vec<String> {
+    fn identities_wanted(&self) -> BTreeSet<String> {
         let services = self.host.borrow().services();
         std::iter::once(Owner::Node)
             .chain(services.into_iter().map(Owner::Service))

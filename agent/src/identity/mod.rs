@@ -18,7 +18,7 @@ use mesh_core::name::ServiceName;
 use mesh_core::time::UnixMillis;
 use mesh_net::pem;
 use mesh_net::telemetry::Chain;
-use mesh_net::tls::{SvidSource, TlsError, TrustStore};
+use mesh_net::tls::{Svid, SvidSource, TlsError, TrustStore};
 use serde::Serialize;
 
 use crate::status::Life;
@@ -83,7 +83,7 @@ impl Identities {
     }
 
     /// Gives `service` an identity, or renews the one it has.
-    pub fn put(&self, service: &ServiceName, svid: mesh_net::tls::Svid) {
+    pub fn put(&self, service: &ServiceName, svid: Svid) {
         match self.service(service) {
             Some(source) => source.swap(svid),
             None => {
@@ -103,6 +103,12 @@ impl Identities {
                 });
             }
         }
+    }
+
+    /// Gives services their first identities, in one step.
+    pub(crate) fn begin_with(&self, all: impl Iterator<Item = (ServiceName, Svid)>) {
+        let all = all.map(|(service, svid)| (service, SvidSource::new(svid)));
+        self.services.store(Arc::new(all.collect()));
     }
 
     /// Forgets the identity of `service`.
@@ -177,8 +183,12 @@ pub enum LeafError {
 /// [`LeafError`].
 pub(crate) fn leaf(
     chain_pem: &str, key_der: &[u8], expected: &SpiffeId,
-) -> Result<mesh_net::tls::Svid, LeafError> {
-    let svid = mesh_net::tls::Svid::from_pem(chain_pem, key_der)?;
+) -> Result<Svid, LeafError> {
+    naming(Svid::from_pem(chain_pem, key_der)?, expected)
+}
+
+/// `svid`, if it names `expected`.
+fn naming(svid: Svid, expected: &SpiffeId) -> Result<Svid, LeafError> {
     if svid.id != *expected {
         return Err(LeafError::Identity { found: svid.id, expected: expected.clone() });
     }

@@ -4,6 +4,7 @@ use mesh_core::identity::Subject;
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::{Revoked, SERIAL_TAG_LEN};
 use mesh_net::tls::{Svid, TlsError, TrustStore};
+use rustls_pki_types::CertificateDer;
 
 /// What to do with a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,13 +19,41 @@ pub(super) enum Standing {
     Lost,
 }
 
-/// How `svid` stands with `trust` at `now`.
-///
-/// One that has ended is renewed anyway; one whose identity or key is denied would be denied again.
-pub(super) fn standing(svid: &Svid, trust: &TrustStore, now: UnixMillis) -> Standing {
-    match trust.verify(&svid.chain, now) {
-        Err(TlsError::Chain { .. }) => Standing::Foreign,
-        Err(TlsError::Revoked { .. }) => {
+/// How the certificates of a host stand with `trust` at one time.
+pub(super) struct Standings<'a> {
+    trust: &'a TrustStore,
+    now: UnixMillis,
+    /// The issuers of those that were found good. A thousand services have the same, and to verify each
+    /// chain would hold up the agent for half a second.
+    vouched: Vec<Vec<CertificateDer<'static>>>,
+}
+
+impl<'a> Standings<'a> {
+    pub(super) fn new(trust: &'a TrustStore, now: UnixMillis) -> Self {
+        Self { trust, now, vouched: Vec::new() }
+    }
+
+    /// One that has ended is renewed anyway; one whose identity or key is denied would be denied again.
+    pub(super) fn of(&mut self, svid: &Svid) -> Standing {
+        let issuers = svid.chain.get(1..).unwrap_or_default();
+        let is_named = self.trust.is_named(&svid.id, &svid.key_hash, &svid.serial);
+        if !is_named && self.vouched.iter().any(|known| known == issuers) {
+            return Standing::Keep;
+        }
+        match self.trust.verify(&svid.chain, self.now) {
+            Ok(_) => {
+                self.vouched.push(issuers.to_vec());
+                Standing::Keep
+            }
+            Err(why) => refused(svid, &why, self.trust),
+        }
+    }
+}
+
+fn refused(svid: &Svid, why: &TlsError, trust: &TrustStore) -> Standing {
+    match why {
+        TlsError::Chain { .. } => Standing::Foreign,
+        TlsError::Revoked { .. } => {
             let bundle = trust.bundle();
             let denies = |what: &Revoked| match what {
                 // all of this node's: the next one would be denied too
@@ -49,7 +78,7 @@ pub(super) fn standing(svid: &Svid, trust: &TrustStore, now: UnixMillis) -> Stan
                 false => Standing::Keep,
             }
         }
-        Ok(_) | Err(_) => Standing::Keep,
+        _ => Standing::Keep,
     }
 }
 
@@ -67,6 +96,23 @@ mod tests {
     use mesh_net::testing::TestCa;
 
     use super::*;
+
+    fn standing(svid: &Svid, trust: &TrustStore, now: UnixMillis) -> Standing {
+        Standings::new(trust, now).of(svid)
+    }
+
+    #[test]
+    fn one_that_is_good_speaks_for_its_issuers_alone() {
+        let (ca, other) = (TestCa::new("td.example"), TestCa::new("td.example"));
+        let [good, denied, alike] = ["web", "db", "mail"].map(|name| ca.svid(&ca.service_id(name)));
+        let foreign = other.svid(&other.service_id("old"));
+        let bundle = ca.bundle_without(Revoked::Serial(denied.serial.clone()));
+        let trust = TrustStore::new(&bundle).unwrap();
+        let mut standings = Standings::new(&trust, now());
+        let found = [good, denied, foreign, alike].map(|svid| standings.of(&svid));
+        assert_eq!(found, [Standing::Keep, Standing::Denied, Standing::Foreign, Standing::Keep]);
+        assert_eq!(standings.vouched.len(), 1);
+    }
 
     #[test]
     fn a_certificate_is_replaced_where_another_would_do() {

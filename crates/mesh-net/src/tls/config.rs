@@ -69,8 +69,8 @@ impl fmt::Debug for Resolver {
 impl ResolvesServerCert for Resolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         match self {
-            Self::One(source) => Some(source.certified()),
-            Self::BySni(find) => Some(find(hello.server_name()?)?.certified()),
+            Self::One(source) => source.certified(),
+            Self::BySni(find) => find(hello.server_name()?)?.certified(),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! [`Svid`]: an identity of ours with its key; [`SvidSource`]: the cell that renewal swaps.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use mesh_core::catalog::KeyHash;
@@ -10,7 +10,8 @@ use mesh_core::time::UnixMillis;
 use rustls::SignatureScheme;
 use rustls::client::ResolvesClientCert;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
-use rustls::sign::{CertifiedKey, SigningKey};
+use rustls::sign::CertifiedKey;
+use zeroize::Zeroizing;
 
 use super::profile::Leaf;
 use super::trust::certs_from_pem;
@@ -23,8 +24,6 @@ pub struct Svid {
     pub id: SpiffeId,
     /// The leaf, its intermediate, and cross-certificates if any.
     pub chain: Vec<CertificateDer<'static>>,
-    /// Signs handshakes.
-    pub key: Arc<dyn SigningKey>,
     /// SHA-256 of the public key (SPKI, DER).
     pub key_hash: KeyHash,
     /// When its life begins.
@@ -33,7 +32,11 @@ pub struct Svid {
     pub not_after: UnixMillis,
     /// Its serial: big-endian, no leading zero byte, as hex.
     pub serial: String,
-    certified: Arc<CertifiedKey>,
+    /// In PKCS#8.
+    key_der: Zeroizing<Vec<u8>>,
+    /// What signs handshakes, from the first one on: it takes more memory than all the rest. `None` if
+    /// the key is not the leaf's.
+    certified: OnceLock<Option<Arc<CertifiedKey>>>,
 }
 
 impl Svid {
@@ -52,24 +55,51 @@ impl Svid {
     pub fn from_der(
         chain: Vec<CertificateDer<'static>>, key_pkcs8_der: &[u8],
     ) -> Result<Self, TlsError> {
+        let svid = Self::unchecked(chain, key_pkcs8_der)?;
+        svid.certify()?;
+        Ok(svid)
+    }
+
+    /// Reads what [`Svid::from_pem`] took before, without a look at the key: a start with many
+    /// services would mostly go into that. With another's key it shakes no hands.
+    ///
+    /// # Errors
+    /// [`TlsError`] if the leaf breaks the SPIFFE profile.
+    pub fn from_kept(chain_pem: &str, key_pkcs8_der: &[u8]) -> Result<Self, TlsError> {
+        Self::unchecked(certs_from_pem(chain_pem)?, key_pkcs8_der)
+    }
+
+    fn unchecked(chain: Vec<CertificateDer<'_>>, key_pkcs8_der: &[u8]) -> Result<Self, TlsError> {
         if chain.len() > CHAIN_CERTS_MAX {
             return Err(TlsError::ChainLength { found: chain.len() });
         }
         let first = chain.first().ok_or(TlsError::Pem("no certificate in it".to_owned()))?;
         let leaf = Leaf::parse(first)?;
-        let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key_pkcs8_der));
-        let certified = CertifiedKey::from_der(chain.clone(), key.clone_key(), &provider())
-            .map_err(TlsError::Key)?;
         Ok(Self {
             id: leaf.id,
-            chain,
-            key: certified.key.clone(),
+            // without the room that reading them left over
+            chain: chain.iter().map(|cert| cert.to_vec().into()).collect(),
             key_hash: leaf.key,
             not_before: leaf.not_before,
             not_after: leaf.not_after,
             serial: leaf.serial,
-            certified: Arc::new(certified),
+            key_der: Zeroizing::new(key_pkcs8_der.to_vec()),
+            certified: OnceLock::new(),
         })
+    }
+
+    fn certify(&self) -> Result<CertifiedKey, TlsError> {
+        let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(self.key_der.to_vec()));
+        CertifiedKey::from_der(self.chain.clone(), key, &provider()).map_err(TlsError::Key)
+    }
+
+    fn certified(&self) -> Option<Arc<CertifiedKey>> {
+        let make = || {
+            let failed =
+                |why: &TlsError| tracing::error!(id = %self.id, %why, "a key is of no use");
+            self.certify().inspect_err(failed).ok().map(Arc::new)
+        };
+        self.certified.get_or_init(make).clone()
     }
 
     /// The instant at half of its life, from which it is renewed.
@@ -104,8 +134,8 @@ impl SvidSource {
         self.0.load_full()
     }
 
-    pub(crate) fn certified(&self) -> Arc<CertifiedKey> {
-        self.0.load().certified.clone()
+    pub(crate) fn certified(&self) -> Option<Arc<CertifiedKey>> {
+        self.0.load().certified()
     }
 }
 
@@ -113,7 +143,7 @@ impl ResolvesClientCert for SvidSource {
     fn resolve(
         &self, _root_hint_subjects: &[&[u8]], sigschemes: &[SignatureScheme],
     ) -> Option<Arc<CertifiedKey>> {
-        let certified = self.certified();
+        let certified = self.certified()?;
         certified.key.choose_scheme(sigschemes).is_some().then_some(certified)
     }
 

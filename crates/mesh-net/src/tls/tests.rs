@@ -1,6 +1,8 @@
 //! Every rule through real handshakes, both ways, in memory.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
+mod kept;
+
 use mesh_core::identity::{CaRole, SpiffeId};
 use mesh_core::trust::Revoked;
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose};
