@@ -175,9 +175,10 @@ async fn laggards(client: &Client, wanted: Revision) -> Result<Waiting, CliError
     Ok(Waiting::Agents { connected: connected.count(), names })
 }
 
-/// An agent that needs nothing as new as `wanted` never gets it, and lacks nothing.
+/// Goes by what the agent acknowledged, which it does also for revisions that change nothing for it.
+/// What it is said to want may be a second old, and know nothing of `wanted` yet.
 fn lags(agent: &AgentStatus, wanted: Revision) -> bool {
-    agent.report.applied < wanted.min(agent.wanted)
+    agent.report.applied < wanted
 }
 
 #[cfg(test)]
@@ -202,6 +203,24 @@ mod tests {
         for (waiting, want) in cases {
             assert_eq!(waiting.text(revision(9)), want);
         }
+    }
+
+    /// The leader hears of a follower's agents once a second.
+    #[test]
+    fn an_agent_is_waited_for_though_its_report_is_of_before_the_change() {
+        let agent = |applied| AgentStatus {
+            node: "web-1".parse().unwrap(),
+            connected: true,
+            server: None,
+            generation: 1,
+            version: String::new(),
+            seen: mesh_core::time::UnixMillis(0),
+            report: mesh_core::stream::Heartbeat1 { applied, ..Default::default() },
+            error: None,
+            wanted: revision(5),
+        };
+        assert!(lags(&agent(revision(8)), revision(9)));
+        assert!(!lags(&agent(revision(9)), revision(9)));
     }
 
     fn revision(index: u64) -> Revision {
