@@ -134,7 +134,7 @@ impl Config {
             kek_passphrase: None,
             profile: Timing::default(),
             feature_level: FEATURE_LEVEL,
-            checkpoint_every: 10_000,
+            checkpoint_every: 50_000,
             checkpoint_bytes: 32 << 20,
             heartbeat: Duration::from_secs(3),
             lease: Duration::from_secs(10),
@@ -204,7 +204,7 @@ const KEYS: [Key; 26] = [
         "3",
         "Highest feature level to announce [default: that of this release]",
     ),
-    Key::new("checkpoint_every", Kind::Number, "10000", "Log entries between two checkpoints"),
+    Key::new("checkpoint_every", Kind::Number, "50000", "Log entries between two checkpoints"),
     Key::new(
         "checkpoint_bytes",
         Kind::Number,

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use mesh_core::api::{Event, EventsAnswer};
 use mesh_core::name::ServerName;
-use mesh_core::state::MeshState;
+use mesh_core::state::{Happened, MeshState};
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::Principal;
 use mesh_net::clock;
@@ -34,7 +34,7 @@ pub(crate) struct Events {
 struct Kept {
     /// The number of the newest, counted from 1.
     last: u64,
-    events: VecDeque<Event>,
+    events: VecDeque<Happened>,
     /// When certificates were refused that were told of lately.
     refused: VecDeque<UnixMillis>,
     /// The same of people who may not do what they asked for.
@@ -59,7 +59,8 @@ impl Events {
             0 => kept.events.len().saturating_sub(max),
             _ => skipped,
         };
-        let events: Vec<Event> = kept.events.iter().skip(skipped).take(max).cloned().collect();
+        let events = kept.events.iter().skip(skipped).take(max);
+        let events: Vec<Event> = events.map(|happened| bounded(happened.event())).collect();
         let read = skipped.min(kept.events.len()) + events.len();
         let last = oldest + read as u64;
         EventsAnswer { server: self.me.clone(), since: self.since, last, events }
@@ -139,15 +140,24 @@ fn is_told(told: &mut VecDeque<UnixMillis>, now: UnixMillis) -> bool {
     some
 }
 
-impl Kept {
-    fn push(&mut self, mut event: Event) {
-        for text in [&mut event.subject, &mut event.text] {
-            let mut end = TEXT_BYTES_MAX.min(text.len());
-            while !text.is_char_boundary(end) {
-                end -= 1;
-            }
-            text.truncate(end);
+/// `event` with texts of [`TEXT_BYTES_MAX`] at most.
+fn bounded(mut event: Event) -> Event {
+    for text in [&mut event.subject, &mut event.text] {
+        let mut end = TEXT_BYTES_MAX.min(text.len());
+        while !text.is_char_boundary(end) {
+            end -= 1;
         }
+        text.truncate(end);
+    }
+    event
+}
+
+impl Kept {
+    fn push(&mut self, happened: impl Into<Happened>) {
+        let event = match happened.into() {
+            Happened::Seen(event) => bounded(*event).into(),
+            audited @ Happened::Audited(_) => audited,
+        };
         if self.events.len() >= EVENTS_MAX {
             self.events.pop_front();
         }

@@ -282,6 +282,9 @@ pub(crate) mod raft {
     pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(50);
     /// Entries for one replication message stop at this many bytes; one entry always goes.
     pub(crate) const REPLICATE_BYTES: usize = 1 << 20;
+    /// The last entries that are kept as they were before they were encoded, and their bytes in the log.
+    pub(crate) const RECENT_MAX: usize = 1_024;
+    pub(crate) const RECENT_BYTES_MAX: usize = 2 << 20;
     /// A newcomer has this long to catch up.
     pub(crate) const MEMBERS_CHANGE_MAX: Duration = Duration::from_secs(90);
     pub(crate) const MEMBERS_WRITE_MAX: Duration = Duration::from_secs(10);
@@ -411,8 +414,13 @@ pub(crate) mod watch {
     /// Batches of one agent that are timed at once.
     pub(crate) const UNACKED_MAX: usize = 32;
     pub(crate) const GOODBYE_MAX: Duration = Duration::from_secs(1);
-    /// How often an agent is told of revisions that change nothing for it.
+    /// How often, at most, an agent is told of revisions that change nothing for it ...
     pub(crate) const EMPTY_EVERY: Duration = Duration::from_secs(1);
+    /// ... and how many are, in what time: 500 a second.
+    pub(crate) const REMINDED_MAX: usize = 25;
+    pub(crate) const REMIND_EVERY: Duration = Duration::from_millis(50);
+    /// How often a stream's caller is looked at, whatever the stream does.
+    pub(crate) const GUARD_EVERY: Duration = Duration::from_secs(1);
     pub(crate) const HEALTH_EVERY: Duration = Duration::from_millis(250);
     /// How long what an agent took out of service may take into the log before it is told no.
     pub(crate) const OUT_MAX: Duration = Duration::from_secs(2);

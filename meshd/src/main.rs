@@ -10,6 +10,11 @@ use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
+/// A write takes and frees some hundred small pieces, on several threads and all over a large heap
+/// (docs/decisions/0020-durable-writes.md).
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     // The CA's keys are in memory in plain: no core dump may take them to a disk, whatever the limits.
     if let Err(error) = set_dumpable_behavior(DumpableBehavior::NotDumpable) {

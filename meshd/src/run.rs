@@ -34,7 +34,7 @@ use crate::raft::{Clock, Node, Options, Parts, ServerIdentity, Start};
 use crate::server::{self, IssuerCell, Server};
 use crate::shares::Shares;
 use crate::trial;
-use crate::watch::{Cache, Gate, History};
+use crate::watch::{Cache, Gate, History, Subscribers, announce};
 
 /// What a server gets from outside.
 pub struct Deps {
@@ -303,6 +303,7 @@ fn assemble(
         flows: Flows::new(),
         cache: Cache::default(),
         history: History::default(),
+        subscribers: Subscribers::default(),
         desk: Arc::default(),
         held: Held::default(),
         gate: Gate::new(),
@@ -354,6 +355,7 @@ fn spawn(
     tasks.spawn("leases", lease::run(shared(), server.rules, d));
     tasks.spawn("autopilot", autopilot::run(shared(), e));
     tasks.spawn("trials", trial::run(shared(), tasks.stop_signal()));
+    tasks.spawn("announce", announce::run(shared(), tasks.stop_signal()));
     tasks.spawn("events", events::run(shared(), tasks.stop_signal()));
     tasks.spawn("backups", backups::run(shared(), tasks.stop_signal()));
     tasks

@@ -31,7 +31,7 @@ use crate::limits::server::LOOK_EVERY;
 use crate::metrics::Metrics;
 use crate::raft::Node;
 use crate::shares::Shares;
-use crate::watch::{Cache, Gate, History};
+use crate::watch::{Cache, Gate, History, Subscribers};
 
 /// One running control server.
 pub(crate) struct Server {
@@ -51,6 +51,8 @@ pub(crate) struct Server {
     pub(crate) cache: Cache,
     /// The states that streams were served from lately. Ephemeral.
     pub(crate) history: History,
+    /// Which streams a change concerns. Ephemeral.
+    pub(crate) subscribers: Subscribers,
     /// Questions to agents, and who waits for the answers. Ephemeral.
     pub(crate) desk: Arc<Desk>,
     /// Answers that other servers fetch. Ephemeral.

@@ -50,8 +50,8 @@ pub struct Node {
 }
 
 /// SHA-256 of a public key (SPKI in DER), as 64 hex digits in text.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
+#[serde(try_from = "String")]
 pub struct KeyHash(pub [u8; 32]);
 
 /// A text that is not 64 lower-case hex digits.
@@ -89,21 +89,27 @@ impl TryFrom<String> for KeyHash {
     }
 }
 
-impl From<KeyHash> for String {
-    fn from(hash: KeyHash) -> Self {
-        hash.to_string()
+impl KeyHash {
+    /// Gives `to` its text, for which no memory is taken: hashes are written with every change.
+    fn with_text<T>(&self, to: impl FnOnce(&str) -> T) -> T {
+        const DIGITS: &[u8; 16] = b"0123456789abcdef";
+        let mut text = [0; 64];
+        for (pair, byte) in text.as_chunks_mut::<2>().0.iter_mut().zip(self.0) {
+            *pair = [byte >> 4, byte & 15].map(|digit| DIGITS[usize::from(digit)]);
+        }
+        to(str::from_utf8(&text).unwrap_or_default())
+    }
+}
+
+impl Serialize for KeyHash {
+    fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        self.with_text(|text| to.serialize_str(text))
     }
 }
 
 impl fmt::Display for KeyHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const DIGITS: &[u8; 16] = b"0123456789abcdef";
-        // in one piece: hashes are written with every change of the state
-        let mut text = [0; 64];
-        for (pair, byte) in text.as_chunks_mut::<2>().0.iter_mut().zip(self.0) {
-            *pair = [byte >> 4, byte & 15].map(|digit| DIGITS[usize::from(digit)]);
-        }
-        f.write_str(str::from_utf8(&text).unwrap_or_default())
+        self.with_text(|text| f.write_str(text))
     }
 }
 
@@ -160,6 +166,11 @@ impl ServiceGlob {
             Some(prefix) => service.as_str().starts_with(prefix),
             None => service.as_str() == self.0,
         }
+    }
+
+    /// The one service that is meant, unless it ends with `*`.
+    pub(crate) fn only(&self) -> Option<&str> {
+        (!self.0.ends_with('*')).then_some(&self.0)
     }
 }
 
@@ -221,7 +232,7 @@ pub struct InstanceSpec {
 }
 
 /// A registered instance.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Instance {
     /// Where it runs.
@@ -230,6 +241,14 @@ pub struct Instance {
     pub spec: InstanceSpec,
     /// The last change.
     pub modified: Revision,
+}
+
+impl PartialEq for Instance {
+    /// The revision first: states are compared at every change, and it tells those apart that differ.
+    fn eq(&self, other: &Self) -> bool {
+        let Self { node, spec, modified } = self;
+        *modified == other.modified && *node == other.node && *spec == other.spec
+    }
 }
 
 /// Whether an instance may be used, folded from its checks.

@@ -9,10 +9,8 @@ use serde::{Deserialize, Serialize};
 ///
 /// The index is the Raft log index; the epoch rises only by restore or recovery, above any that
 /// was seen before. Receivers refuse revisions older than the one they hold.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
+#[serde(try_from = "String")]
 pub struct Revision {
     /// Raised by restore and recovery only.
     pub epoch: u64,
@@ -57,9 +55,26 @@ impl TryFrom<String> for Revision {
     }
 }
 
-impl From<Revision> for String {
-    fn from(revision: Revision) -> Self {
-        revision.to_string()
+impl Serialize for Revision {
+    /// As it is shown, without taking memory: nearly every object of the state has one.
+    fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let mut text = [b'.'; 2 * 20 + 1];
+        let dot = put_digits(self.index, &mut text) - 1;
+        let begin = put_digits(self.epoch, &mut text[..dot]);
+        to.serialize_str(str::from_utf8(&text[begin..]).unwrap_or_default())
+    }
+}
+
+/// Writes `number` at the end of `text`, which has room for 20 digits; where it begins.
+fn put_digits(mut number: u64, text: &mut [u8]) -> usize {
+    let mut begin = text.len();
+    loop {
+        begin -= 1;
+        text[begin] = b'0' + (number % 10) as u8;
+        number /= 10;
+        if number == 0 {
+            return begin;
+        }
     }
 }
 

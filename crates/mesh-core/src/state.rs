@@ -23,7 +23,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::audit::AuditLog;
-use crate::catalog::{Instance, Node};
+use crate::catalog::{Instance, Node, ServiceGlob};
 use crate::command::ServerRecord;
 use crate::identity::{SpiffeId, TrustDomain};
 use crate::name::{Datacenter, InstanceId, NodeName, ServerName, ServiceName, TokenId};
@@ -35,6 +35,7 @@ use crate::trust::{Bundle, CertAuthority, Login, Revocation, Token};
 
 pub use addresses::Addresses;
 pub use changes::Changes;
+pub use events::Happened;
 pub use history::{PolicyVersion, Texts, undo};
 pub use trial::{Replaced, Trial};
 
@@ -112,7 +113,7 @@ pub struct Mesh {
 }
 
 /// The instances of one service, in node and instance order.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ServiceInstances {
     /// By node and instance name.
@@ -120,6 +121,17 @@ pub struct ServiceInstances {
     /// The last change of any of them, or of the liveness or address of one's node.
     pub modified: Revision,
 }
+
+impl PartialEq for ServiceInstances {
+    /// The revision first, as for an [`Instance`].
+    fn eq(&self, other: &Self) -> bool {
+        let Self { instances, modified } = self;
+        *modified == other.modified && *instances == other.instances
+    }
+}
+
+/// The instances of one service on one node.
+type Hosted = OrdMap<InstanceId, Arc<Instance>>;
 
 /// Policy in force, and by service what it says.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -189,10 +201,22 @@ impl MeshState {
     pub fn instances_on<'a>(
         &'a self, node: &'a NodeName,
     ) -> impl Iterator<Item = &'a Arc<Instance>> {
-        self.services
-            .iter()
-            .filter_map(move |(_, entry)| entry.instances.get(node))
-            .flat_map(|of_node| of_node.iter().map(|(_, instance)| instance))
+        self.hosted_on(node).into_iter().flat_map(|(_, here)| here.values())
+    }
+
+    /// The same by service, in order.
+    ///
+    /// A node hosts only what its policy allows. Where that names each service, those alone are looked
+    /// at, and not all that the mesh has.
+    fn hosted_on(&self, node: &NodeName) -> Vec<(&ServiceName, &Hosted)> {
+        let globs = self.nodes.get(node).map(|known| &known.policy.services);
+        let named: Option<BTreeSet<&str>> =
+            globs.and_then(|globs| globs.iter().map(ServiceGlob::only).collect());
+        let services: &mut dyn Iterator<Item = _> = match &named {
+            Some(names) => &mut names.iter().filter_map(|name| self.services.get_key_value(*name)),
+            None => &mut self.services.iter(),
+        };
+        services.filter_map(|(name, entry)| Some((name, entry.instances.get(node)?))).collect()
     }
 
     /// Those of them that have one of `ids`: a host may have a thousand, and mostly one is asked for.
@@ -200,7 +224,7 @@ impl MeshState {
         &'a self, node: &NodeName, ids: &BTreeSet<&InstanceId>,
     ) -> Vec<&'a Arc<Instance>> {
         let mut found = Vec::new();
-        for here in self.services.values().filter_map(|entry| entry.instances.get(node)) {
+        for (_, here) in self.hosted_on(node) {
             if ids.len() < here.len() {
                 found.extend(ids.iter().filter_map(|id| here.get(*id)));
             } else {

@@ -39,6 +39,31 @@ pub fn to_buffer<'a, T: Serialize + ?Sized>(
     Ok(buffer)
 }
 
+/// How many bytes [`to_vec`] would give.
+///
+/// # Errors
+/// As [`to_vec`].
+pub fn len<T: Serialize + ?Sized>(value: &T) -> Result<usize, PackError> {
+    let mut counted = Counted(0);
+    rmp_serde::encode::write_named(&mut counted, value).map_err(PackError::Write)?;
+    Ok(counted.0)
+}
+
+/// Counts bytes, and looks at none.
+struct Counted(usize);
+
+impl std::io::Write for Counted {
+    #[inline]
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        self.0 += bytes.len();
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
 /// Reads one value that takes up all of `bytes`.
 ///
 /// # Errors
@@ -85,6 +110,11 @@ mod tests {
         assert_eq!(from_slice::<Ack1>(&to_vec(&ack).unwrap()).unwrap(), ack);
         let cert = CertDer(vec![9; 1000]);
         let bytes = to_vec(&cert).unwrap();
+        assert_eq!(len(&cert).unwrap(), bytes.len());
+        for (epoch, index) in [(0, 0), (9, 10), (u64::MAX, u64::MAX)] {
+            let revision = Revision::new(epoch, index);
+            assert_eq!(to_vec(&revision).unwrap(), to_vec(&revision.to_string()).unwrap());
+        }
         assert!(bytes.len() < 1010, "{} bytes", bytes.len());
         assert_eq!(from_slice::<CertDer>(&bytes).unwrap(), cert);
     }

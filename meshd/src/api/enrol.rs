@@ -93,7 +93,7 @@ pub(super) async fn issue(call: &Call) -> Result<Answer, Failure> {
         let text = format!("node {node} is not enrolled with the key of this certificate");
         return Err(Failure::new(Kind::Forbidden, "forbidden", text));
     }
-    let hosts = state.instances_on(&node).any(|instance| instance.spec.service == service);
+    let hosts = state.services.get(&service).is_some_and(|of| of.instances.contains_key(&node));
     if !hosts {
         let text = format!("node {node} has registered no instance of service {service}");
         return Err(Failure::new(Kind::Forbidden, "not_registered", text));

@@ -200,7 +200,9 @@ fn finish(server: &Server, id: &RequestId, answered: Result<Answer, Failure>) ->
     ];
     for (name, text) in texts {
         // Both hold ASCII only.
-        if let Some(value) = text.and_then(|text| HeaderValue::from_str(&text).ok()) {
+        if let Some(mut value) = text.and_then(|text| HeaderValue::try_from(text).ok()) {
+            // They hardly come twice: in HPACK's table they would only push out what does.
+            value.set_sensitive(true);
             headers.insert(name, value);
         }
     }

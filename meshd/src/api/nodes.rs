@@ -102,8 +102,7 @@ fn check_room(state: &MeshState, sync: &SyncInstances1) -> Result<(), Failure> {
 
 /// What `specs` take up of the state.
 fn bytes<'a>(specs: impl IntoIterator<Item = &'a InstanceSpec>) -> Result<usize, Failure> {
-    let mut buffer = Vec::with_capacity(1 << 10);
-    let each = specs.into_iter().map(|spec| pack::to_buffer(&mut buffer, spec).map(<[u8]>::len));
+    let each = specs.into_iter().map(pack::len);
     each.sum::<Result<_, _>>().map_err(|error| Failure::internal(&error))
 }
 

@@ -12,7 +12,7 @@ fn an_empty_file_gives_the_defaults() {
     assert_eq!(config.name.as_str(), "ctl-1");
     assert_eq!(config.api_address, "ctl-1.corp.example:7300");
     assert_eq!(config.kek, KekSource::File("/etc/mesh/kek".into()));
-    assert_eq!(config.checkpoint_every, 10_000);
+    assert_eq!(config.checkpoint_every, 50_000);
     assert_eq!(config.profile, Timing::Lan);
 }
 

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::Tick;
 pub(super) use crate::limits::lease::STREAMS_PER_NODE_MAX;
 use crate::limits::lease::{
-    BEGIN_MS, EXPOSED_MAX, KNOW_LOOK, LEAF_BYTES_MAX, LEAVES_MAX, TEXT_CHARS_MAX, WARNINGS_MAX,
+    BEGIN_MS, EXPOSED_MAX, LEAF_BYTES_MAX, LEAVES_MAX, TEXT_CHARS_MAX, WARNINGS_MAX,
 };
 
 /// The table. Holds one entry for each node of the state at most, once pruned.
@@ -30,8 +30,6 @@ pub(crate) struct Agents {
 struct Table {
     entries: BTreeMap<NodeName, Entry>,
     streams: u64,
-    /// What [`Agents::know`] found last, and when.
-    known: Option<(Tick, Revision)>,
 }
 
 #[derive(Debug)]
@@ -49,19 +47,6 @@ struct Entry {
 struct Process {
     generation: u64,
     version: String,
-    /// The state that its stream looked at last.
-    looked: Revision,
-    /// The newest revision in it that touches what the agent holds.
-    wanted: Revision,
-    /// What the agent acknowledged last.
-    acked: Revision,
-}
-
-impl Process {
-    /// Up to which revision the agent has all that concerns it.
-    fn knows(&self) -> Revision {
-        if self.acked >= self.wanted { self.looked } else { self.acked }
-    }
 }
 
 impl Entry {
@@ -128,13 +113,7 @@ impl Agents {
             let (node, found) = (&hello.node, entry.streams.len());
             return Err(format!("node {node} has {found} streams on this server already"));
         }
-        let process = Process {
-            generation: hello.generation,
-            version: clip(&hello.version),
-            looked: Revision::ZERO,
-            wanted: Revision::ZERO,
-            acked: hello.applied,
-        };
+        let process = Process { generation: hello.generation, version: clip(&hello.version) };
         entry.streams.insert(number, process);
         (entry.heard, entry.changed) = (now, true);
         if let Some(status) = entry.speaker(number, &self.me) {
@@ -201,7 +180,6 @@ impl Agents {
 
     /// The agent has `revision` in force.
     pub(crate) fn acked(&self, node: &NodeName, stream: Opened, revision: Revision) {
-        self.process(node, stream, |process| process.acked = revision);
         self.change(node, stream, |status| {
             status.report.applied = revision;
             status.error = None;
@@ -215,14 +193,8 @@ impl Agents {
         });
     }
 
-    /// The newest revision that touches what the agent holds, and that of the state it was found
-    /// in.
-    pub(crate) fn wants(
-        &self, node: &NodeName, stream: Opened, (revision, looked): (Revision, Revision),
-    ) {
-        self.process(node, stream, |process| {
-            (process.wanted, process.looked) = (revision, looked);
-        });
+    /// The newest revision that touches what the agent holds.
+    pub(crate) fn wants(&self, node: &NodeName, stream: Opened, revision: Revision) {
         let mut table = self.lock();
         let Some(entry) = table.entries.get_mut(node) else { return };
         if let Some(status) = entry.speaker(stream.0, &self.me)
@@ -230,21 +202,6 @@ impl Agents {
         {
             (status.wanted, entry.changed) = (revision, true);
         }
-    }
-
-    /// Whether every agent with a stream here has all that concerns it up to `revision`. Looked for
-    /// every [`KNOW_LOOK`], however many ask.
-    pub(crate) fn know(&self, revision: Revision) -> bool {
-        let now = self.now();
-        let mut table = self.lock();
-        let is_new = |at: Tick| u128::from(now.since(at)) < KNOW_LOOK.as_millis();
-        if let Some((_, known)) = table.known.filter(|(at, _)| is_new(*at)) {
-            return known >= revision;
-        }
-        let processes = table.entries.values().flat_map(|entry| entry.streams.values());
-        let known = processes.map(Process::knows).min();
-        table.known = known.map(|known| (now, known));
-        known.is_none_or(|known| known >= revision)
     }
 
     /// How many agents are connected to each server, as far as this one knows.
@@ -304,6 +261,16 @@ impl Agents {
         }
     }
 
+    /// Takes agents of other servers for connected no more that were not heard of for `ttl`
+    /// milliseconds: a server that died with them cannot say so.
+    pub(crate) fn lapse(&self, now: Tick, ttl: u64) {
+        for entry in self.lock().entries.values_mut() {
+            if entry.streams.is_empty() && now.since(entry.heard) >= ttl {
+                entry.status.connected = false;
+            }
+        }
+    }
+
     /// When each node was last heard of.
     pub(crate) fn heard_at(&self) -> BTreeMap<NodeName, Tick> {
         self.lock().entries.iter().map(|(name, entry)| (name.clone(), entry.heard)).collect()
@@ -330,12 +297,6 @@ impl Agents {
     /// Forgets nodes that `keep` does not have.
     pub(crate) fn prune(&self, keep: &BTreeSet<NodeName>) {
         self.lock().entries.retain(|name, _| keep.contains(name));
-    }
-
-    fn process(&self, node: &NodeName, stream: Opened, change: impl FnOnce(&mut Process)) {
-        let mut table = self.lock();
-        let entry = table.entries.get_mut(node);
-        entry.and_then(|entry| entry.streams.get_mut(&stream.0)).map(change);
     }
 
     fn change(&self, node: &NodeName, stream: Opened, change: impl FnOnce(&mut AgentStatus)) {

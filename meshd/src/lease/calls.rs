@@ -154,7 +154,7 @@ pub(super) fn is_known(answer: Option<bool>, silent_ms: Option<u64>, rules: Rule
 
 async fn know(server: &Server, revision: Revision) -> bool {
     let look = async {
-        while !server.agents.know(revision) {
+        while !server.subscribers.know(revision) {
             tokio::time::sleep(KNOW_LOOK).await;
         }
     };

@@ -84,6 +84,7 @@ async fn lead(server: &Server, rules: Rules, leases: &mut Leases) {
     }
     leases.heard = server.agents.heard_at();
     let now = Time { tick: server.agents.now(), wall: clock::now() };
+    server.agents.lapse(now.tick, rules.ttl);
     server.balance.spread_out(server, &server.balance.spread(server, now.tick));
     forget::forget(server, leases, now).await;
     let Some(set) = step(rules, now, leases, &state) else { return };

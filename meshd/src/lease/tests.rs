@@ -17,7 +17,6 @@ use super::agents::STREAMS_PER_NODE_MAX;
 use super::calls::{CALL_BYTES_MAX, Heartbeats, bodies, is_known};
 use super::rule::{GUARD_NODES_MIN, GUARD_PERCENT, Leases, SUSPECT_MS, Time, step};
 use super::{Agents, Rules, Tick};
-use crate::limits::lease::KNOW_LOOK;
 
 const RULES: Rules = Rules { heartbeat: 3_000, ttl: 10_000 };
 /// The wall clock at tick 0.
@@ -249,24 +248,19 @@ fn an_old_process_that_comes_back_takes_nothing_along() {
 }
 
 #[test]
-fn a_change_is_known_once_all_whom_it_concerns_have_it() {
-    let (at, moment) = (|index| Revision::new(1, index), KNOW_LOOK * 2);
-    let agents = Agents::new("ctl-1".parse().unwrap());
-    assert!(agents.know(at(9)), "nobody is here");
-    let stream = agents.opened(&hello(1)).unwrap();
-    let know = |index| {
-        std::thread::sleep(moment);
-        agents.know(at(index))
+fn an_agent_that_died_with_its_server_is_connected_no_more() {
+    let (leader, other) =
+        (Agents::new("ctl-1".parse().unwrap()), Agents::new("ctl-2".parse().unwrap()));
+    other.opened(&hello(1)).unwrap();
+    leader.merge(other.take_changes(9));
+    let is_connected_after = |ms: u64| {
+        leader.lapse(Tick(leader.now().0 + ms), 60_000);
+        leader.page(None, 9)[0].connected
     };
-    assert!(!know(9), "its stream has not looked yet");
-    agents.wants(&name(0), stream, (at(5), at(9)));
-    assert!(!know(9), "it lacks a change");
-    agents.acked(&name(0), stream, at(5));
-    assert!(know(9) && !know(10), "what came after concerns it not");
-    agents.wants(&name(0), stream, (at(10), at(10)));
-    assert!(!know(10));
-    agents.closed(&name(0), stream);
-    assert!(know(10));
+    assert!(is_connected_after(0));
+    assert!(!is_connected_after(60_000));
+    leader.opened(&hello(1)).unwrap();
+    assert!(is_connected_after(60_000), "a stream that is open here ends by itself");
 }
 
 #[test]

@@ -92,13 +92,15 @@ impl Cluster {
     ) -> Result<Outcome, ProposeError> {
         let end = Instant::now() + limit;
         let mut last = ProposeError::NoLeader(limit);
+        let mut command = Arc::new(Command { at: UnixMillis::default(), by, kind });
         while Instant::now() < end {
             let left = end.saturating_duration_since(Instant::now());
             let reply = match self.leader() {
-                Leader::Me => self.propose_here(by.clone(), kind.clone(), left).await,
+                Leader::Me => self.write(&mut command, left).await,
                 Leader::Other(peer) => {
                     let timeout_ms = millis(left);
-                    let body = Propose { by: by.clone(), kind: kind.clone(), timeout_ms };
+                    let Command { by, kind, .. } = Command::clone(&command);
+                    let body = Propose { by, kind, timeout_ms };
                     match ask(&peer, wire::PROPOSE, &body, left).await {
                         Ok(reply) => reply,
                         Err(error) if error.was_not_done() => {
@@ -125,14 +127,21 @@ impl Cluster {
     pub(crate) async fn propose_here(
         &self, by: Principal, kind: CommandKind, limit: Duration,
     ) -> ProposeReply {
+        self.write(&mut Arc::new(Command { at: UnixMillis::default(), by, kind }), limit).await
+    }
+
+    /// Stamps `command` with the time, and has it written.
+    async fn write(&self, command: &mut Arc<Command>, limit: Duration) -> ProposeReply {
         // before the log: a server that could not read the entry would have to stop
         let state = self.published.load();
-        let (now, found) = (state.feature_level, kind.level());
+        let (now, found) = (state.feature_level, command.kind.level());
         if state.mesh.is_some() && found > now {
             return ProposeReply::Done(Outcome::Rejected(Rejected::FeatureLevel { now, found }));
         }
-        let command = Command { at: (self.clock)(), by, kind };
-        match timeout(limit, self.raft.client_write(Request(command))).await {
+        // or each write that waits would keep a state alive
+        drop(state);
+        Arc::make_mut(command).at = (self.clock)();
+        match timeout(limit, self.raft.client_write(Request(Arc::clone(command)))).await {
             Ok(Ok(written)) => ProposeReply::Done(written.data),
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
                 ProposeReply::NotLeader
@@ -296,8 +305,8 @@ impl fmt::Debug for Cluster {
 
 /// Refuses a command that the log would not take.
 pub(crate) fn check_size(kind: &CommandKind) -> Result<(), ProposeError> {
-    let encoded = codec::encode(kind).map_err(|e| ProposeError::Unavailable(e.to_string()))?;
-    let (found, max) = (encoded.len(), wire::COMMAND_BYTES_MAX - SLACK);
+    let found = mesh_net::pack::len(kind).map_err(|e| ProposeError::Unavailable(e.to_string()))?;
+    let max = wire::COMMAND_BYTES_MAX - SLACK;
     if found <= max { Ok(()) } else { Err(ProposeError::TooLarge { found, max }) }
 }
 

@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 
+use mesh_core::audit::AuditEntry;
 use mesh_core::state::{Changes, MeshState};
 use serde::Serialize;
 
@@ -62,6 +63,19 @@ impl Changes for Folding<'_> {
         }
         if let Some(after) = &after {
             self.fold.add(hash(after), u64::wrapping_add);
+        }
+    }
+
+    /// An entry's own hash stands for it: `apply` made it of all that it says. That it still says so is
+    /// for `mesh audit verify` to find.
+    fn audited(
+        &mut self, _: &'static str, _: u64, before: Option<&AuditEntry>, after: Option<&AuditEntry>,
+    ) {
+        if let Some(before) = before {
+            self.fold.add(before.hash.0, u64::wrapping_sub);
+        }
+        if let Some(after) = after {
+            self.fold.add(after.hash.0, u64::wrapping_add);
         }
     }
 }

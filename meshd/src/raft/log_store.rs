@@ -1,11 +1,14 @@
 //! openraft's view of the write-ahead log.
 //!
-//! State kind: *ground*. Keeps nothing of its own: entries, votes and log ids are encoded here
-//! (MessagePack with field names) and live in [`Wal`].
+//! State kind: *ground*. Entries, votes and log ids are encoded here (MessagePack with field names)
+//! and live in [`Wal`].
+
+mod recent;
 
 use std::fmt::{Debug, Display};
 use std::io;
 use std::ops::RangeBounds;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use openraft::OptionalSend;
@@ -19,17 +22,19 @@ use tokio::sync::{oneshot, watch};
 use super::TypeConfig;
 use super::wal::{Mark, Wal, WalError};
 use crate::limits::raft::REPLICATE_BYTES;
+use recent::Recent;
 
 /// Raft's log store; also its reader. Clones share the log.
 #[derive(Clone, Debug)]
 pub struct LogStore {
     wal: Wal,
+    recent: Arc<Mutex<Recent<EntryOf<TypeConfig>>>>,
 }
 
 impl LogStore {
     /// A store over an open log.
     pub fn new(wal: Wal) -> Self {
-        Self { wal }
+        Self { wal, recent: Arc::default() }
     }
 
     /// Becomes `Some` once, when the log has failed: the server must end.
@@ -46,7 +51,15 @@ impl LogStore {
         &self, range: impl RangeBounds<u64>, max_bytes: usize,
     ) -> io::Result<Vec<EntryOf<TypeConfig>>> {
         let found = self.wal.read(range, max_bytes)?;
-        found.iter().map(|(index, body)| decode_entry(*index, body)).collect()
+        let entry = |(index, body): &(u64, Bytes)| {
+            let known = self.recent().get(*index, body).cloned();
+            known.map_or_else(|| decode_entry(*index, body), Ok)
+        };
+        found.iter().map(entry).collect()
+    }
+
+    fn recent(&self) -> MutexGuard<'_, Recent<EntryOf<TypeConfig>>> {
+        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -126,7 +139,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = EntryOf<TypeConfig>> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let entries = entries.into_iter().map(|entry| Ok((entry.index(), encode(&entry)?)));
+        let entries = entries.into_iter().map(|entry| {
+            let (index, body) = (entry.index(), encode(&entry)?);
+            self.recent().put(index, &body, entry);
+            Ok((index, body))
+        });
         let entries = entries.collect::<io::Result<Vec<_>>>()?;
         self.wal.room().await?;
         let done = move |outcome: Result<(), WalError>| {

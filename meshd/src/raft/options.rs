@@ -48,7 +48,7 @@ impl Timing {
 pub struct Options {
     /// See [`Timing`].
     pub timing: Timing,
-    /// Log entries between two checkpoints. Default 10,000.
+    /// Log entries between two checkpoints. Default 50,000.
     pub checkpoint_every: u64,
     /// Bytes of log entries between two checkpoints. Default 32 MiB.
     pub checkpoint_bytes: usize,
@@ -66,7 +66,7 @@ impl Default for Options {
         let timing = Timing::default();
         Self {
             timing,
-            checkpoint_every: 10_000,
+            checkpoint_every: 50_000,
             checkpoint_bytes: 32 << 20,
             level: FEATURE_LEVEL,
             wal: wal::Options::default(),

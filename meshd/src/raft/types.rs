@@ -1,6 +1,7 @@
 //! The types Raft is used with, and short names for openraft's.
 
 use std::fmt;
+use std::sync::Arc;
 
 use mesh_core::command::{Command, Outcome};
 use mesh_core::name::ServerName;
@@ -26,7 +27,7 @@ openraft::declare_raft_types!(
 /// A [`Command`] as a log entry's payload. On disk and wire it is the command itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Request(pub Command);
+pub struct Request(pub Arc<Command>);
 
 /// A member of the cluster, as its membership entries name it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -67,7 +67,7 @@ impl Link<'_> {
             }
         };
         *lock(&self.left) = Some(Left1 { known });
-        self.news.notify_one();
+        self.subscription.wake();
         std::future::pending().await
     }
 

@@ -1,9 +1,9 @@
 //! What a stream must be sent: a pure function of the state and of what the agent holds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_core::compile;
-use mesh_core::name::NodeName;
+use mesh_core::name::{NodeName, ServiceName};
 use mesh_core::resource::ResourceKey;
 use mesh_core::revision::Revision;
 use mesh_core::state::MeshState;
@@ -78,6 +78,17 @@ pub(super) fn wanted(state: &MeshState, node: &NodeName, held: &Held) -> Revisio
         .map(|key| compile::modified(state, key))
         .max()
         .unwrap_or(Revision::ZERO)
+}
+
+/// The services that an agent subscribes to something of.
+pub(super) fn services(held: &Held) -> BTreeSet<ServiceName> {
+    let service = |key: &ResourceKey| match key {
+        ResourceKey::Bundle => None,
+        ResourceKey::Routes(name) | ResourceKey::Endpoints(name) | ResourceKey::Access(name) => {
+            Some(name.clone())
+        }
+    };
+    held.keys().filter_map(service).collect()
 }
 
 /// Whether the agent of `node` may get `key`: who may call a service is told to its hosts only.

@@ -29,13 +29,16 @@ use tokio_util::sync::CancellationToken;
 
 use super::cache::Piece;
 use super::newest::Newest;
-use super::plan::{Held, Plan, pieces, plan, take_up, wanted};
+use super::plan::{Held, Plan, pieces, plan, services, take_up, wanted};
 use super::queue::Queue;
+use super::subscribers::Subscription;
 use super::wire::{Incoming, Out, Reader};
 use crate::ask::Line;
 use crate::lease::Opened;
 use crate::limits::flows::WAITING_MAX;
-use crate::limits::watch::{CHUNKS_MAX, EMPTY_EVERY, GOODBYE_MAX, HELLO_MAX, UNACKED_MAX};
+use crate::limits::watch::{
+    CHUNKS_MAX, EMPTY_EVERY, GOODBYE_MAX, GUARD_EVERY, HELLO_MAX, UNACKED_MAX,
+};
 use crate::server::Server;
 use crate::shares;
 
@@ -143,8 +146,7 @@ pub(super) struct Link<'a> {
     held: Mutex<Held>,
     /// Batches that are not acknowledged, each with the time since which its change was there.
     sent: Mutex<VecDeque<(Revision, Instant)>>,
-    /// There may be something to send.
-    pub(super) news: Notify,
+    pub(super) subscription: Subscription,
     pub(super) health: Mutex<BTreeMap<InstanceId, HealthChange>>,
     pub(super) unwell: Notify,
     /// The agent is about to stop.
@@ -171,6 +173,8 @@ impl<'a> Link<'a> {
         let mut held: Held = hello.subscriptions.iter().cloned().collect();
         held.entry(ResourceKey::Bundle).or_insert(Revision::ZERO);
         check_count(&held)?;
+        let subscription = server.subscribers.enter(hello.applied);
+        subscription.follow(services(&held));
         Ok(Self {
             server,
             caller,
@@ -179,7 +183,7 @@ impl<'a> Link<'a> {
             cursor: hello.applied,
             held: Mutex::new(held),
             sent: Mutex::default(),
-            news: Notify::new(),
+            subscription,
             health: Mutex::default(),
             unwell: Notify::new(),
             demands: Newest::default(),
@@ -206,10 +210,12 @@ impl<'a> Link<'a> {
                     });
                     held.extend(subscribe.add.into_iter().map(|key| (key, Revision::ZERO)));
                     check_count(&held)?;
-                    self.news.notify_one();
+                    self.subscription.follow(services(&held));
+                    self.subscription.wake();
                 }
                 ToServer::Ack(ack) => {
                     agents.acked(node, self.opened, ack.revision);
+                    self.subscription.acked(ack.revision);
                     self.time(ack.revision);
                 }
                 ToServer::Nack(nack) => {
@@ -238,7 +244,6 @@ impl<'a> Link<'a> {
 
     async fn write(&self, out: &mut Out) -> Result<(), Ended> {
         let node = &self.server.node;
-        let mut changed = node.changed();
         let mut cursor = self.cursor;
         let mut last_batch: Option<Instant> = None;
         let hello = self.hello(&node.state());
@@ -255,7 +260,6 @@ impl<'a> Link<'a> {
         };
         tokio::pin!(elsewhere);
         loop {
-            changed.borrow_and_update();
             let state = node.state();
             self.check_caller(&state)?;
             self.server.history.note(&state);
@@ -268,30 +272,23 @@ impl<'a> Link<'a> {
             if let Some(left) = left {
                 out.message(&ToAgent::Left(left)).await?;
             }
-            let planned = {
-                let held = lock(&self.held);
-                let newest = wanted(&state, &self.caller.node, &held);
-                let wants = (newest, state.revision);
-                self.server.agents.wants(&self.caller.node, self.opened, wants);
-                plan(&state, &self.caller.node, &held, cursor)
-            };
-            if let Some(batch) = planned {
+            if let Some(batch) = self.look(&state, cursor) {
                 let pieces = self.pieces(&state, &batch);
                 let idle = last_batch.is_none_or(|at| at.elapsed() >= EMPTY_EVERY);
                 let is_news = batch.revision > cursor && idle;
                 if batch.full || !pieces.is_empty() || is_news {
                     self.send(out, &state, &batch, &pieces).await?;
-                    (cursor, last_batch) = (batch.revision, Some(Instant::now()));
-                    continue;
+                    let now = Instant::now();
+                    self.subscription.sent(batch.revision, now);
+                    (cursor, last_batch) = (batch.revision, Some(now));
                 }
             }
+            // It may rest for long, and must keep no state alive.
+            drop(state);
             let rest = async {
                 // All branches are cancel safe, or pinned.
                 tokio::select! {
-                    changed = changed.changed() => {
-                        changed.map_err(|_| "this server is stopping".to_owned().into())
-                    }
-                    () = self.news.notified() => Ok(()),
+                    () = self.subscription.news() => Ok(()),
                     redirect = &mut elsewhere => Err(Ended::Redirect(redirect)),
                 }
             };
@@ -299,17 +296,24 @@ impl<'a> Link<'a> {
         }
     }
 
-    /// Sends shares, and answers about drains, and questions as they come, until `rest` ends or it is time to look again.
+    /// What brings the agent from `cursor` to `state`; notes how far it is.
+    fn look(&self, state: &MeshState, cursor: Revision) -> Option<Plan> {
+        let (node, held) = (&self.caller.node, lock(&self.held));
+        let newest = wanted(state, node, &held);
+        self.server.agents.wants(node, self.opened, newest);
+        self.subscription.looked(state.revision, newest);
+        plan(state, node, &held, cursor)
+    }
+
+    /// Sends shares, and answers about drains, and questions as they come, until `rest` ends.
     async fn hand_out(
         &self, out: &mut Out, line: &mut Line, rest: impl Future<Output = Result<(), Ended>>,
     ) -> Result<(), Ended> {
-        let look = tokio::time::sleep(EMPTY_EVERY);
-        tokio::pin!(rest, look);
+        tokio::pin!(rest);
         loop {
             // All branches are cancel safe, or pinned.
             tokio::select! {
                 ended = &mut rest => return ended,
-                () = &mut look => return Ok(()),
                 shares = self.shares.take() => out.message(&ToAgent::Shares(shares)).await?,
                 question = line.next() => out.message(&question).await?,
                 kept = self.kept.take() => {
@@ -401,22 +405,14 @@ impl<'a> Link<'a> {
     /// reads nothing.
     async fn guard(&self) -> Result<(), Ended> {
         let (server, node, began) = (self.server, &self.server.node, Instant::now());
-        let mut changed = node.changed();
         loop {
-            changed.borrow_and_update();
             self.check_caller(&node.state())?;
             let redirect = server.balance.sent_away(server.rules, began.elapsed());
             // An agent that stops does not move.
             if let Some(redirect) = redirect.filter(|_| !self.leaving.is_cancelled()) {
                 return Err(Ended::Redirect(redirect));
             }
-            // Cancel safe, both.
-            tokio::select! {
-                changed = changed.changed() => {
-                    changed.map_err(|_| "this server is stopping".to_owned())?;
-                }
-                () = tokio::time::sleep(EMPTY_EVERY) => {}
-            }
+            tokio::time::sleep(GUARD_EVERY).await;
         }
     }
 

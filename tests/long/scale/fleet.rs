@@ -162,27 +162,20 @@ pub(super) async fn acknowledged(
 pub(super) async fn all<T>(
     agents: &[Arc<Agent>], end: Instant, what: &str, look: impl Fn(&Agent) -> Option<T>,
 ) -> Result<Vec<T>, String> {
-    let mut found: Vec<Option<T>> = agents.iter().map(|_| None).collect();
-    loop {
-        let mut missing = Vec::new();
-        for (agent, found) in agents.iter().zip(&mut found) {
-            if found.is_none() {
-                *found = look(agent);
-            }
-            if found.is_none() {
-                missing.push(agent);
-            }
+    // One after another: to look at thousands again and again would take a processor from them.
+    let mut found = Vec::with_capacity(agents.len());
+    while let Some(agent) = agents.get(found.len()) {
+        if let Some(seen) = look(agent) {
+            found.push(seen);
+        } else if Instant::now() < end {
+            tokio::time::sleep(LOOK_EVERY).await;
+        } else {
+            let others = agents[found.len() + 1..].iter().filter(|agent| look(agent).is_none());
+            let (count, all) = (1 + others.count(), agents.len());
+            return Err(format!("{count} of {all} agents have not {what}; {}", agent.describe()));
         }
-        if missing.is_empty() {
-            return Ok(found.into_iter().flatten().collect());
-        }
-        if Instant::now() >= end {
-            let count = missing.len();
-            let first = missing.first().map(|agent| agent.describe()).unwrap_or_default();
-            return Err(format!("{count} of {} agents have not {what}; {first}", agents.len()));
-        }
-        tokio::time::sleep(LOOK_EVERY).await;
     }
+    Ok(found)
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 
 use super::MeshState;
@@ -83,8 +82,7 @@ impl MeshState {
 
     /// The services that are not as `before`, in order, without doubles.
     fn changed_services(&self, before: &Self) -> Vec<ServiceName> {
-        let mut names = changed(&before.services, &self.services);
-        names.extend(changed(&before.policy.services, &self.policy.services));
+        let mut names: Vec<_> = self.services_unlike(before).cloned().collect();
         names.sort();
         names.dedup();
         names
@@ -99,18 +97,6 @@ impl MeshState {
             Arc::make_mut(entry).modified = revision;
         }
     }
-}
-
-fn changed<V: PartialEq>(
-    before: &OrdMap<ServiceName, V>, after: &OrdMap<ServiceName, V>,
-) -> Vec<ServiceName> {
-    let name = |item| match item {
-        DiffItem::Add(name, _) | DiffItem::Update { new: (name, _), .. } => {
-            Some(ServiceName::clone(name))
-        }
-        DiffItem::Remove(..) => None,
-    };
-    before.diff(after).filter_map(name).collect()
 }
 
 /// The first of 127.64.0.0/10, which no service has.

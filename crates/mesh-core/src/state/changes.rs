@@ -20,6 +20,14 @@ pub trait Changes {
     fn object<K: Serialize, V: Serialize>(
         &mut self, map: &'static str, key: K, before: Option<V>, after: Option<V>,
     );
+
+    /// The same for an entry of the audit log `map`, which has a hash of its own.
+    fn audited(
+        &mut self, map: &'static str, number: u64, before: Option<&AuditEntry>,
+        after: Option<&AuditEntry>,
+    ) {
+        self.object(map, number, before, after);
+    }
 }
 
 impl MeshState {
@@ -37,7 +45,10 @@ impl MeshState {
                 AuditOf::Operators => "audit_operators",
                 AuditOf::Nodes => "audit_nodes",
             };
-            map(name, &entries(before.audit_log(of)), &entries(self.audit_log(of)), to);
+            let (old, new) = (entries(before.audit_log(of)), entries(self.audit_log(of)));
+            for (number, old, new) in old.diff(&new).map(sides) {
+                to.audited(name, *number, old.map(Arc::as_ref), new.map(Arc::as_ref));
+            }
         }
         map("files", &before.policy.files, &self.policy.files, to);
         map("policies", &before.policy.services, &self.policy.services, to);
@@ -70,6 +81,15 @@ impl MeshState {
             let (old, new) = (old.map_or(&none, |entry| entry), new.map_or(&none, |entry| entry));
             service(name, old, new, to);
         }
+    }
+
+    /// The services whose instances or policy are not as `before`; some twice.
+    pub(crate) fn services_unlike<'a>(
+        &'a self, before: &'a Self,
+    ) -> impl Iterator<Item = &'a ServiceName> {
+        let registered = before.services.diff(&self.services).map(|item| sides(item).0);
+        let spoken_of = before.policy.services.diff(&self.policy.services);
+        registered.chain(spoken_of.map(|item| sides(item).0))
     }
 
     /// The state without the objects that [`MeshState::changes`] tells of: small.

@@ -8,28 +8,61 @@ use super::{MeshState, ServiceInstances};
 use crate::api::Event;
 use crate::audit::{AuditEntry, AuditLog, AuditOf};
 use crate::catalog::{Instance, Liveness, Node};
+use crate::revision::Revision;
+
+/// Something that happened. What the audit log says is put into words only for who asks.
+#[derive(Clone, Debug)]
+pub enum Happened {
+    /// Somebody changed something.
+    Audited(Arc<AuditEntry>),
+    /// It was observed.
+    Seen(Box<Event>),
+}
+
+impl Happened {
+    /// For people.
+    pub fn event(&self) -> Event {
+        match self {
+            Self::Audited(entry) => audited_event(entry),
+            Self::Seen(event) => Event::clone(event),
+        }
+    }
+
+    fn revision(&self) -> Option<Revision> {
+        match self {
+            Self::Audited(entry) => Some(entry.revision),
+            Self::Seen(event) => event.revision,
+        }
+    }
+}
+
+impl From<Event> for Happened {
+    fn from(event: Event) -> Self {
+        Self::Seen(Box::new(event))
+    }
+}
 
 impl MeshState {
     /// What happened since the state `before`, in order: what the audit logs say, and how nodes and
     /// instances fare. What came and went in between is not seen, but for the audit logs.
-    pub fn events_since(&self, before: &Self) -> Vec<Event> {
+    pub fn events_since(&self, before: &Self) -> Vec<Happened> {
         let audited = AuditOf::ALL
             .into_iter()
             .flat_map(|of| entries(before.audit_log(of), self.audit_log(of)));
-        let mut events: Vec<Event> = audited.map(audited_event).collect();
+        let mut events: Vec<Happened> = audited.cloned().map(Happened::Audited).collect();
         for item in before.nodes.diff(&self.nodes) {
             if let DiffItem::Update { old: (_, old), new: (_, new) } = item
                 && old.liveness != new.liveness
             {
-                events.push(self.node_event(new));
+                events.push(self.node_event(new).into());
             }
         }
         for item in before.services.diff(&self.services) {
             if let DiffItem::Update { old: (_, old), new: (_, new) } = item {
-                events.extend(self.health_events(old, new));
+                events.extend(self.health_events(old, new).into_iter().map(Happened::from));
             }
         }
-        events.sort_by_key(|event| event.revision);
+        events.sort_by_key(Happened::revision);
         events
     }
 
@@ -88,7 +121,7 @@ fn entries<'a>(
     new.into_iter().flat_map(move |new| new.entries.range(from..)).map(|(_, entry)| entry)
 }
 
-fn audited_event(entry: &Arc<AuditEntry>) -> Event {
+fn audited_event(entry: &AuditEntry) -> Event {
     let text = match (entry.before.as_str(), entry.after.as_str()) {
         ("", after) => after.to_owned(),
         (before, "") => format!("was {before}"),

@@ -3,8 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use imbl::OrdMap;
-
 use super::MeshState;
 use super::apply::{at_most, not_found};
 use super::trust::scope;
@@ -75,12 +73,13 @@ impl MeshState {
     pub(super) fn set_node_policy(
         &mut self, name: &NodeName, policy: &NodePolicy,
     ) -> Result<(), Rejected> {
-        self.node_mut(name)?.policy = policy.clone();
+        // found by the policy that it had
         let barred: Vec<_> = self
             .instances_on(name)
             .filter(|instance| !policy.allows(&instance.spec.service))
             .map(|instance| (instance.spec.service.clone(), instance.spec.id.clone()))
             .collect();
+        self.node_mut(name)?.policy = policy.clone();
         for (service, id) in barred {
             self.remove_instance(name, &service, &id);
         }
@@ -145,8 +144,7 @@ impl MeshState {
             }
         }
         let mut gone = Vec::new();
-        for (service, entry) in &self.services {
-            let Some(here) = entry.instances.get(&sync.node) else { continue };
+        for (service, here) in self.hosted_on(&sync.node) {
             let moved = sync.upsert.iter().filter(|spec| spec.service != *service);
             let goes = moved.map(|spec| &spec.id).chain(&sync.remove);
             gone.extend(goes.filter(|id| here.contains_key(*id)).map(|id| (service.clone(), id)));
@@ -159,8 +157,7 @@ impl MeshState {
         }
         self.forget_empty_services();
         at_most("number of services", self.services.len(), limits::SERVICES_MAX)?;
-        let here = self.services.iter().filter_map(|(_, entry)| entry.instances.get(&sync.node));
-        let hosted = here.map(OrdMap::len).sum();
+        let hosted = self.hosted_on(&sync.node).iter().map(|(_, here)| here.len()).sum();
         at_most("number of instances on the node", hosted, limits::INSTANCES_PER_NODE_MAX)
     }
 
@@ -279,12 +276,8 @@ impl MeshState {
 
     pub(super) fn touch_services_of(&mut self, node: &NodeName) {
         let revision = self.revision;
-        let hosted: Vec<_> = self
-            .services
-            .iter()
-            .filter(|(_, entry)| entry.instances.contains_key(node))
-            .map(|(name, _)| name.clone())
-            .collect();
+        let hosted: Vec<_> =
+            self.hosted_on(node).into_iter().map(|(name, _)| name.clone()).collect();
         for name in hosted {
             if let Some(entry) = self.services.get_mut(&name) {
                 Arc::make_mut(entry).modified = revision;

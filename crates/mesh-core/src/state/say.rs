@@ -1,6 +1,6 @@
 //! Parts of the state in few words, for the audit log. A change of a text is a new feature level.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::sync::Arc;
 
@@ -99,30 +99,44 @@ pub(super) fn instances<'a>(
     ids: impl Iterator<Item = &'a InstanceId>,
 ) -> (String, String) {
     let ids: BTreeSet<_> = ids.collect();
-    let of = |state: &MeshState| -> BTreeMap<InstanceId, Arc<Instance>> {
-        let named = state.instances_named(node, &ids).into_iter();
-        named.map(|known| (known.spec.id.clone(), Arc::clone(known))).collect()
-    };
-    let (old, new) = (of(before), of(after));
-    let text = |these: &BTreeMap<InstanceId, Arc<Instance>>,
-                others: &BTreeMap<_, Arc<Instance>>| {
-        let same = |one: &Instance| others.get(&one.spec.id).is_some_and(|o| o.spec == one.spec);
-        let changed = these.values().filter(|one| !same(one));
-        changed.map(|one| instance(one)).collect::<Vec<_>>().join("; ")
-    };
-    (text(&old, &new), text(&new, &old))
+    let [old, new] = [before, after].map(|state| {
+        let mut named = state.instances_named(node, &ids);
+        named.sort_by_key(|one| &one.spec.id);
+        named
+    });
+    (unlike(&old, &new), unlike(&new, &old))
 }
 
-fn instance(instance: &Instance) -> String {
-    let spec = &instance.spec;
-    let meta = spec.meta.iter().map(|(key, value)| format!("{key}={value}"));
-    let (id, service, port) = (&spec.id, &spec.service, spec.port);
-    let weight = match spec.weight {
-        InstanceSpec::WEIGHT => String::new(),
-        weight => format!(" weight {weight}"),
+/// Those of `these` that are not among `others`; both are in the order of their names.
+fn unlike(these: &[&Arc<Instance>], others: &[&Arc<Instance>]) -> String {
+    let is_changed = |spec: &&InstanceSpec| {
+        let found = others.binary_search_by_key(&&spec.id, |other| &other.spec.id);
+        !found.is_ok_and(|at| others[at].spec == **spec)
     };
-    let (meta, calls) = (list(meta), list(&spec.upstreams));
-    format!("{id} of {service} port {port}{weight} meta {meta} calls {calls}")
+    let mut text = String::new();
+    for spec in these.iter().map(|one| &one.spec).filter(is_changed) {
+        if !text.is_empty() {
+            text.push_str("; ");
+        }
+        instance(spec, &mut text);
+    }
+    text
+}
+
+/// Appends what it is, in one piece of memory: nothing else is written as often.
+fn instance(spec: &InstanceSpec, text: &mut String) {
+    let meta: usize = spec.meta.iter().map(|(key, value)| key.len() + value.len() + 2).sum();
+    text.reserve(meta + 64);
+    text.extend([spec.id.as_str(), " of ", spec.service.as_str(), " port "]);
+    text.push_str(&spec.port.to_string());
+    if spec.weight != InstanceSpec::WEIGHT {
+        text.extend([" weight ", &spec.weight.to_string()]);
+    }
+    text.push_str(if spec.meta.is_empty() { " meta nothing" } else { " meta " });
+    for (at, (key, value)) in spec.meta.iter().enumerate() {
+        text.extend([if at == 0 { "" } else { "," }, key, "=", value]);
+    }
+    text.extend([" calls ", &list(&spec.upstreams)]);
 }
 
 /// The files that changed, each with the hash of its text.

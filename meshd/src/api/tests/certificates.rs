@@ -13,6 +13,7 @@ use mesh_net::{clock, csr};
 use super::world::{World, config};
 use crate::api::auth::by_certificate;
 use crate::ca::CsrKey;
+use crate::limits::api::ISSUES_MAX;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_token_enrols_once() {
@@ -82,6 +83,27 @@ async fn certificates_are_bound_to_node_key_and_policy() {
     let (_, other) = csr::generate().unwrap();
     let refused = node.client.renew(&RenewRequest { csr_pem: other }).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Invalid, "{refused}");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_gets_so_many_certificates_in_a_minute() {
+    let world = World::new().await;
+    let node = world.enrol("web-7", &["web"]).await;
+    node.register(&["web"]).await.unwrap();
+    let (_, csr_pem) = csr::generate().unwrap();
+    let request = IssueRequest { service: "web".parse().unwrap(), csr_pem };
+    let mut given = 0;
+    let refused = loop {
+        match node.client.issue(&request).await {
+            Ok(_) => given += 1,
+            Err(refused) => break refused,
+        }
+        // a minute may end meanwhile
+        assert!(given < 3 * ISSUES_MAX, "{given} were given");
+    };
+    assert!(refused.has_code("too_many_certificates"), "{refused}");
+    assert!(given >= ISSUES_MAX, "{given} were given");
     world.stop().await;
 }
 

@@ -1,10 +1,11 @@
 //! Nodes that operators take out of service, give up and forget.
 
 use mesh_core::api::{DrainRequest, PruneRequest};
+use mesh_core::catalog::{Liveness, Node};
 use mesh_core::resource::EndpointState;
 use mesh_net::client::ReadOptions;
 
-use super::world::World;
+use super::world::{World, config};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn operators_drain_prune_and_accept_losses() {
@@ -30,5 +31,25 @@ async fn operators_drain_prune_and_accept_losses() {
     assert_eq!(admin.prune_nodes(&hours(25)).await.unwrap().nodes, [], "it lives");
     let early = admin.prune_nodes(&hours(24)).await.unwrap_err();
     assert!(early.to_string().contains("expected at least 90000"), "{early}");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dry_run_names_who_would_be_forgotten_and_forgets_nobody() {
+    let world = World::new().await;
+    world.enrol("web-1", &["web"]).await;
+    world.enrol("db-1", &["orders"]).await;
+    let long_gone = |node: &mut Node| {
+        node.liveness = Liveness::Gone;
+        node.last_seen.0 -= 26 * 3_600_000;
+    };
+    let config = config(world.dir.path());
+    let world = world.restart_with(config, "db-1", long_gone).await;
+    for (dry_run, left) in [(true, 2), (false, 1)] {
+        let request = PruneRequest { silent_seconds: 25 * 3600, dry_run };
+        let named = world.admin.prune_nodes(&request).await.unwrap().nodes;
+        assert_eq!(named, ["db-1".parse().unwrap()], "dry run: {dry_run}");
+        assert_eq!(world.server.node.state().nodes.len(), left, "dry run: {dry_run}");
+    }
     world.stop().await;
 }

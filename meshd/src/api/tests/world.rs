@@ -114,6 +114,13 @@ impl World {
     /// Starts the server again from a state in which `node` may host nothing, though no command
     /// said so.
     pub(super) async fn restart_tampered(self, config: Config, node: &str) -> Self {
+        self.restart_with(config, node, |node| node.policy.services.clear()).await
+    }
+
+    /// The same with any `change` of it.
+    pub(super) async fn restart_with(
+        self, config: Config, node: &str, change: fn(&mut mesh_core::catalog::Node),
+    ) -> Self {
         let name: NodeName = node.parse().unwrap();
         let (raft, limit) = (&self.server.node, std::time::Duration::from_secs(30));
         until("it knows the node", limit, async || raft.state().nodes.contains_key(&name)).await;
@@ -121,7 +128,7 @@ impl World {
         until("a checkpoint", limit, async || raft.metrics().checkpoint.is_some()).await;
         let dir = self.stop_keeping().await;
         tamper(&config.data_dir.join("raft"), |state| {
-            Arc::make_mut(state.nodes.get_mut(&name).unwrap()).policy.services.clear();
+            change(Arc::make_mut(state.nodes.get_mut(&name).unwrap()));
         });
         Self::start(dir, config).await
     }

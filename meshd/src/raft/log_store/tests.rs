@@ -172,7 +172,10 @@ async fn replication_reads_stop_at_their_bound_and_never_come_back_empty() {
     };
     let entries = (0..6).map(|index| {
         let size = if index == 0 { 3 << 20 } else { 400 << 10 };
-        EntryOf::<TypeConfig>::new_normal(log_id(1, index), crate::raft::Request(command(size)))
+        EntryOf::<TypeConfig>::new_normal(
+            log_id(1, index),
+            crate::raft::Request(command(size).into()),
+        )
     });
     append(&mut store, entries.clone().collect()).await;
     let lens = [(0, 1), (1, 2), (5, 1)];

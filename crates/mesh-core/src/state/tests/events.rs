@@ -15,8 +15,8 @@ fn what_happened_is_told_once_and_in_order() {
     world.done(&server(), set_liveness("n-2", Liveness::Gone));
     world.policy("web.toml", "[[allow.web]]\nfrom = [\"*\"]\n");
     let after = world.state.clone();
-    let told = |events: Vec<crate::api::Event>| -> Vec<(String, String)> {
-        events.into_iter().map(|event| (event.what, event.subject)).collect()
+    let told = |events: Vec<Happened>| -> Vec<(String, String)> {
+        events.iter().map(Happened::event).map(|event| (event.what, event.subject)).collect()
     };
     let pair = |what: &str, subject: &str| (what.to_owned(), subject.to_owned());
     let want = [

@@ -90,9 +90,11 @@ proptest! {
         prop_assert_eq!(objects, whole);
     }
 
-    /// A resource that differs has a newer revision, so that no receiver misses a change.
+    /// A resource that differs has a newer revision and is among what was touched, so that no receiver
+    /// misses a change.
     #[test]
     fn changed_resources_have_risen(words in log()) {
+        use crate::compile::Touched;
         use crate::resource::ResourceKey as Key;
         run(&words, |before, after, _| {
             for service in ["web", "orders", "batch-a", "batch-b"] {
@@ -102,6 +104,11 @@ proptest! {
                     assert!(was <= is, "{key:?} fell from {was} to {is}");
                     assert!(old == new || was < is, "{key:?} changed and stays at {is}");
                     assert!(is <= after.revision);
+                    let is_named = match crate::compile::touched(before, after) {
+                        Touched::All => true,
+                        Touched::Services(all) => key != Key::Bundle && all.contains(service),
+                    };
+                    assert!(was == is || is_named, "{key:?} changed unnoticed");
                 }
             }
         });

@@ -1,0 +1,51 @@
+//! The one task that follows the state for all streams, and wakes those that a change concerns.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use mesh_core::compile::{self, Touched};
+use mesh_core::state::MeshState;
+use mesh_net::tasks::Stop;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use crate::limits::watch::{REMIND_EVERY, REMINDED_MAX};
+use crate::server::Server;
+
+/// Runs until `stop`.
+pub(crate) async fn run(server: Arc<Server>, mut stop: Stop) -> Result<(), Infallible> {
+    let mut changed = server.node.changed();
+    let mut known = Arc::new(MeshState::default());
+    let mut ticks = interval(REMIND_EVERY);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    changed.mark_changed();
+    loop {
+        // All branches are cancel safe.
+        tokio::select! {
+            () = stop.requested() => return Ok(()),
+            _ = ticks.tick() => server.subscribers.remind(REMINDED_MAX, Instant::now()),
+            changed = changed.changed() => match changed {
+                Ok(()) => known = announce(&server, &known),
+                Err(_) => return Ok(()),
+            },
+        }
+    }
+}
+
+/// Announces what happened since `known`; gives the state up to which it did.
+fn announce(server: &Server, known: &MeshState) -> Arc<MeshState> {
+    let state = server.node.state();
+    // Without streams there is nothing to find out. One that came just now is woken.
+    let touched = if server.subscribers.is_empty() {
+        Touched::All
+    } else {
+        server.history.note(&state);
+        concerned(known, &state)
+    };
+    server.subscribers.announce(state.revision, &touched);
+    state
+}
+
+/// Besides its resources, every agent is told who the servers are.
+fn concerned(before: &MeshState, after: &MeshState) -> Touched {
+    if before.servers == after.servers { compile::touched(before, after) } else { Touched::All }
+}

@@ -1,0 +1,114 @@
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+use futures_util::FutureExt;
+
+use super::*;
+
+fn at(index: u64) -> Revision {
+    Revision::new(1, index)
+}
+
+fn names(names: &[&str]) -> BTreeSet<ServiceName> {
+    names.iter().map(|name| name.parse().unwrap()).collect()
+}
+
+fn woken(streams: &[Subscription]) -> Vec<usize> {
+    let is_woken = |at: &usize| streams[*at].news().now_or_never().is_some();
+    (0..streams.len()).filter(is_woken).collect()
+}
+
+#[tokio::test]
+async fn a_change_wakes_whom_it_concerns_and_nobody_else() {
+    let all = Subscribers::default();
+    let streams = [&["web", "orders"][..], &["orders"], &[]].map(|services| {
+        let stream = all.enter(Revision::ZERO);
+        stream.follow(names(services));
+        stream
+    });
+    let cases: [(&str, Touched, &[usize]); 5] = [
+        ("of one", Touched::Services(names(&["web"])), &[0]),
+        ("of two", Touched::Services(names(&["orders", "web"])), &[0, 1]),
+        ("of nobody", Touched::Services(names(&["mail"])), &[]),
+        ("no service", Touched::Services(names(&[])), &[]),
+        ("of all", Touched::All, &[0, 1, 2]),
+    ];
+    for (index, (name, touched, want)) in (1..).zip(cases) {
+        all.announce(at(index), &touched);
+        assert_eq!(woken(&streams), want, "{name}");
+    }
+    streams[0].follow(names(&["mail"]));
+    all.announce(at(6), &Touched::Services(names(&["web", "orders"])));
+    assert_eq!(woken(&streams), [1], "what it follows no more");
+    drop(streams);
+    assert!(all.is_empty() && all.lock().by_service.is_empty(), "nothing stays of them");
+}
+
+/// Such an agent is sent nothing, not even what it lacks, until the server is as far.
+#[tokio::test]
+async fn an_agent_that_is_ahead_is_woken_by_any_change() {
+    let (all, nobodys) = (Subscribers::default(), Touched::Services(names(&[])));
+    let streams = [all.enter(at(7))];
+    streams[0].looked(at(5), at(1));
+    assert!(woken(&streams).is_empty());
+    all.announce(at(6), &nobodys);
+    assert_eq!(woken(&streams), [0]);
+    all.announce(at(7), &nobodys);
+    streams[0].looked(at(6), at(1));
+    assert_eq!(woken(&streams), [0], "also by one that came while it looked");
+    streams[0].looked(at(7), at(1));
+    all.announce(at(8), &nobodys);
+    drop(woken(&streams));
+    streams[0].looked(at(8), at(1));
+    all.announce(at(9), &nobodys);
+    assert!(woken(&streams).is_empty(), "it is ahead no more");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_others_hear_of_it_in_turn() {
+    let all = Subscribers::default();
+    let streams = [(); 5].map(|()| all.enter(at(1)));
+    let later = Instant::now() + EMPTY_EVERY;
+    all.announce(at(1), &Touched::Services(names(&[])));
+    all.remind(9, later);
+    assert!(woken(&streams).is_empty(), "all have it");
+    all.announce(at(2), &Touched::Services(names(&[])));
+    all.remind(9, Instant::now());
+    assert!(woken(&streams).is_empty(), "all heard of something a moment ago");
+    streams[1].sent(at(2), Instant::now());
+    // none of the others gets to send: that keeps nobody from his turn
+    for want in [[0, 2], [3, 4], [0, 2]] {
+        all.remind(2, later);
+        assert_eq!(woken(&streams), want);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_is_known_once_all_whom_it_concerns_have_it() {
+    let all = Subscribers::default();
+    let know = async |index| {
+        tokio::time::sleep(KNOW_LOOK).await;
+        all.know(at(index))
+    };
+    assert!(know(9).await, "nobody is here");
+    let stream = all.enter(Revision::ZERO);
+    stream.follow(names(&["orders"]));
+    all.announce(at(9), &Touched::Services(names(&[])));
+    assert!(!know(9).await, "its stream has not looked yet");
+    stream.looked(at(9), at(5));
+    assert!(!know(9).await, "it lacks a change");
+    stream.acked(at(5));
+    assert!(know(9).await && !know(10).await, "what came after concerns it not");
+    all.announce(at(10), &Touched::Services(names(&["mail"])));
+    assert!(know(10).await, "nor does this, for which it was never woken");
+    all.announce(at(11), &Touched::Services(names(&["orders"])));
+    all.announce(at(12), &Touched::Services(names(&["mail"])));
+    assert!(!know(11).await, "it was woken, and has not looked");
+    stream.looked(at(11), at(11));
+    assert!(!know(11).await, "it has not acknowledged");
+    stream.acked(at(11));
+    assert!(know(12).await);
+    all.announce(at(13), &Touched::All);
+    assert!(!know(13).await);
+    drop(stream);
+    assert!(know(13).await);
+}
