@@ -113,6 +113,19 @@ fn a_failing_endpoint_is_avoided() {
 }
 
 #[test]
+fn least_request_goes_where_less_is_in_flight() {
+    let (endpoints, balance) = (endpoints(), by(Balancer::LeastRequest));
+    let all = of(healthy(&["a", "b"]));
+    let begin = |at: usize| endpoints.begin(&all.service, &all.endpoints[at]);
+    let of_a = || picks(&endpoints, &among(&all, &balance), None).get("a").copied().unwrap_or(0);
+    let at_a = [begin(0), begin(0), begin(0)];
+    assert_eq!(of_a(), 0, "three against none");
+    let _at_b = begin(1);
+    drop(at_a);
+    assert_eq!(of_a(), 10_000, "none against one");
+}
+
+#[test]
 fn weights_hold_within_one_percent_over_10_000_calls() {
     let mut some = healthy(&["a", "b", "c"]);
     for (endpoint, weight) in some.iter_mut().zip([100, 200, 700]) {

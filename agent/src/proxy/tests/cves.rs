@@ -1,5 +1,6 @@
 //! Known faults of other proxies, as calls through this one: each test names the cause in one line.
-//! Those of HTTP/2's frames are in `edge/http2/tests/floods.rs`.
+//! Those of HTTP/2's frames are in `edge/http2/tests/floods.rs`. Faults in reading tokens of end users
+//! (CVE-2020-8595, CVE-2022-29226) have none: the proxy reads no such token.
 
 mod messages;
 

@@ -111,11 +111,17 @@ async fn a_storm_of_retries_stays_within_its_budget() {
     let retry = Retry { attempts: 5, ..retrying(&[RetryOn::ServerError]) };
     put(&world, &[&app], &with_retry(retry));
     let mut client = Client::open(world.to_orders).await;
-    for _ in 0..300 {
-        assert!(client.get("/").await.unwrap().0.starts_with("HTTP/1.1 503"));
-    }
-    // 1.2 times, and what may be saved up
-    assert!((350..=370).contains(&app.requests()), "{} were sent", app.requests());
+    let mut sent_for = async |calls| {
+        let before = app.requests();
+        for _ in 0..calls {
+            assert!(client.get("/").await.unwrap().0.starts_with("HTTP/1.1 503"));
+        }
+        app.requests() - before
+    };
+    let left = || world.n1.handle.viewer().view().retries[0].left;
+    assert_eq!(left(), 10, "what a quiet service has saved up");
+    assert_eq!((sent_for(5).await, left()), (15, 0));
+    assert_eq!(sent_for(300).await, 360, "1.2 times from then on");
     world.stop().await;
 }
 

@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use super::world::{Client, World, hosted};
+use super::world::{Client, Setup, World, hosted};
 
 /// Makes `app` what is behind the services `orders` and `local`.
 fn put(world: &World, app: SocketAddr) {
@@ -103,6 +103,32 @@ async fn an_upload_goes_on_while_its_answer_comes() {
         }
         let rest = client.until("600000").await;
         assert!(rest.ends_with("600000"), "the application did not hear all: {rest}");
+    }
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn b_slow_a_caller_that_reads_no_answer_is_given_up_and_so_is_its_application() {
+    let world = World::made(Setup { idle: Duration::from_secs(2), ..Setup::default() }).await;
+    let app = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    put(&world, app.local_addr().unwrap());
+    for port in [world.to_orders, world.to_local] {
+        let mut client = Client::open(port).await;
+        client.send("GET / HTTP/1.1\r\nHost: orders\r\n\r\n").await;
+        let answer = async {
+            let (mut stream, _) = app.accept().await.unwrap();
+            assert!(stream.read(&mut [0; 4096]).await.unwrap() > 0);
+            let head = "HTTP/1.1 200 OK\r\nContent-Length: 1073741824\r\n\r\n";
+            stream.write_all(head.as_bytes()).await.unwrap();
+            let (block, mut taken_mib) = (vec![7; 1 << 20], 0);
+            while stream.write_all(&block).await.is_ok() {
+                taken_mib += 1;
+            }
+            taken_mib
+        };
+        let taken_mib = tokio::time::timeout(Duration::from_secs(30), answer).await.unwrap();
+        // what the kernel holds for three connections
+        assert!(taken_mib < 128, "{taken_mib} MiB were taken for nobody");
     }
     world.stop().await;
 }

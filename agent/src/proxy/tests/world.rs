@@ -57,12 +57,14 @@ pub(super) struct Setup {
     pub(super) links: LinkLimits,
     /// How long services' certificates last, in seconds.
     pub(super) life: i64,
+    /// See [`ProxyLimits::idle`].
+    pub(super) idle: Duration,
 }
 
 impl Default for Setup {
     fn default() -> Self {
         let (local_callers, links) = (LocalCallers::Deny, LinkLimits::default());
-        Self { local_callers, links, life: 24 * 3600 }
+        Self { local_callers, links, life: 24 * 3600, idle: ProxyLimits::default().idle }
     }
 }
 
@@ -209,6 +211,7 @@ async fn agent(ca: &TestCa, node: &str, services: &[&str], setup: Setup) -> Agen
         limits: ProxyLimits {
             drain: Duration::from_secs(2),
             links: setup.links,
+            idle: setup.idle,
             ..ProxyLimits::default()
         },
         workers: 2,
