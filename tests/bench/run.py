@@ -367,6 +367,7 @@ def main():
     ap.add_argument("--phases", default="check,matrix,mem,size")
     ap.add_argument("--rt", type=int, default=1, help="1: fixed-rate and single-connection runs (low CPU) use SCHED_FIFO for proxies, backend and load, so that the tail is not the time slices of other jobs")
     ap.add_argument("--keep-awake", type=int, default=1, help="1: during latency runs a SCHED_IDLE spinner per core keeps the virtual cores from halting (a halted vCPU costs 30-60 us per wake-up)")
+    ap.add_argument("--anew", type=int, default=0, help="start the proxies anew every so many rounds: a process is a few percent faster or slower for its life, by where its memory lies")
     ap.add_argument("--sizes", default="10,1000")
     ap.add_argument("--out", default="")
     ap.add_argument("--start-timeout", type=float, default=60)
@@ -455,6 +456,9 @@ def main():
                     if x: rec(rec="syscalls", peer=p.name, test=t, res=x); print(f"[syscalls] {t} {p.name}: {x['per_req']:.2f} per request {x['top']}", flush=True)
         if "matrix" in phases:
             for rnd in range(a.rounds):
+                if a.anew and rnd % a.anew == 0:
+                    for p in peers[::-1 if rnd // a.anew % 2 else 1]: p.stop(); p.start()
+                    for p in peers: client(a, p, tests[0])
                 for t in tests:
                     line = []
                     rt = bool(a.rt) and TESTS[t][3] == "p50"
