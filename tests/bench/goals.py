@@ -31,7 +31,7 @@ def by_round(recs, peer, test, column):
         direct = by_round(recs, "direct", test, "p50")
         return {at: p50 - direct[at] for at, p50 in by_round(recs, peer, test, "p50").items() if at in direct}
     own = (r for r in recs if r["rec"] == "run" and (r["peer"], r["test"]) == (peer, test))
-    return {r["round"]: r["res"][column] for r in own if r["res"] and r["res"].get(column)}
+    return {r["round"]: r["res"][column] for r in own if r["res"] and r["res"].get(column) and not r["res"]["errors"] + r["res"]["non2xx"]}
 
 def interval(ratios):
     """their median, and the two of them between which the true one lies with 95 % (the sign test); of

@@ -2,6 +2,7 @@
 """Mesh-path benchmark: load generator -> outbound proxy -> mTLS -> inbound proxy -> backend, peers interleaved.
 See README.md. Python 3 standard library only. All traffic stays on 127.0.0.1 inside a network namespace made here."""
 import argparse, glob, json, os, re, shutil, signal, socket, statistics as st, subprocess as sp, sys, time
+from concurrent.futures import ThreadPoolExecutor
 
 ROOT = os.path.dirname(os.path.abspath(__file__))
 MB = os.path.join(ROOT, "bin", "meshbench")
@@ -203,6 +204,14 @@ def client(a, peer, test, secs=None, rt=False, host=None, requests=None):
     j["sw_req"] = j["proxy_switches"] / j["ok"] if j["ok"] else None
     return j
 
+def settle(a, peer):
+    """waits until all calls are answered: a pair that was stopped tells its callers so, and then that it is back"""
+    time.sleep(0.5)
+    for _ in range(25):
+        r = client(a, peer, "h1_c16", secs=0.2)
+        if r.get("ok") and not r["errors"] and not r["non2xx"]: return
+    sys.exit(f"{peer.name}: calls fail after a start: {r}")
+
 def check(peer):
     """one request over each port, and the mTLS port must refuse a client without a certificate"""
     out = []
@@ -368,6 +377,7 @@ def main():
     ap.add_argument("--rt", type=int, default=1, help="1: fixed-rate and single-connection runs (low CPU) use SCHED_FIFO for proxies, backend and load, so that the tail is not the time slices of other jobs")
     ap.add_argument("--keep-awake", type=int, default=1, help="1: during latency runs a SCHED_IDLE spinner per core keeps the virtual cores from halting (a halted vCPU costs 30-60 us per wake-up)")
     ap.add_argument("--anew", type=int, default=0, help="start the proxies anew every so many rounds: a process is a few percent faster or slower for its life, by where its memory lies")
+    ap.add_argument("--together", action="store_true", help="in tests of throughput load all proxies at once: they share the core, and whatever the machine does befalls them alike")
     ap.add_argument("--sizes", default="10,1000")
     ap.add_argument("--out", default="")
     ap.add_argument("--start-timeout", type=float, default=60)
@@ -404,7 +414,7 @@ def main():
     try:
         wait_port(9001); wait_port(9003)
         peers = [Peer(n, a, script=s) for n, s in names]
-        rec(rec="meta", time=time.strftime("%F %T"), profile=a.profile, secs=a.secs, rounds=a.rounds, kernel=os.uname().release, **machine(), cc=open("/proc/sys/net/ipv4/tcp_congestion_control").read().strip(),
+        rec(rec="meta", time=time.strftime("%F %T"), profile=a.profile, secs=a.secs, rounds=a.rounds, together=a.together, kernel=os.uname().release, **machine(), cc=open("/proc/sys/net/ipv4/tcp_congestion_control").read().strip(),
             versions={p.name: p.call("version") for p in peers})
         phases = a.phases.split(",")
         if "mem" in phases or "size" in phases:
@@ -458,13 +468,14 @@ def main():
             for rnd in range(a.rounds):
                 if a.anew and rnd % a.anew == 0:
                     for p in peers[::-1 if rnd // a.anew % 2 else 1]: p.stop(); p.start()
-                    for p in peers: client(a, p, tests[0])
+                    for p in peers: settle(a, p)
                 for t in tests:
                     line = []
                     rt = bool(a.rt) and TESTS[t][3] == "p50"
                     # there and back: none is always the first
-                    for p in peers[::-1 if rnd % 2 else 1]:
-                        r = client(a, p, t, rt=rt)
+                    order, one = peers[::-1 if rnd % 2 else 1], lambda p: client(a, p, t, rt=rt)
+                    with ThreadPoolExecutor(len(peers) if a.together and TESTS[t][4] else 1) as pool: results = list(pool.map(one, order))
+                    for p, r in zip(order, results):
                         rec(rec="run", peer=p.name, test=t, round=rnd, res=r)
                         if r and "failed" not in r:
                             k = TESTS[t][3]; line.append(f"{p.name}={fmt(r[k])}" + (f"({fmt(r['gbps_core'], 1)}/core)" if k == "gbps" else f"({fmt(r['rps_core'])}/core)" if k == "rps" else "") + (f" ERR{r['errors']}/{r['non2xx']}" if r["errors"] or r["non2xx"] else ""))
