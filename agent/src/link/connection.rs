@@ -65,7 +65,8 @@ pub struct Connection {
     theirs: Settings,
     greeted: bool,
     decoder: Decoder,
-    streams: HashMap<u32, Stream>,
+    /// Boxed: the table of a busy link keeps its room between bursts, which so is little.
+    streams: HashMap<u32, Box<Stream>>,
     /// Streams with a frame to send, in turn.
     ready: VecDeque<u32>,
     /// Streams that wait for credit of the connection.
@@ -379,7 +380,7 @@ impl Connection {
                 self.wake_acceptor();
             }
         }
-        if self.streams.get(&id).is_some_and(Stream::forgettable) {
+        if self.streams.get(&id).is_some_and(|stream| stream.forgettable()) {
             self.streams.remove(&id);
             self.give_back(BUSY_STREAMS_MAX);
         }

@@ -130,7 +130,7 @@ pub(super) const BULK_BYTES: u32 = 1 << 20;
 pub(super) const BULK_SPAN: Duration = Duration::from_secs(1);
 
 /// Streams for which the tables of a link keep their room while none is open, until it rests.
-pub(super) const BUSY_STREAMS_MAX: usize = 128;
+pub(super) const BUSY_STREAMS_MAX: usize = 1024;
 
 /// Bytes of heads and control frames that wait to be sent. A server with so many takes nothing more
 /// from its client, which so must read answers to get more of them; a client opens no more streams.

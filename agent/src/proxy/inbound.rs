@@ -181,7 +181,8 @@ impl Proxy {
             Ok(Sent::Switched(response)) => {
                 let rule = decided.map(|decision| decision.reason.id()).unwrap_or_default();
                 let by = (rule, weight);
-                let taken = |app| self.taken(app, registered, (peer, service), by);
+                let taken =
+                    |app| self.taken((app, Instant::now()), registered, (peer, service), by);
                 let mut response = response.map(taken);
                 headers::from_app(&mut response.fields);
                 Ok(Answer::Switched(response))

@@ -1,16 +1,15 @@
 //! What is counted and logged of each call, at both ends. Labels come from names we own.
 
 mod held;
+mod known;
 mod series;
 
 use std::fmt;
-use std::hash::BuildHasher;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use hashbrown::{DefaultHashBuilder, HashTable};
 use mesh_core::access::{Decision, Reason};
-use mesh_core::flow::{Class, Flows, Verdict, Wire, template};
+use mesh_core::flow::{Class, Verdict, Wire, template};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -26,11 +25,12 @@ use super::marks::{Marks, SteeringMetrics};
 use super::pool::LinkMetrics;
 use super::refusal::Refusal;
 use crate::access_log::{Ended, Sizes, Tell};
-use crate::flows::{Table, Weight};
-use crate::limits::proxy::KNOWN_CALLS_MAX;
+use crate::flows::Weight;
 use crate::trace::{Context, TraceId};
 
 pub(super) use held::Held;
+use known::CallRef;
+pub(super) use known::Known;
 pub(super) use series::{Bounded, Labels, OTHER};
 
 /// Which end of a call counts it.
@@ -186,16 +186,7 @@ impl ProxyMetrics {
         self.handshakes_refused.get_or_create(&Why { reason }).inc();
     }
 
-    /// Counts an open TCP connection until dropped.
-    pub(super) fn open(&self, side: Side, src: &str, dst: &str) -> OpenGuard {
-        let pair = Pair { side: side.as_str(), src: src.to_owned(), dst: dst.to_owned() };
-        let gauge = self.open.get(pair);
-        gauge.inc();
-        self.lasting.inc();
-        OpenGuard(gauge, self.lasting.clone())
-    }
-
-    /// How many of those that [`Self::open`] counts there are.
+    /// How many of those that [`Proxy::open`](super::Proxy::open) counts there are.
     pub(super) fn lasting(&self) -> usize {
         usize::try_from(self.lasting.get()).unwrap_or_default()
     }
@@ -223,7 +214,7 @@ impl ProxyMetrics {
     }
 }
 
-/// See [`ProxyMetrics::open`].
+/// See [`Proxy::open`](super::Proxy::open).
 #[derive(Debug)]
 pub(super) struct OpenGuard(Gauge, Gauge);
 
@@ -303,115 +294,15 @@ impl fmt::Display for Templated<'_> {
     }
 }
 
-/// What one worker counted of its calls.
-#[derive(Debug, Default)]
-pub(super) struct Known {
-    /// Nobody else locks it, but for a moment every few seconds.
-    seen: Mutex<Seen>,
-    hasher: DefaultHashBuilder,
-}
-
-#[derive(Debug, Default)]
-struct Seen {
-    /// The counters of its calls: found without making labels anew.
-    calls: HashTable<Counted>,
-    flows: Table,
-}
-
-/// The counters of calls of one kind.
-#[derive(Debug)]
-struct Counted {
-    call: Call,
-    count: Counter,
-    latency: Histogram,
-    /// See [`AccessLog::common`](crate::access_log::AccessLog::common).
-    line: Option<Arc<str>>,
-}
-
-impl Known {
-    /// Counts an HTTP request. Gives what counts its bytes, if this side is to; and what `line` made for
-    /// the first of its kind.
-    fn request(
-        &self, metrics: &ProxyMetrics, call: &CallRef<'_>,
-        (took, flow): (Duration, Option<&Flow<'_>>), line: impl FnOnce() -> Option<Arc<str>>,
-    ) -> (Option<Arc<Weight>>, Option<Arc<str>>) {
-        let hash = self.hasher.hash_one(call);
-        let mut seen = self.lock();
-        let Seen { calls, flows } = &mut *seen;
-        let weight = flow.map(|flow| flow.count(flows, took));
-        if let Some(known) = calls.find(hash, |known| call.is(&known.call)) {
-            known.count.inc();
-            known.latency.observe(took.as_secs_f64());
-            return (weight, known.line.clone());
-        }
-        let (call, line) = (call.owned(), line());
-        let pair = Pair { side: call.side, src: call.src.clone(), dst: call.dst.clone() };
-        let labels = Call { code: label_of(&call.code).to_owned(), ..call.clone() };
-        let count = metrics.requests.get(labels);
-        let latency = metrics.latency.get(pair);
-        count.inc();
-        latency.observe(took.as_secs_f64());
-        if calls.len() >= KNOWN_CALLS_MAX {
-            calls.clear();
-        }
-        let counted = Counted { call, count, latency, line: line.clone() };
-        let again = |known: &Counted| self.hasher.hash_one(CallRef::of(&known.call));
-        calls.insert_unique(hash, counted, again);
-        (weight, line)
-    }
-
-    /// Counts a call among flows alone.
-    pub(super) fn flow(&self, flow: &Flow<'_>, took: Duration) -> Arc<Weight> {
-        flow.count(&mut self.lock().flows, took)
-    }
-
-    /// What was counted among flows since this was asked last.
-    pub(super) fn take_flows(&self) -> Flows {
-        self.lock().flows.take()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// [`Call`], borrowed.
-#[derive(Clone, Copy, Debug, Hash)]
-struct CallRef<'a> {
-    side: &'static str,
-    src: &'a str,
-    dst: &'a str,
-    code: &'a str,
-    flags: &'static str,
-}
-
-impl<'a> CallRef<'a> {
-    fn of(call: &'a Call) -> Self {
-        Self {
-            side: call.side,
-            src: &call.src,
-            dst: &call.dst,
-            code: &call.code,
-            flags: call.flags,
-        }
-    }
-
-    fn is(&self, call: &Call) -> bool {
-        let Self { side, src, dst, code, flags } = *self;
-        side == call.side
-            && src == call.src
-            && dst == call.dst
-            && code == call.code
-            && flags == call.flags
-    }
-
-    fn owned(self) -> Call {
-        let Self { side, src, dst, code, flags } = self;
-        Call { side, src: src.to_owned(), dst: dst.to_owned(), code: code.to_owned(), flags }
-    }
-}
-
 impl super::Proxy {
+    /// Counts an open TCP connection until dropped.
+    pub(super) fn open(&self, side: Side, src: &str, dst: &str) -> OpenGuard {
+        let gauge = self.known.open(&self.metrics, side, src, dst);
+        gauge.inc();
+        self.metrics.lasting.inc();
+        OpenGuard(gauge, self.metrics.lasting.clone())
+    }
+
     /// Counts and logs a call that ended.
     pub(super) fn observe(&self, record: &Record<'_>) {
         self.observe_marked(record, Marks::default());
@@ -451,7 +342,7 @@ impl super::Proxy {
             let line = || self.access_log.common(&ended);
             self.known.request(&self.metrics, &call, (record.took, flow), line)
         } else {
-            self.metrics.connections.get(call.owned()).inc();
+            self.known.connection(&self.metrics, &call);
             (flow.map(|flow| self.known.flow(flow, record.took)), None)
         };
         ended.common = common.as_deref();

@@ -105,7 +105,7 @@ impl Connection {
         stream.head_size = head_size;
         stream.recv.headed = true;
         stream.recv.ended = end;
-        self.streams.insert(id, stream);
+        self.streams.insert(id, Box::new(stream));
         self.active += 1;
         self.heads += head_size;
         self.backlog.push_back((id, open));
@@ -380,7 +380,7 @@ impl Connection {
             }
             return Ok(None);
         }
-        let stream = self.streams.get_mut(&id);
+        let stream = self.streams.get_mut(&id).map(Box::as_mut);
         if stream.as_ref().is_some_and(|stream| stream.recv.ended) {
             return Err(LinkError::State { kind, stream: id });
         }

@@ -44,7 +44,7 @@ impl Connection {
             stream.send.tail = Tail::Sent;
         }
         self.heads += stream.head_size;
-        self.streams.insert(id, stream);
+        self.streams.insert(id, Box::new(stream));
         self.active += 1;
         Ok(id)
     }

@@ -88,8 +88,7 @@ impl Proxy {
                 let flow = Flow::inbound(peer, service.as_str(), None, &answered, &snapshot);
                 let weight = self.known.flow(&flow, began.elapsed());
                 let by = (reason.map(Reason::id).unwrap_or_default(), Some(weight));
-                let mut taken = self.taken(Raw::new(app), registered, (peer, service), by);
-                taken.began = began;
+                let mut taken = self.taken((Raw::new(app), began), registered, (peer, service), by);
                 taken.passage = Some(flow.passage());
                 Ok(taken)
             }
@@ -110,24 +109,14 @@ impl Proxy {
         }
     }
 
-    /// A connection to `app` that was allowed by `rule`, and begins now; `weight` counts its bytes.
+    /// A connection to `app` that was allowed by `rule` and `began` then; `weight` counts its bytes.
     pub(super) fn taken(
-        &self, app: Raw<Wire>, registered: Registered, (peer, service): (&Peer, &ServiceName),
-        (rule, weight): (String, Option<Arc<Weight>>),
+        &self, (app, began): (Raw<Wire>, Instant), registered: Registered,
+        (peer, service): (&Peer, &ServiceName), (rule, weight): (String, Option<Arc<Weight>>),
     ) -> Taken {
         let (peer, dst) = (Arc::clone(peer), service.clone());
-        let open = self.metrics.open(Side::Inbound, &peer.name, service.as_str());
-        Taken {
-            app,
-            registered,
-            began: Instant::now(),
-            rule,
-            peer,
-            dst,
-            weight,
-            passage: None,
-            _open: open,
-        }
+        let open = self.open(Side::Inbound, &peer.name, service.as_str());
+        Taken { app, registered, began, rule, peer, dst, weight, passage: None, _open: open }
     }
 
     /// Tells the caller that its exchange left HTTP, and carries what it is from now on: `body` is

@@ -29,3 +29,22 @@ fn the_usual_log_wants_what_is_a_fault_of_the_service() {
     assert!(failed.matches(&Ended { flags: Some("denied"), ..seen("/") }));
     assert!(!failed.matches(&seen("/")));
 }
+
+#[test]
+fn connections_are_counted_on_after_a_worker_forgot_its_counters() {
+    let (mut registry, known) = (Registry::default(), Known::default());
+    let metrics = ProxyMetrics::register(&mut registry);
+    let call = CallRef { side: "inbound", src: "web", dst: "db", code: "closed", flags: "" };
+    known.connection(&metrics, &call);
+    known.connection(&metrics, &CallRef { flags: "denied", ..call });
+    for src in (0..crate::limits::proxy::KNOWN_CALLS_MAX).map(|n| format!("caller-{n}")) {
+        known.connection(&metrics, &CallRef { src: &src, ..call });
+    }
+    known.connection(&metrics, &call);
+    let mut page = String::new();
+    prometheus_client::encoding::text::encode(&mut page, &registry).unwrap();
+    let labels = r#"mesh_connections_total{side="inbound",src="web",dst="db",code="closed",flags="#;
+    for end in [r#"""} 2"#, r#""denied"} 1"#] {
+        assert!(page.contains(&format!("{labels}{end}")), "{end} in {page}");
+    }
+}

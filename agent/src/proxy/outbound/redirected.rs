@@ -245,7 +245,7 @@ async fn pass(
     let began = Instant::now();
     let (code, bytes, refusal) = match connect(&caller, dialled).await {
         Ok(mut callee) => {
-            let _open = proxy.metrics.open(Side::Outbound, &src, OUTSIDE);
+            let _open = proxy.open(Side::Outbound, &src, OUTSIDE);
             let (copied, ended) =
                 tcp::copy(&mut caller, &mut callee, (PASSED_IDLE.into(), None), &registered.close)
                     .await;

@@ -58,7 +58,7 @@ pub(super) async fn switched(
 ) {
     let began = Instant::now();
     let Switched { carried, service, lasting, bandwidth, place: _place } = *switched;
-    let _open = proxy.metrics.open(Side::Outbound, &src, service.as_str());
+    let _open = proxy.open(Side::Outbound, &src, service.as_str());
     let (ended, copied) = match bandwidth {
         None => carry(proxy, caller, carried, (lasting, close)).await,
         Some(rate) => {
@@ -101,7 +101,7 @@ pub(super) async fn serve(
             let _held = (connected.flight, connected.place);
             marks.add(connected.marks);
             service = instead.unwrap_or(service);
-            let _open = proxy.metrics.open(Side::Outbound, &src, service.as_str());
+            let _open = proxy.open(Side::Outbound, &src, service.as_str());
             tracing::debug!(dst = %service, endpoint, "connection carried");
             let (ended, copied) = match bandwidth {
                 None => carry(proxy, caller, carried, (lasting, close)).await,

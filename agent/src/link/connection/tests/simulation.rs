@@ -138,7 +138,7 @@ impl World {
         let chance = self.draw(6);
         let Some(id) = self.pick(side).filter(|_| chance < 2) else { return };
         let code = if chance == 0 { CODES[self.draw(CODES.len())] } else { self.dropped(side, id) };
-        let over = self.side(side).streams.get(&id).is_none_or(Stream::over);
+        let over = self.side(side).streams.get(&id).is_none_or(|stream| stream.over());
         let flow = self.flow(id);
         if !over && code != Code::DONE {
             flow.reset[side] = Some(code);
