@@ -174,7 +174,8 @@ def pair_table(result):
     heads, meta = PAIRS[result["name"]], result["meta"]
     found = [(label, dig(result["tests"], (test, column))) for label, test, column, _ in ROWS]
     rows = [[label, *(cell(of[peer]) for peer in heads), str(of["rounds"]), goals.show(of["ratio"])] for label, of in found if of]
-    about = f"Run of {meta['time']} at {result['commit']}, rounds of {meta['secs']} s in turns, five times that at fixed rates. Median (least-most); the ratio is the median of the rounds' ratios (its 95 % interval)."
+    how = "with both loaded at once; at fixed rates five times that, in turns" if meta.get("together") else "in turns, five times that at fixed rates"
+    about = f"Run of {meta['time']} at {result['commit']}, rounds of {meta['secs']} s {how}. Median (least-most); the ratio is the median of the rounds' ratios (its 95 % interval)."
     return [about, ""] + lines_of(["", *heads.values(), "rounds", "ratio"], rows)
 
 def cell(three_, entry=None):
