@@ -167,8 +167,9 @@ def pair(name, path):
         each = {peer: three(goals.by_round(recs, peer, test, column).values()) for peer in PAIRS[name]}
         if ratio: tests.setdefault(test, {})[column] = {"ratio": ratio, "rounds": len(goals.by_round(recs, subject, test, column)), **each}
     meta = {k: v for k, v in recs[0].items() if k not in ("rec", "versions", "rounds")}
+    result = {"name": name, "commit": described(), "meta": meta, "tests": tests}  # before writing makes the tree dirty
     with open(os.path.join(RESULTS, name + ".json"), "w") as out:
-        out.write(json.dumps({"name": name, "commit": described(), "meta": meta, "tests": tests}, indent=1, sort_keys=True) + "\n")
+        out.write(json.dumps(result, indent=1, sort_keys=True) + "\n")
 
 def pair_table(result):
     heads, meta = PAIRS[result["name"]], result["meta"]
