@@ -420,7 +420,7 @@ pub(crate) mod proxy {
     pub(crate) const GUARD_LOOK: Duration = Duration::from_millis(100);
     /// ... and how soon after something was seen that may change what holds.
     pub(crate) const GUARD_PAUSE: Duration = Duration::from_millis(2);
-    /// How often it is looked how much memory and how many descriptors the process uses.
+    /// How often, at most, it is looked how much memory and how many descriptors the process uses.
     pub(crate) const SHED_LOOK: Duration = Duration::from_millis(100);
     /// Parts of a kept body up to this are copied, and count as this at least.
     pub(crate) const REPLAY_COPIED: usize = 1 << 10;

@@ -53,10 +53,16 @@ impl Gate {
 pub(super) async fn watch(workers: Arc<[Arc<Proxy>]>) {
     let gate = &workers[0].gate;
     let limits = memory_limits(Path::new(CGROUPS));
-    let mut shed = Shed::default();
+    let mut shed = Shed::default().step(uses(&limits), 0);
+    // since the last look, and how many were open at it
+    let (mut steps, mut were_open) = (0, 0);
     loop {
-        let open = workers.iter().map(|worker| worker.connections.passing()).sum();
-        shed = shed.step(uses(&limits), open);
+        let open: usize = workers.iter().map(|worker| worker.connections.passing()).sum();
+        steps += 1;
+        if shed.is_due(steps, open.saturating_sub(were_open)) {
+            shed = shed.step(uses(&limits), open);
+            (steps, were_open) = (0, open);
+        }
         let takes = shed.takes(open);
         if gate.put(takes) {
             tracing::warn!(?takes, open, "load of this agent changed what it takes");

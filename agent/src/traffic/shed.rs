@@ -88,6 +88,14 @@ impl Shed {
         Self { most, borne: self.borne.max(most), steps: 0, ..self }
     }
 
+    /// Whether to find out what is used, `steps` after that was last done and with `more` connections
+    /// than then. It takes as long as a call, so far from the limits it is done more seldom: what grows so
+    /// slowly that it is seen in time close to them is seen in time here too.
+    pub fn is_due(&self, steps: u64, more: usize) -> bool {
+        let room = 1_000_u64.saturating_sub(self.used);
+        more >= SHED_CONNECTIONS_LEAST || steps >= room / (1_000 - SHED_ACCEPT_PERMILLE)
+    }
+
     /// What is taken while `open` connections are there.
     pub fn takes(&self, open: usize) -> Takes {
         if open < self.most {
@@ -119,6 +127,23 @@ mod tests {
 
     fn of(now: u64) -> [Use; 2] {
         [Use { now, max: 1_000 }, Use { now: 1 << 40, max: u64::MAX }]
+    }
+
+    #[test]
+    fn it_looks_the_sooner_the_less_is_left() {
+        let cases = [
+            ("idle", 0, 0, 6),
+            ("half is used", 500, 0, 3),
+            ("room for two steps", 700, 0, 2),
+            ("for less", 701, 0, 1),
+            ("beyond the limit", 1_200, 0, 1),
+            ("a few came", 0, 15, 6),
+            ("many came", 0, 16, 1),
+        ];
+        for (name, used, more, want) in cases {
+            let shed = Shed::default().step(of(used), 100);
+            assert_eq!((1..100).find(|steps| shed.is_due(*steps, more)), Some(want), "{name}");
+        }
     }
 
     #[test]
