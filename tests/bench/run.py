@@ -238,7 +238,7 @@ def idle_mem(a, peer, kind, n=1000):
     c0 = cpu_of(peer.pids); t0 = time.time(); time.sleep(3); idle_cpu = (cpu_of(peer.pids) - c0) / (time.time() - t0)
     m = peer.mem()
     out, _ = p.communicate("\n", timeout=30)
-    return {"rss": m[0], "pss": m[1], "rss_before": before[0], "pss_before": before[1], "per_conn_kb": (m[1] - before[1]) * 1024 / n, "opened": int(line[1]), "errors": int(line[3]), "idle_cpu_pct": idle_cpu * 100, "client": json.loads(out)}
+    return {"rss": m[0], "pss": m[1], "rss_before": before[0], "pss_before": before[1], "per_conn_kb": None if int(line[3]) else (m[1] - before[1]) * 1024 / n, "opened": int(line[1]), "errors": int(line[3]), "idle_cpu_pct": idle_cpu * 100, "client": json.loads(out)}
 
 def syscalls(a, peer, test):
     """system calls per request of both proxies (strace -c; slow, so only the counts mean anything)"""
@@ -439,9 +439,10 @@ def main():
                             for rep in range(8 if n in subj else 1):
                                 for p in live: rec(rec="size", peer=n, round=rnd, services=p.services, res=client(a, p, "h1_c64"))
                         if "mem" in phases and live:
-                            live[0].stop(); live[0].start(); time.sleep(0.5)
+                            # a host that stopped is out of service until its control server has it back
+                            live[0].stop(); live[0].start(); time.sleep(2.5)
                             m["c1000_http"] = idle_mem(a, live[0], "http")
-                            live[0].stop(); live[0].start(); time.sleep(0.5)
+                            live[0].stop(); live[0].start(); time.sleep(2.5)
                             m["c1000_tcp"] = idle_mem(a, live[0], "tcp")
                             rec(**m)
                         print(f"[mem/size {rnd}] {n} idle {m.get('idle_pss', 0):.1f} MiB, 1000 svc {m.get('svc1000_pss') or 0:.1f}, 1000 http conns {((m.get('c1000_http') or {}).get('pss') or 0):.1f}, tcp {((m.get('c1000_tcp') or {}).get('pss') or 0):.1f}", flush=True)
