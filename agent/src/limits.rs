@@ -14,6 +14,8 @@ pub(crate) mod admin {
 }
 
 pub(crate) mod traffic {
+    use std::time::Duration;
+
     /// Keys that one limit counts apart; further ones are counted together.
     pub(crate) const KEYS_PER_LIMIT_MAX: usize = 16_384;
     /// How often it is looked which of so many need not be kept any more, in nanoseconds.
@@ -33,6 +35,12 @@ pub(crate) mod traffic {
     pub(crate) const SHED_CALLS_PERMILLE: u64 = 920;
     /// ... but so many connections are always served.
     pub(crate) const SHED_CONNECTIONS_LEAST: usize = 16;
+    /// A process is at rest once it has run less than this part of the time, for so long.
+    pub(crate) const REST_BUSY_PART: u32 = 40;
+    pub(crate) const REST_AFTER: Duration = Duration::from_millis(300);
+    /// Then it gives free memory back: no more often than this, and for this part of the time at most.
+    pub(crate) const TRIM_APART: Duration = Duration::from_secs(2);
+    pub(crate) const TRIM_PART: u32 = 1_000;
 }
 
 pub(crate) mod outside {

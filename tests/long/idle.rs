@@ -120,7 +120,7 @@ impl Idle {
             self.failures.push(why);
         }
         let gone = self.come_back(round, kind, &before);
-        let after = self.look();
+        let after = self.give_back(round, kind, [&before, &resting]);
         let agents = [FRONT, BACK].iter().enumerate().map(|(at, name)| {
             let each = |of: &[Sample; 2]| (of[at].rss - before[at].rss) / count as f64;
             let figures = json!({
@@ -163,6 +163,23 @@ impl Idle {
         back
     }
 
+    /// Waits until the agents have given the kernel back most of what they grew by, where that was much;
+    /// what they use then.
+    fn give_back(
+        &mut self, round: u32, kind: Kind, [before, resting]: [&[Sample; 2]; 2],
+    ) -> [Sample; 2] {
+        let is_back = |now: &[Sample; 2], at: usize| {
+            now[at].rss - before[at].rss <= ((resting[at].rss - before[at].rss) / 3.0).max(KEPT_KIB)
+        };
+        let back = || Some(self.look()).filter(|now| (0..2).all(|at| is_back(now, at)));
+        within(BACK_WITHIN, back).unwrap_or_else(|| {
+            let now = self.look();
+            let kib = [0, 1].map(|at| (before[at].rss, now[at].rss));
+            self.failures.push(format!("round {round}, {}: memory is kept: {kib:?}", kind.name));
+            now
+        })
+    }
+
     /// What the callers' agent and the callees' use now.
     fn look(&self) -> [Sample; 2] {
         [FRONT, BACK].map(|name| {
@@ -176,8 +193,8 @@ impl Idle {
     }
 }
 
-/// What an agent held in the last round beyond what it held in the first: the allocator keeps what it
-/// was given once, and asks for no more unless something was not given back.
+/// What an agent held in the last round beyond what it held in the first: the allocator may keep
+/// some of what it was given once, but asks for no more unless something was not freed.
 fn grown(rounds: &[Value]) -> Vec<String> {
     let mut found = Vec::new();
     for kind in [HTTP, TCP] {
@@ -265,6 +282,8 @@ const THREADS: usize = 8;
 /// Applications' connections are kept for seconds after their last use, and those of the agent's
 /// own come and go.
 const KEPT_FILES: f64 = 8.0;
+/// What threads keep at hand, and pages of code that ran for the first time.
+const KEPT_KIB: f64 = 12_288.0;
 const BACK_WITHIN: Duration = Duration::from_secs(30);
 
 #[cfg(test)]

@@ -195,8 +195,8 @@ fn unsafe_code_is_forbidden() {
         concat!("expect(unsafe", "_code"),
     ];
     let rooms = ["crates", "meshd", "agent", "cli", "tests/harness", "tests/system", "tests/tidy"];
-    // taking over a descriptor by its number, which no safe call does
-    let allowed = ["crates/mesh-sys/src/inherited.rs"];
+    // taking over a descriptor by its number, which no safe call does, and two calls of the C library
+    let allowed = ["crates/mesh-sys/src/inherited.rs", "crates/mesh-sys/src/process.rs"];
     let found: Vec<_> = rooms
         .iter()
         .flat_map(|room| files(&root().join(room), "rs"))

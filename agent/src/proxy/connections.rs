@@ -152,6 +152,13 @@ impl Connections {
         self.open().saturating_sub(self.links.load(Ordering::Relaxed))
     }
 
+    /// Frees the room that was made for many more than are open.
+    pub(super) fn shrink(&self) {
+        let mut open = self.lock();
+        let room = open.len() * 2;
+        open.shrink_to(room);
+    }
+
     /// How many calls are under way to this host's instance of `service` on `port`, or may yet go there.
     pub(super) fn serving(&self, service: &ServiceName, port: u16) -> usize {
         let goes_there = |entry: &&Entry| match &entry.check {

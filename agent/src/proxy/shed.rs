@@ -1,16 +1,18 @@
 //! Keeps the process alive under more load than it bears: it takes no more before the kernel ends
-//! it for its memory, or has no descriptor left.
+//! it for its memory, or has no descriptor left. When the load is over, it gives memory back.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
+use mesh_sys::process;
 use rustix::process::{Resource, getrlimit};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::Proxy;
 use crate::limits::proxy::{ACCEPT_PAUSE, SHED_LOOK};
+use crate::traffic::rest::{Clocks, Rest};
 use crate::traffic::shed::{Shed, Takes, Use};
 
 /// What the host's proxy takes now, for all workers.
@@ -56,6 +58,7 @@ pub(super) async fn watch(workers: Arc<[Arc<Proxy>]>) {
     let mut shed = Shed::default().step(uses(&limits), 0);
     // since the last look, and how many were open at it
     let (mut steps, mut were_open) = (0, 0);
+    let (began, mut rest) = (Instant::now(), Rest::default());
     loop {
         let open: usize = workers.iter().map(|worker| worker.connections.passing()).sum();
         steps += 1;
@@ -67,8 +70,18 @@ pub(super) async fn watch(workers: Arc<[Arc<Proxy>]>) {
         if gate.put(takes) {
             tracing::warn!(?takes, open, "load of this agent changed what it takes");
         }
+        rest = rest.step(clocks(began));
+        if rest.is_due() {
+            workers.iter().for_each(|worker| worker.connections.shrink());
+            process::trim_heap();
+            rest = rest.trimmed(clocks(began));
+        }
         sleep(SHED_LOOK).await;
     }
+}
+
+fn clocks(began: Instant) -> Clocks {
+    Clocks { wall: began.elapsed(), cpu: process::cpu_time() }
 }
 
 /// What this process uses of what is limited.

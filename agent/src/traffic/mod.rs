@@ -7,5 +7,6 @@ pub mod concurrency;
 pub mod even;
 pub mod limit;
 pub mod outlier;
+pub mod rest;
 pub mod retry;
 pub mod shed;

@@ -1,6 +1,6 @@
 //! When this process has too much to do and takes no more, so that what it has is served.
 //!
-//! What a process frees it seldom gives back to the kernel, so what it uses does not say when there
+//! What a busy process frees it does not give back to the kernel, so what it uses does not say when there
 //! is room again. Therefore what is bounded once it nears its limit is the number of connections:
 //! what as many needed before, as many can use again. The bound follows those who are there, so it
 //! falls at night, and rises again with those who come by day.

@@ -37,10 +37,8 @@ pub fn send_fds(socket: impl AsFd, bytes: &[u8], fds: &[BorrowedFd<'_>]) -> io::
         return Err(invalid("found no bytes to send, expected at least 1".to_owned()));
     }
     if fds.len() > FDS_MAX {
-        return Err(invalid(format!(
-            "found {} descriptors, expected at most {FDS_MAX}",
-            fds.len()
-        )));
+        let found = fds.len();
+        return Err(invalid(format!("found {found} descriptors, expected at most {FDS_MAX}")));
     }
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FDS_MAX))];
     let mut control = SendAncillaryBuffer::new(&mut space);

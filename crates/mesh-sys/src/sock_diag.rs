@@ -123,10 +123,7 @@ impl Diag {
         let question =
             wire::Question::new(local, remote).ok_or(DiagError::Families { local, remote })?;
         self.sequence = self.sequence.wrapping_add(1);
-        let kernel = SocketAddrNetlink::new(0, 0);
-        let bytes = request(&question, self.sequence);
-        retry_on_intr(|| sendto(&self.socket, &bytes, SendFlags::empty(), &kernel))
-            .map_err(|error| DiagError::Send(error.into()))?;
+        self.ask(&request(&question, self.sequence))?;
         self.answer(&question)
     }
 
@@ -134,27 +131,37 @@ impl Diag {
         let deadline = Instant::now() + ANSWER_TIMEOUT;
         let mut buffer = [0; ANSWER_LEN_MAX];
         for _ in 0..DATAGRAMS_MAX {
-            let (len, from) = match recvfrom(&self.socket, &mut buffer[..], RecvFlags::TRUNC) {
-                Ok((_, len, from)) => (len, from),
-                Err(Errno::INTR) if Instant::now() < deadline => continue,
-                Err(Errno::AGAIN | Errno::INTR) => return Err(DiagError::NoAnswer),
-                Err(error) => return Err(DiagError::Receive(error.into())),
-            };
-            // Port 0 is the kernel: nothing else may answer for it.
-            let from = from.and_then(|from| SocketAddrNetlink::try_from(from).ok());
-            if from.is_none_or(|from| from.pid() != 0) {
-                continue;
-            }
-            // Longer than the buffer: cut off, and longer than any answer to our question.
-            let datagram = buffer.get(..len).ok_or(DiagError::Malformed("too long"))?;
-            match parse(datagram, self.sequence, question)? {
-                Reply::Found(info) => return Ok(Some(info)),
-                Reply::Missing => return Ok(None),
-                Reply::NotOurs if Instant::now() < deadline => {}
-                Reply::NotOurs => break,
+            let datagram = self.receive(&mut buffer)?;
+            match datagram.map(|bytes| parse(bytes, self.sequence, question)).transpose()? {
+                Some(Reply::Found(info)) => return Ok(Some(info)),
+                Some(Reply::Missing) => return Ok(None),
+                Some(Reply::NotOurs) | None if Instant::now() < deadline => {}
+                Some(Reply::NotOurs) | None => break,
             }
         }
         Err(DiagError::NoAnswer)
+    }
+
+    fn ask(&self, bytes: &[u8]) -> Result<(), DiagError> {
+        let kernel = SocketAddrNetlink::new(0, 0);
+        let sent = retry_on_intr(|| sendto(&self.socket, bytes, SendFlags::empty(), &kernel));
+        sent.map(drop).map_err(|error| DiagError::Send(error.into()))
+    }
+
+    /// The next datagram; none if a signal came first, or it is not the kernel's.
+    fn receive<'b>(&self, buffer: &'b mut [u8]) -> Result<Option<&'b [u8]>, DiagError> {
+        let (len, from) = match recvfrom(&self.socket, &mut *buffer, RecvFlags::TRUNC) {
+            Ok((_, len, from)) => (len, from),
+            Err(Errno::INTR) => return Ok(None),
+            Err(Errno::AGAIN) => return Err(DiagError::NoAnswer),
+            Err(error) => return Err(DiagError::Receive(error.into())),
+        };
+        // Port 0 is the kernel: nothing else may answer for it.
+        match from.and_then(|from| SocketAddrNetlink::try_from(from).ok()).map(|from| from.pid()) {
+            // Longer than the buffer: cut off, and longer than any answer to our question.
+            Some(0) => buffer.get(..len).map(Some).ok_or(DiagError::Malformed("too long")),
+            Some(_) | None => Ok(None),
+        }
     }
 }
 

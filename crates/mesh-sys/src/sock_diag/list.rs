@@ -2,10 +2,6 @@
 
 use std::net::SocketAddr;
 
-use rustix::io::{Errno, retry_on_intr};
-use rustix::net::netlink::SocketAddrNetlink;
-use rustix::net::{RecvFlags, SendFlags, recvfrom, sendto};
-
 use super::wire::{self, FAMILIES};
 use super::{Diag, DiagError, SocketInfo, TcpState};
 
@@ -35,25 +31,11 @@ impl Diag {
     pub fn list(&mut self, state: TcpState) -> Result<Vec<Socket>, DiagError> {
         let mut found = Vec::new();
         let mut buffer = vec![0; DATAGRAM_LEN_MAX];
-        let kernel = SocketAddrNetlink::new(0, 0);
         for family in FAMILIES {
             self.sequence = self.sequence.wrapping_add(1);
-            let bytes = wire::list_request(family, state, self.sequence);
-            retry_on_intr(|| sendto(&self.socket, &bytes, SendFlags::empty(), &kernel))
-                .map_err(|error| DiagError::Send(error.into()))?;
+            self.ask(&wire::list_request(family, state, self.sequence))?;
             loop {
-                let received = recvfrom(&self.socket, &mut buffer[..], RecvFlags::TRUNC);
-                let (len, from) = match received {
-                    Ok((_, len, from)) => (len, from),
-                    Err(Errno::INTR) => continue,
-                    Err(Errno::AGAIN) => return Err(DiagError::NoAnswer),
-                    Err(error) => return Err(DiagError::Receive(error.into())),
-                };
-                let from = from.and_then(|from| SocketAddrNetlink::try_from(from).ok());
-                if from.is_none_or(|from| from.pid() != 0) {
-                    continue;
-                }
-                let datagram = buffer.get(..len).ok_or(DiagError::Malformed("too long"))?;
+                let Some(datagram) = self.receive(&mut buffer)? else { continue };
                 if wire::parse_list(datagram, self.sequence, &mut found)? {
                     break;
                 }
