@@ -9,9 +9,11 @@ mod encode;
 mod ids;
 mod slow;
 mod span;
+pub(crate) mod text;
 mod tracer;
 
 pub(crate) use context::{Context, FIELD_BYTES, SpanId, TraceId};
+pub(crate) use encode::Packed;
 pub(crate) use ids::Ids;
 pub(crate) use slow::{Past, Slow};
 pub(crate) use span::{Retried, Span, Value};

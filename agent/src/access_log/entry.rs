@@ -12,7 +12,7 @@ use mesh_core::time::{Clock, UnixMillis};
 
 use super::format::put;
 use super::json::{Json, cut};
-use super::limits::{KEPT_BYTES_MAX, QUEUE_BYTES_MAX, QUEUE_MAX};
+use super::limits::{FRESH_BYTES_MAX, KEPT_BYTES_MAX, QUEUE_BYTES_MAX, QUEUE_MAX};
 use crate::trace::TraceId;
 
 /// A call that ended, as the proxy has it at hand.
@@ -275,6 +275,9 @@ impl<'a> Entry<'a> {
 pub(super) struct Batch {
     /// All texts of all calls, one after the other.
     texts: String,
+    /// The last lines, which follow those. They are made where the processor's cache has them, and moved
+    /// many at once.
+    fresh: String,
     values: Vec<(Attribute, Held)>,
     calls: Vec<Waiting>,
     clock: Clock,
@@ -332,17 +335,30 @@ impl Batch {
         match keeps {
             Keeps::Values | Keeps::Derived | Keeps::Template => self.push_values(call, keeps),
             Keeps::Line => {
-                let mut json = Json::begin((at, &mut self.clock), &mut self.texts);
+                let mut json = Json::begin((at, &mut self.clock), &mut self.fresh);
                 match call.common {
                     Some(written) => json.push(written),
                     None => call.each_common(&mut json),
                 }
                 call.each_own(&mut json);
                 json.end();
-                self.texts.push('\n');
+                self.fresh.push('\n');
+                if self.fresh.len() >= FRESH_BYTES_MAX {
+                    self.settle();
+                }
             }
         }
-        self.calls.push(Waiting { at, keeps, ends: (self.texts.len(), self.values.len()) });
+        self.calls.push(Waiting { at, keeps, ends: (self.bytes(), self.values.len()) });
+    }
+
+    /// Makes it ready to be read, after the last call was pushed.
+    pub(super) fn settle(&mut self) {
+        self.texts.push_str(&self.fresh);
+        self.fresh.clear();
+    }
+
+    fn bytes(&self) -> usize {
+        self.texts.len() + self.fresh.len()
     }
 
     fn push_values(&mut self, call: &Ended<'_>, keeps: Keeps) {
@@ -386,7 +402,12 @@ impl Batch {
 
     /// Whether it has as much as may wait.
     pub(super) fn is_full(&self) -> bool {
-        self.calls.len() >= QUEUE_MAX || self.texts.len() >= QUEUE_BYTES_MAX
+        self.calls.len() >= QUEUE_MAX || self.bytes() >= QUEUE_BYTES_MAX
+    }
+
+    /// Whether it has so much that it waits for no more.
+    pub(super) fn is_ripe(&self) -> bool {
+        self.calls.len() >= QUEUE_MAX / 4 || self.bytes() >= QUEUE_BYTES_MAX / 4
     }
 
     /// Gives its lines away, and where each ends, if it keeps nothing else.
@@ -411,6 +432,7 @@ impl Batch {
             return;
         }
         self.texts.clear();
+        self.fresh.clear();
         self.values.clear();
         self.calls.clear();
     }

@@ -9,15 +9,22 @@ pub(super) const NAME_BYTES_MAX: usize = 32;
 /// Bytes of one text in a line: a path, a reason.
 pub(super) const TEXT_BYTES_MAX: usize = 1024;
 /// Calls that wait for one place; further ones have no line there.
-pub(super) const QUEUE_MAX: usize = 8_192;
+pub(super) const QUEUE_MAX: usize = 16_384;
 /// The same in bytes of what they say.
-pub(super) const QUEUE_BYTES_MAX: usize = 2 << 20;
+pub(super) const QUEUE_BYTES_MAX: usize = 4 << 20;
 /// Of these bytes, what is kept at hand for further ones.
-pub(super) const KEPT_BYTES_MAX: usize = 512 << 10;
+pub(super) const KEPT_BYTES_MAX: usize = 2 << 20;
+/// Bytes of lines that are moved into the queue together.
+pub(super) const FRESH_BYTES_MAX: usize = 4 << 10;
+/// Bytes at the end of a file that are left in the kernel's cache.
+pub(super) const CACHED_BYTES: u64 = 2 << 20;
 /// Records that a collector gets at once.
 pub(super) const RECORDS_MAX: usize = 256;
-/// How long lines are let come together.
+/// How long lines are let come together, unless they fill a quarter of the queue ...
 pub(super) const GATHER: Duration = Duration::from_millis(25);
+/// ... and for a file, which takes any number at once: to wake three threads for a batch costs as much as
+/// 200 lines do.
+pub(super) const GATHER_FILE: Duration = Duration::from_millis(250);
 /// Lines a second to the journal, unless the settings say otherwise: it takes ten thousand in half a
 /// minute of one unit, and then drops whatever comes, also what the agent says of itself.
 pub(super) const JOURNAL_RATE: u32 = 300;

@@ -1,19 +1,20 @@
 //! [`Output`]: where lines go. It may be away, full or slow: then it says so, and is tried again.
 
 use std::fs::{self, File, OpenOptions, Permissions};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind, Seek, Write};
 use std::mem;
+use std::num::NonZeroU64;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::PathBuf;
 
-use rustix::fs::OFlags;
+use rustix::fs::{Advice, OFlags, fadvise};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket, UnixDatagram, lookup_host};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::frames::Frames;
-use super::limits::SEND_WITHIN;
+use super::limits::{CACHED_BYTES, SEND_WITHIN};
 
 /// Where lines go, open or not.
 #[derive(Debug)]
@@ -119,11 +120,13 @@ async fn write_file(file: &mut LogFile, frames: &mut Frames) -> io::Result<()> {
 pub(super) struct LogFile {
     path: PathBuf,
     open: Option<File>,
+    /// How long it was when the kernel was last told what it need not keep.
+    advised: u64,
 }
 
 impl LogFile {
     pub(super) fn new(path: PathBuf) -> Self {
-        Self { path, open: None }
+        Self { path, open: None, advised: 0 }
     }
 
     fn write(&mut self, frames: &mut Frames) -> io::Result<()> {
@@ -146,7 +149,24 @@ impl LogFile {
                 }
             }
         }
+        self.let_go();
         Ok(())
+    }
+
+    /// Has the kernel keep only the file's end in memory, where its readers are. A busy log would push
+    /// the applications' files out, and each of its pages would be a cold one.
+    fn let_go(&mut self) {
+        // a pipe has no place
+        let Some(Ok(len)) = self.open.as_mut().map(Seek::stream_position) else { return };
+        if len.abs_diff(self.advised) < CACHED_BYTES / 2 {
+            return;
+        }
+        self.advised = len;
+        // each part several times: at first it is only written out
+        let (from, to) = (len.saturating_sub(8 * CACHED_BYTES), len.saturating_sub(CACHED_BYTES));
+        if let Some((file, bytes)) = self.open.as_ref().zip(NonZeroU64::new(to - from)) {
+            let _only_advice = fadvise(file, from, Some(bytes), Advice::DontNeed);
+        }
     }
 
     /// Whether the path still leads to the file that is open.

@@ -16,6 +16,8 @@ pub(super) struct Queue {
     waiting: Mutex<Batch>,
     /// There is something where nothing was.
     came: Notify,
+    /// There is much.
+    ripened: Notify,
 }
 
 impl Queue {
@@ -34,14 +36,25 @@ impl Queue {
         if waiting.is_full() {
             return false;
         }
+        let was_ripe = waiting.is_ripe();
         waiting.push(at, call, self.keeps);
-        let is_first = waiting.len() == 1;
+        let (is_first, is_ripe) = (waiting.len() == 1, waiting.is_ripe());
         drop(waiting);
         // further ones come while the writer is on its way
         if is_first {
             self.came.notify_one();
         }
+        if is_ripe && !was_ripe {
+            self.ripened.notify_one();
+        }
         true
+    }
+
+    /// Waits until so many calls are there that they should be taken. Cancel safe.
+    pub(super) async fn ripe(&self) {
+        while !self.lock().is_ripe() {
+            self.ripened.notified().await;
+        }
     }
 
     /// Waits until there are calls, and has them in place of what `batch` was. Cancel safe.
@@ -61,11 +74,35 @@ impl Queue {
             *waiting = Batch::default();
             return false;
         }
+        waiting.settle();
         mem::swap(&mut *waiting, batch);
         true
     }
 
     fn lock(&self) -> MutexGuard<'_, Batch> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::super::limits::QUEUE_MAX;
+    use super::super::testing::seen;
+    use super::*;
+
+    #[test]
+    fn its_writer_is_woken_long_before_it_is_full() {
+        let queue = Queue::new(Keeps::Line);
+        let mut ripe = Box::pin(queue.ripe());
+        let mut count = 0;
+        while (&mut ripe).now_or_never().is_none() {
+            assert!(queue.put(UnixMillis(0), &seen("/")), "full, and nobody was told");
+            count += 1;
+        }
+        assert!((1_000..=QUEUE_MAX / 4).contains(&count), "{count}");
+        assert!(queue.try_take(&mut Batch::default()));
+        assert!(queue.ripe().now_or_never().is_none());
     }
 }

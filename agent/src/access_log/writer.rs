@@ -19,7 +19,9 @@ use tokio_util::sync::CancellationToken;
 use super::entry::{Batch, Entry, Keeps};
 use super::format::Format;
 use super::frames::{Framer, Frames, Wrap};
-use super::limits::{FLUSH_WITHIN, GATHER, PAUSE, PAUSE_FULL, RECORDS_MAX, TELL_EVERY};
+use super::limits::{
+    FLUSH_WITHIN, GATHER, GATHER_FILE, PAUSE, PAUSE_FULL, RECORDS_MAX, TELL_EVERY,
+};
 use super::metrics::Counts;
 use super::otlp;
 use super::output::{LogFile, Output};
@@ -133,13 +135,23 @@ impl Writer {
                 biased;
                 () = self.queue.take(&mut batch) => {
                     self.write(&mut batch).await;
-                    // so that busy callers need not wake this task for each line
-                    sleep(GATHER).await;
+                    self.gather(stop).await;
                 }
                 () = stop.cancelled() => return,
                 () = self.teller.due() => {}
             }
             self.teller.tell();
+        }
+    }
+
+    /// Lets lines come together, so that busy callers need not wake this task for each.
+    async fn gather(&self, stop: &CancellationToken) {
+        let is_file = matches!(self.way, Way::Framed(_, Output::File(_)));
+        // Cancel safe, all.
+        tokio::select! {
+            () = sleep(if is_file { GATHER_FILE } else { GATHER }) => {}
+            () = self.queue.ripe() => {}
+            () = stop.cancelled() => {}
         }
     }
 

@@ -14,6 +14,7 @@ use prometheus_client::encoding::prometheus_protobuf::prometheus_data_model as m
 use prost::Message as _;
 
 use crate::limits::proxy::{EXEMPLARS_MAX, EXEMPLARS_PAUSE_MS};
+use crate::trace::text;
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -132,8 +133,9 @@ fn line_of_count(labels: &str) -> String {
 }
 
 fn line_of_bucket(bound: f64, labels: &str) -> String {
-    let bound = if bound.is_finite() { format!("{bound:?}") } else { "+Inf".to_owned() };
-    format!("{LATENCY}_bucket{{le=\"{bound}\",{labels}}} ")
+    let bound =
+        if bound.is_finite() { text::of(format_args!("{bound:?}")) } else { "+Inf".to_owned() };
+    text::of(format_args!("{LATENCY}_bucket{{le=\"{bound}\",{labels}}} "))
 }
 
 impl Exemplar {

@@ -23,7 +23,7 @@ use super::tap::cut;
 use crate::edge::declared_length;
 use crate::limits::proxy::{LONG_ANSWER, SHORT_ANSWER_BYTES};
 use crate::message::{Fields, Part, Response};
-use crate::trace::{Context, Retried, Span, SpanId, Value};
+use crate::trace::{Context, Retried, Span, SpanId, Value, text};
 
 /// A call whose answer begins, as its side knows it. Texts are made of it only if somebody is told.
 #[derive(Debug)]
@@ -129,7 +129,7 @@ impl Followed {
 
     /// What calls of its kind have in common.
     fn kind(&self) -> String {
-        let (hop, mut kind) = (&self.hop, String::new());
+        let (hop, mut kind) = (&self.hop, text::room());
         // by whatever snapshot: it is a name for people, and decides nothing
         let snapshot = self.proxy.load();
         template(hop.path(), snapshot.routes.get(&hop.dst).map(|routes| &**routes), &mut kind);
@@ -140,7 +140,9 @@ impl Followed {
         let (kind, retries) = (self.kind(), mem::take(&mut self.hop.retries));
         let hop = &self.hop;
         let is_server = hop.side == Side::Inbound;
-        let (name, mut attributes) = if hop.is_grpc { hop.rpc() } else { hop.http(&kind) };
+        let mut attributes = Vec::with_capacity(ATTRIBUTES_SIZE);
+        let name =
+            if hop.is_grpc { hop.rpc(&mut attributes) } else { hop.http(&kind, &mut attributes) };
         hop.describe(&mut attributes);
         let stages = Stages { body_us, ..hop.stages };
         let named = STAGES.iter().zip(stages.all()).filter(|(_, (_, us))| *us > 0);
@@ -227,32 +229,35 @@ impl Drop for Followed {
 
 type Attributes = Vec<(&'static str, Value)>;
 
+/// Those of nearly all spans fit.
+const ATTRIBUTES_SIZE: usize = 20;
+
 impl Hop {
     /// The path without its query.
     fn path(&self) -> &str {
         self.path.get(..self.path_len).unwrap_or_default()
     }
 
-    /// Name and attributes of a gRPC call.
-    fn rpc(&self) -> (String, Attributes) {
+    /// Adds the attributes of a gRPC call; its name.
+    fn rpc(&self, attributes: &mut Attributes) -> String {
         let method = cut(self.path().trim_start_matches('/').to_owned());
-        let attributes =
-            vec![("rpc.system.name", "grpc".into()), ("rpc.method", method.as_str().into())];
-        (method, attributes)
+        attributes
+            .extend([("rpc.system.name", "grpc".into()), ("rpc.method", method.as_str().into())]);
+        method
     }
 
-    /// Name and attributes of another one, of this `kind`.
-    fn http(&self, kind: &str) -> (String, Attributes) {
+    /// The same of another one, of this `kind`.
+    fn http(&self, kind: &str, attributes: &mut Attributes) -> String {
         let method = known(self.method.as_str());
         let template = if self.side == Side::Inbound { "http.route" } else { "url.template" };
-        let attributes = vec![
+        attributes.extend([
             ("http.request.method", method.into()),
             ("url.path", cut(self.path().to_owned()).into()),
             (template, kind.into()),
             ("http.response.status_code", u64::from(self.status.as_u16()).into()),
-        ];
+        ]);
         // what is none of HTTP's is no name either
-        (format!("{} {kind}", if method == OTHER { "HTTP" } else { method }), attributes)
+        [if method == OTHER { "HTTP" } else { method }, " ", kind].concat()
     }
 
     /// Adds what the mesh knows of it.
@@ -262,7 +267,7 @@ impl Hop {
             ("mesh.src", Some(self.src.to_string())),
             ("mesh.dst", Some(self.dst.to_string())),
             ("server.address", Some(self.dst.to_string())),
-            ("mesh.route", self.route.as_ref().map(ToString::to_string)),
+            ("mesh.route", self.route.as_ref().map(text::of)),
             ("mesh.rule", self.rule.clone()),
             ("mesh.node", node.map(ToString::to_string)),
             ("mesh.instance", instance.cloned()),

@@ -26,7 +26,7 @@ use super::pool::LinkMetrics;
 use super::refusal::Refusal;
 use crate::access_log::{Ended, Sizes, Tell};
 use crate::flows::Weight;
-use crate::trace::{Context, TraceId};
+use crate::trace::{Context, TraceId, text};
 
 pub(super) use held::Held;
 use known::CallRef;
@@ -360,7 +360,8 @@ impl super::Proxy {
         }
         let Record { src, dst, code, refusal, took, .. } = *record;
         let code = label_of(code);
-        let pair = format!("side=\"{}\",src=\"{src}\",dst=\"{dst}\"", record.side.as_str());
+        let side = record.side.as_str();
+        let pair = text::of(format_args!("side=\"{side}\",src=\"{src}\",dst=\"{dst}\""));
         let failed = (refusal.is_some() || code.starts_with('5')).then(|| {
             let flags = refusal.map_or("", Refusal::code);
             format!("{pair},code=\"{code}\",flags=\"{flags}\"")

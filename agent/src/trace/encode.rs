@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mesh_core::name::NodeName;
-use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::any_value::Value as AnyOf;
 use opentelemetry_proto::tonic::common::v1::{AnyValue, InstrumentationScope, KeyValue};
 use opentelemetry_proto::tonic::resource::v1::Resource;
@@ -12,31 +11,76 @@ use opentelemetry_proto::tonic::trace::v1::span::{Event, SpanKind};
 use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
 use opentelemetry_proto::tonic::trace::v1::{self as otlp, ResourceSpans, ScopeSpans, Status};
 use prost::Message;
+use prost::encoding::bytes;
 
 use super::{Retried, Span, Value};
 
-/// An export request with `spans` of `node`, each below the service whose side it is.
-pub(super) fn request(node: &NodeName, spans: Vec<Span>) -> Vec<u8> {
-    let mut services: BTreeMap<String, Vec<otlp::Span>> = BTreeMap::new();
-    for span in spans {
-        services.entry(span.service.clone()).or_default().push(told(span));
+/// A span on its way to the exporter, in one piece of memory. The twenty small ones of a [`Span`], freed by
+/// another thread, would scatter what a worker's allocator keeps at hand, and every call would pay for it.
+#[derive(Debug)]
+pub(crate) struct Packed {
+    /// The name of the service whose side it is, then the span as a field of `ScopeSpans`.
+    bytes: Vec<u8>,
+    service_len: usize,
+    #[cfg(test)]
+    pub(crate) span: Span,
+}
+
+impl From<Span> for Packed {
+    fn from(span: Span) -> Self {
+        #[cfg(test)]
+        let kept = span.clone();
+        let mut bytes = Vec::with_capacity(PACKED_SIZE);
+        bytes.extend_from_slice(span.service.as_bytes());
+        let service_len = bytes.len();
+        let scope = ScopeSpans { spans: vec![told(span)], ..ScopeSpans::default() };
+        scope.encode_raw(&mut bytes);
+        Self {
+            bytes,
+            service_len,
+            #[cfg(test)]
+            span: kept,
+        }
     }
-    let of_service = |(service, spans): (String, Vec<otlp::Span>)| {
+}
+
+/// Most spans fit.
+const PACKED_SIZE: usize = 1_200;
+
+/// An export request with `spans` of `node`, each below the service whose side it is.
+///
+/// Messages of protobuf that follow each other are read as one, with the repeated fields of both.
+pub(super) fn request(node: &NodeName, spans: &[Packed]) -> Vec<u8> {
+    let mut services: BTreeMap<&[u8], Vec<u8>> = BTreeMap::new();
+    for packed in spans {
+        let (service, span) = packed.bytes.split_at(packed.service_len);
+        services.entry(service).or_insert_with(scope).extend_from_slice(span);
+    }
+    let mut request = Vec::new();
+    for (service, spans) in services {
+        let service = String::from_utf8_lossy(service).into_owned();
         let attributes =
             vec![pair("service.name", service.into()), pair("host.name", node.as_str().into())];
-        let scope = InstrumentationScope {
-            name: "mesh-agent".to_owned(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            ..InstrumentationScope::default()
-        };
-        ResourceSpans {
-            resource: Some(Resource { attributes, ..Resource::default() }),
-            scope_spans: vec![ScopeSpans { scope: Some(scope), spans, ..ScopeSpans::default() }],
-            ..ResourceSpans::default()
-        }
+        let resource = Some(Resource { attributes, ..Resource::default() });
+        let mut of_service = ResourceSpans { resource, ..ResourceSpans::default() }.encode_to_vec();
+        bytes::encode(SCOPE_SPANS, &spans, &mut of_service);
+        bytes::encode(RESOURCE_SPANS, &of_service, &mut request);
+    }
+    request
+}
+
+/// The numbers of `ExportTraceServiceRequest.resource_spans` and `ResourceSpans.scope_spans`.
+const RESOURCE_SPANS: u32 = 1;
+const SCOPE_SPANS: u32 = 2;
+
+/// `ScopeSpans` without spans.
+fn scope() -> Vec<u8> {
+    let scope = InstrumentationScope {
+        name: "mesh-agent".to_owned(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        ..InstrumentationScope::default()
     };
-    let resource_spans = services.into_iter().map(of_service).collect();
-    ExportTraceServiceRequest { resource_spans }.encode_to_vec()
+    ScopeSpans { scope: Some(scope), ..ScopeSpans::default() }.encode_to_vec()
 }
 
 fn told(span: Span) -> otlp::Span {

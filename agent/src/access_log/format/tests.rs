@@ -24,6 +24,7 @@ fn kept(path: &str, why: &str, keeps: Keeps) -> Batch {
     };
     let mut batch = Batch::default();
     batch.push(UnixMillis(1_795_366_861_042), &seen, keeps);
+    batch.settle();
     batch
 }
 
@@ -100,6 +101,7 @@ fn what_lines_have_in_common_is_the_same_made_once() {
     let mut batch = Batch::default();
     for common in [None, Some(written.as_str())] {
         batch.push(UnixMillis(1_795_366_861_042), &Ended { common, ..call }, Keeps::Line);
+        batch.settle();
     }
     let lines: Vec<_> = batch.entries().map(|entry| entry.line).collect();
     assert!(

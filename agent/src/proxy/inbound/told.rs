@@ -24,7 +24,7 @@ use crate::edge::declared_length;
 use crate::edge::http1::Sent;
 use crate::flows::Weight;
 use crate::message::{Body, Fields};
-use crate::trace::{Context, SpanId};
+use crate::trace::{Context, SpanId, text};
 
 /// A request until its answer begins. One that is dropped before has lost its caller, and is told all the same.
 pub(super) struct Told<'a> {
@@ -142,7 +142,7 @@ impl Told<'_> {
             return None;
         }
         let refusal = outcome.as_ref().err();
-        let reason = self.decided.as_ref().ok().map(|decision| decision.reason.id());
+        let reason = self.decided.as_ref().ok().map(|decision| text::of(&decision.reason));
         let us = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let (app_us, path) = (us(app), &asked.target.path_and_query);
         let agents_us = us(head).saturating_sub(app_us);
