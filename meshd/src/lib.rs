@@ -41,6 +41,8 @@ mod ask;
 mod events;
 mod flows;
 
+mod gather;
+
 mod lease;
 
 mod autopilot;

@@ -268,6 +268,8 @@ pub(crate) mod raft {
     pub(crate) const CHECKPOINTS_KEPT: usize = 2;
     /// Hashes of the state kept, one per batch: as far as a server may be behind and be compared.
     pub(crate) const HASHES_KEPT: usize = 4096;
+    /// Commits of which the time is kept.
+    pub(crate) const COMMITS_KEPT: usize = 4096;
     /// A follower is busy after so many messages in a row ...
     pub(crate) const BUSY_MESSAGES: u32 = 32;
     /// ... for each of which it waited less than this.

@@ -24,7 +24,7 @@ pub(crate) struct Metrics {
     pub(crate) streams_refused: Counter,
     /// Agents that were asked to go to a server with fewer.
     streams_moved: Counter,
-    /// Seconds from when this server had a change to an agent's acknowledgement of it.
+    /// Seconds from the commit of a change to an agent's acknowledgement of it.
     pub(crate) propagation: Histogram,
     /// Batches sent to agents.
     pub(crate) batches: Counter,
@@ -160,8 +160,8 @@ impl Metrics {
             streams_moved,
         );
         registry.register(
-            "meshd_propagation_seconds",
-            "Time from when this server had a change to an agent's acknowledgement of it",
+            "mesh_config_propagation_seconds",
+            "Time from the commit of a change to an agent's acknowledgement of it",
             propagation,
         );
         registry.register("meshd_batches", "Batches sent to agents", batches);

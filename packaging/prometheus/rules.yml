@@ -221,7 +221,7 @@ groups:
           description: "Renew it: mesh token renew"
           runbook_url: docs/troubleshooting.md#meshadmintokenends
       - alert: MeshChangesSlow
-        expr: histogram_quantile(0.99, sum by (le) (rate(meshd_propagation_seconds_bucket[10m]))) > 10
+        expr: histogram_quantile(0.99, sum by (le) (rate(mesh_config_propagation_seconds_bucket[10m]))) > 10
         for: 10m
         labels: {severity: warning}
         annotations:

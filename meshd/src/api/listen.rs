@@ -29,6 +29,7 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
 use super::{Peer, router};
+use crate::gather::Gathered;
 use crate::limits::api::{
     ACCEPT_PAUSE, DRAIN_MAX, HANDSHAKE_COUNTED, HANDSHAKE_MAX, HANDSHAKE_WAIT_MAX,
     HANDSHAKES_AT_ONCE, HEADER_MAX, PING_EVERY, PONG_MAX, STRANGER_REST, STRANGERS_SHARE,
@@ -186,7 +187,7 @@ async fn connection(
         request.extensions_mut().insert(peer.clone());
         routes.clone().oneshot(request)
     });
-    let connection = builder.serve_connection(TokioIo::new(stream), answer);
+    let connection = builder.serve_connection(TokioIo::new(Gathered::new(stream)), answer);
     tokio::pin!(connection);
     // The connection is polled on after the signal, not dropped.
     tokio::select! {

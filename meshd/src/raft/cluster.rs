@@ -18,6 +18,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::codec;
+use super::commits::Commits;
 use super::machine::{Machine, Published};
 use super::peers::{CallError, Peer, Peers, describe};
 use super::quorum::Quorum;
@@ -69,6 +70,7 @@ pub(crate) struct Cluster {
     pub(crate) published: Arc<Published>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) quorum: Arc<Quorum>,
+    pub(crate) commits: Arc<Commits>,
     pub(crate) clock: Clock,
     pub(crate) changes: mpsc::Sender<(Change, oneshot::Sender<ChangeReply>)>,
     /// The highest feature level that this server speaks.

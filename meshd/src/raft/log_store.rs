@@ -18,8 +18,10 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
 
 use super::TypeConfig;
+use super::commits::Commits;
 use super::wal::{Mark, Wal, WalError};
 use crate::limits::raft::REPLICATE_BYTES;
 use recent::Recent;
@@ -29,12 +31,13 @@ use recent::Recent;
 pub struct LogStore {
     wal: Wal,
     recent: Arc<Mutex<Recent<EntryOf<TypeConfig>>>>,
+    pub(super) commits: Arc<Commits>,
 }
 
 impl LogStore {
     /// A store over an open log.
     pub fn new(wal: Wal) -> Self {
-        Self { wal, recent: Arc::default() }
+        Self { wal, recent: Arc::default(), commits: Arc::default() }
     }
 
     /// Becomes `Some` once, when the log has failed: the server must end.
@@ -123,6 +126,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_committed(
         &mut self, committed: Option<LogIdOf<TypeConfig>>,
     ) -> Result<(), io::Error> {
+        if let Some(committed) = committed {
+            self.commits.note(committed.index(), Instant::now());
+        }
         let mark = committed.map(|log_id| encode_mark(&log_id)).transpose()?;
         Ok(self.wal.save_committed(mark)?)
     }
@@ -141,6 +147,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         let entries = entries.into_iter().map(|entry| {
             let (index, body) = (entry.index(), encode(&entry)?);
+            // the leader applies the entry as it is, and its followers what they decode
+            debug_assert!(decode_entry(index, &body).is_ok_and(|decoded| decoded == entry));
             self.recent().put(index, &body, entry);
             Ok((index, body))
         });
@@ -149,7 +157,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let done = move |outcome: Result<(), WalError>| {
             callback.io_completed(outcome.map_err(io::Error::from));
         };
-        Ok(self.wal.append(entries, Box::new(done))?)
+        self.wal.append(entries, Box::new(done))?;
+        // Each caller wakes openraft's task, which would run next and append for that one alone. So
+        // those that are ready come together, for one sync.
+        tokio::task::yield_now().await;
+        Ok(())
     }
 
     async fn truncate_after(

@@ -42,6 +42,8 @@ mod peers;
 
 mod quorum;
 
+mod commits;
+
 mod network;
 
 mod cluster;

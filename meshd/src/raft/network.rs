@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep_until};
 use super::backup::encode_backup;
 use super::coalesce::coalesce;
 use super::codec;
+use super::commits::Commits;
 use super::peers::{Peer, Peers};
 use super::quorum::Quorum;
 use super::types::{ServerNode, TypeConfig};
@@ -31,11 +32,12 @@ use crate::limits::raft::SNAPSHOTS_APART;
 
 /// Makes a [`Network`] for each peer.
 pub(crate) struct Factory {
-    pub(crate) peers: Arc<Peers>,
-    pub(crate) quorum: Arc<Quorum>,
+    peers: Arc<Peers>,
+    quorum: Arc<Quorum>,
+    commits: Arc<Commits>,
     /// How long a message with entries may take. openraft's own figure, one heartbeat, is less than
     /// a disk may need to sync, or a link for a large entry; heartbeats have a lane of their own.
-    pub(crate) append_max: Duration,
+    append_max: Duration,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Factory {
@@ -57,9 +59,16 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
 }
 
 impl Factory {
+    pub(crate) fn new(
+        peers: &Arc<Peers>, quorum: &Arc<Quorum>, commits: &Arc<Commits>, append_max: Duration,
+    ) -> Self {
+        let (peers, quorum, commits) = (Arc::clone(peers), Arc::clone(quorum), Arc::clone(commits));
+        Self { peers, quorum, commits, append_max }
+    }
+
     fn network(&self, peer: Arc<Peer>, append_max: Option<Duration>) -> Network {
-        let quorum = Arc::clone(&self.quorum);
-        Network { peer, quorum, append_max, snapshot_at: None }
+        let (quorum, commits) = (Arc::clone(&self.quorum), Arc::clone(&self.commits));
+        Network { peer, quorum, commits, append_max, snapshot_at: None }
     }
 }
 
@@ -67,6 +76,7 @@ impl Factory {
 pub(crate) struct Network {
     peer: Arc<Peer>,
     quorum: Arc<Quorum>,
+    commits: Arc<Commits>,
     append_max: Option<Duration>,
     /// When it began to send the last snapshot.
     snapshot_at: Option<Instant>,
@@ -110,6 +120,9 @@ impl Network {
     }
 }
 
+/// Most entries fit.
+const ENTRY_SIZE: usize = 640;
+
 /// What a follower says to one message after the other.
 type Appended<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
@@ -121,7 +134,12 @@ impl RaftNetworkV2<TypeConfig> for Network {
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let limit = self.append_max.unwrap_or(option.hard_ttl());
         let quorum_ms = self.quorum.age().map(millis);
-        Ok(self.call(wire::APPEND, &Append { quorum_ms, rpc: &rpc }, limit).await?)
+        let committed = rpc.leader_commit.and_then(|last| self.commits.at(last.index));
+        let commit_us = committed.and_then(|at| at.elapsed().as_micros().try_into().ok());
+        let mut body = Vec::with_capacity((rpc.entries.len() + 1) * ENTRY_SIZE);
+        mesh_net::pack::to_buffer(&mut body, &Append { quorum_ms, commit_us, rpc: &rpc })
+            .map_err(|e| Unreachable::new(&e))?;
+        Ok(self.send(wire::APPEND, body.into(), limit).await?)
     }
 
     fn stream_append<'s, S>(
@@ -208,7 +226,12 @@ mod tests {
             port: None,
         };
         let second = Duration::from_secs(1);
-        Factory { peers: Peers::new(me), quorum: Arc::new(Quorum::new(second)), append_max: second }
+        Factory {
+            peers: Peers::new(me),
+            quorum: Arc::new(Quorum::new(second)),
+            commits: Arc::default(),
+            append_max: second,
+        }
     }
 
     /// A server at whose address nobody listens.

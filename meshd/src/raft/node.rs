@@ -1,5 +1,7 @@
 //! [`Node`]: the handle of this server's part in the cluster.
 
+mod disk;
+
 use std::fmt;
 use std::future::Future;
 use std::path::PathBuf;
@@ -25,9 +27,9 @@ use super::backup::{BackupError, encode_backup};
 use super::checkpoint;
 use super::cluster::{Cluster, ProposeError, ReadError, check_size};
 use super::compact;
-use super::identity::{IdentityError, LOG, ServerIdentity};
+use super::identity::ServerIdentity;
 use super::log_store::LogStore;
-use super::machine::{InForce, LevelUnknown, Machine};
+use super::machine::InForce;
 use super::members;
 use super::network::Factory;
 use super::options::Options;
@@ -37,9 +39,10 @@ use super::quorum::Quorum;
 use super::server;
 use super::service::{AppHandler, Service};
 use super::types::ServerNode;
-use super::wal::{Vfs, Wal, WalError, WalState};
+use super::wal::{Wal, WalError};
 use super::wire::{Change, ChangeReply, ProposeReply, Removal};
 use crate::limits::raft::{CHANGES_MAX, MEMBERS_MAX, PROPOSE_MAX, STOP_MAX, TRANSFER_MAX};
+use disk::open_disk;
 
 /// This server's part in the cluster. Clones share it; end it with [`Node::shutdown`].
 #[derive(Clone)]
@@ -85,19 +88,17 @@ impl Node {
         let peers = Peers::new(me);
         let append_max = parts.options.timing.append_deadline();
         let quorum = Arc::new(Quorum::new(parts.options.timing.lease()));
-        let factory =
-            Factory { peers: Arc::clone(&peers), quorum: Arc::clone(&quorum), append_max };
-        let published = machine.published();
-        let store = LogStore::new(wal.clone());
+        let (published, store) = (machine.published(), LogStore::new(wal.clone()));
+        let commits = Arc::clone(&store.commits);
+        let factory = Factory::new(&peers, &quorum, &commits, append_max);
         let raft = openraft::Raft::new(id, config, factory, store, machine).await;
         let raft = raft.map_err(|e| raft_error(&e))?;
         quorum.follow(&raft);
         let (changes, asked) = mpsc::channel(CHANGES_MAX);
-        let clock = parts.clock;
-        let level = parts.options.level;
-        let cluster = Arc::new(Cluster { raft, published, peers, quorum, clock, changes, level });
+        let (clock, level) = (parts.clock, parts.options.level);
+        let cluster = Cluster { raft, published, peers, quorum, commits, clock, changes, level };
         let node = Self {
-            cluster,
+            cluster: Arc::new(cluster),
             wal,
             app: Arc::default(),
             tasks: Arc::default(),
@@ -189,6 +190,11 @@ impl Node {
     /// The hash of the state after the entry `index`, if that was in force not long ago.
     pub fn hash_at(&self, index: u64) -> Option<[u8; 32]> {
         self.cluster.published.hashes().at(index)
+    }
+
+    /// When the leader committed the entry `index`, by this server's clock; later for one of long ago.
+    pub fn committed_at(&self, index: u64) -> Option<tokio::time::Instant> {
+        self.cluster.commits.at(index)
     }
 
     /// Tells of each new revision of [`Node::state`], or of the newest of several.
@@ -465,34 +471,4 @@ impl fmt::Debug for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Node").field("cluster", &self.cluster).finish_non_exhaustive()
     }
-}
-
-/// Opens log and state. The identity is checked before the log is opened, which would make a new
-/// one, and kept after, so that a crash in between leaves an empty log without a name: a fresh
-/// start.
-fn open_disk(
-    start: Start, dir: PathBuf, identity: &ServerIdentity, options: &Options, disk: Arc<dyn Vfs>,
-) -> Result<(Wal, Machine), OpenError> {
-    let io = |op, path: &std::path::Path| {
-        let path = path.to_owned();
-        move |source| OpenError::from(IdentityError::Io { op, path, source })
-    };
-    std::fs::create_dir_all(&dir).map_err(io("create", &dir))?;
-    if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-        let synced = std::fs::File::open(parent).and_then(|parent| parent.sync_all());
-        synced.map_err(io("sync", parent))?;
-    }
-    if start == Start::Resume && ServerIdentity::read(&dir)?.is_none() {
-        return Err(OpenError::Empty(dir));
-    }
-    identity.check(&dir, &*disk)?;
-    checkpoint::sweep(&dir, &*disk)?;
-    let wal = Wal::open_on(disk, &dir.join(LOG), options.wal.clone())?;
-    let WalState { vote, purged, last, .. } = wal.state()?;
-    identity.keep(&dir, vote.is_none() && purged.is_none() && last.is_none())?;
-    let purged = purged.map(|mark| mark.index);
-    let machine = Machine::open(dir.join(checkpoint::DIR), purged, options.level)?;
-    let found = machine.published().load().feature_level;
-    LevelUnknown::check(options.level, found, &"the newest checkpoint")?;
-    Ok((wal, machine))
 }

@@ -25,6 +25,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::types::ServerNode;
 use super::wire;
+use crate::gather::Gathered;
 pub(crate) use crate::limits::raft::{KEEP_ALIVE, KEEP_ALIVE_MAX, WINDOW};
 use crate::limits::raft::{PEERS_CONNECT_MAX, PEERS_TEXT_MAX};
 
@@ -342,7 +343,7 @@ async fn dial(me: &Me, node: &ServerNode) -> Result<Connection, String> {
         .keep_alive_while_idle(true)
         .initial_stream_window_size(WINDOW)
         .initial_connection_window_size(WINDOW)
-        .handshake(TokioIo::new(stream))
+        .handshake(TokioIo::new(Gathered::new(stream)))
         .await
         .map_err(|e| describe(&e))?;
     let driver = tokio::spawn(async move {

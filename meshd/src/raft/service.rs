@@ -148,8 +148,12 @@ impl Service {
     }
 
     async fn append(&self, append: Append) -> Result<AppendEntriesResponse<TypeConfig>, RaftError> {
-        let wire::Append { quorum_ms, rpc } = append;
+        let wire::Append { quorum_ms, commit_us, rpc } = append;
         let (at, leader) = (Instant::now(), *rpc.vote.leader_id().node_id());
+        let committed = commit_us.and_then(|age| at.checked_sub(Duration::from_micros(age)));
+        if let Some((last, committed)) = rpc.leader_commit.zip(committed) {
+            self.cluster.commits.note(last.index, committed);
+        }
         let answer = self.cluster.raft.append_entries(rpc).await?;
         let followed = !matches!(answer, AppendEntriesResponse::HigherVote(_));
         if let Some(age) = quorum_ms.filter(|_| followed) {

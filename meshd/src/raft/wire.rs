@@ -39,6 +39,8 @@ pub(crate) const CALL: &str = "/app/call/";
 pub(crate) struct Append<R> {
     /// How long ago a majority stood behind the leader; none if it has not yet.
     pub(crate) quorum_ms: Option<u64>,
+    /// How long ago what it tells as committed was committed, in microseconds.
+    pub(crate) commit_us: Option<u64>,
     /// openraft's request.
     pub(crate) rpc: R,
 }

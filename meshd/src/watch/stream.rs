@@ -380,11 +380,12 @@ impl<'a> Link<'a> {
         self.server.cache.piece(state, &self.server.history, piece)
     }
 
-    /// A change is timed from when this server had it; what is new to the agent alone is none.
+    /// A change is timed from its commit; what is new to the agent alone is none.
     fn begin_to_time(&self, batch: &Plan, pieces: &[Piece]) {
         let changes = pieces.iter().filter(|piece| piece.base != Revision::ZERO);
         let first = changes.map(|piece| piece.modified).min();
-        let Some(since) = first.and_then(|first| self.server.history.since(first)) else { return };
+        let committed = first.and_then(|first| self.server.node.committed_at(first.index));
+        let Some(since) = committed else { return };
         let mut sent = lock(&self.sent);
         if sent.len() >= UNACKED_MAX {
             sent.pop_front();

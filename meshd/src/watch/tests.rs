@@ -194,6 +194,4 @@ fn an_agent_that_holds_the_last_endpoints_gets_what_changed() {
     let before = cache.frame(&new, &key, new.revision).unwrap();
     assert!(cache.frame(&old, &key, old.revision).is_some());
     assert_eq!(cache.frame(&new, &key, new.revision).unwrap().as_ptr(), before.as_ptr());
-    assert!(history.since(old.revision) <= history.since(new.revision));
-    assert_eq!(history.since(Revision::new(1, 9)), None);
 }

@@ -45,9 +45,9 @@ const HEALTHY: &[(&str, &str)] = &[
     ("meshd_certificate_end_timestamp_seconds{certificate='root'}", "30000000x120"),
     ("meshd_certificates_late{server='ctl-1'}", "0x120"),
     ("meshd_admin_token_end_timestamp_seconds{server='ctl-1'}", "30000000x120"),
-    ("meshd_propagation_seconds_bucket{le='1'}", "0+10x120"),
-    ("meshd_propagation_seconds_bucket{le='16'}", "0+10x120"),
-    ("meshd_propagation_seconds_bucket{le='+Inf'}", "0+10x120"),
+    ("mesh_config_propagation_seconds_bucket{le='1'}", "0+10x120"),
+    ("mesh_config_propagation_seconds_bucket{le='16'}", "0+10x120"),
+    ("mesh_config_propagation_seconds_bucket{le='+Inf'}", "0+10x120"),
     ("meshd_batches_refused_total{server='ctl-1'}", "0x120"),
     ("meshd_backups_failed_total{server='ctl-1'}", "0x120"),
 ];

@@ -26,7 +26,7 @@ pub struct Addresses {
 impl Addresses {
     /// Whether none was given yet.
     pub(super) fn is_empty(&self) -> bool {
-        self.last == 0
+        self.last == 0 && self.by_service.is_empty()
     }
 
     /// Gives `service` the next one. Once none is left its name leads nowhere.

@@ -247,7 +247,7 @@ async fn f_flap_two_hundred_instances_cost_four_entries_a_second() {
     assert!(sent.0 == whole && sent.1 > 0, "{} whole, {} deltas", sent.0, sent.1);
     let metrics = world.admin.metrics().await.unwrap();
     let timed = metrics.lines().find_map(|line| {
-        line.strip_prefix("meshd_propagation_seconds_count ")?.parse::<u64>().ok()
+        line.strip_prefix("mesh_config_propagation_seconds_count ")?.parse::<u64>().ok()
     });
     assert!(timed.is_some_and(|timed| timed > 0), "changes are timed: {timed:?}");
     caller.task.abort();

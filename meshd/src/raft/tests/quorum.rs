@@ -91,3 +91,22 @@ async fn the_only_voter_is_a_majority() {
     node.linearizable(Duration::from_secs(1)).await.unwrap();
     world.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_that_hears_of_a_commit_late_knows_when_it_was() {
+    let world = World::of(3, Options::default()).await;
+    let (leader, late) = (&world.nodes[&world.leader().await], world.follower().await);
+    world.cut(late, true);
+    let asked = Instant::now();
+    leader.propose(admin(), numbered(1)).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    // the last one, should there have been an election meanwhile
+    let index = leader.in_force().index;
+    let committed = leader.committed_at(index).unwrap();
+    world.cut(late, false);
+    until("it has caught up", || world.nodes[&late].in_force().index >= index).await;
+    let heard = world.nodes[&late].committed_at(index).unwrap();
+    assert!(asked <= committed && asked <= heard);
+    assert!(heard < committed + Duration::from_millis(1_900), "{:?} late", heard - committed);
+    world.end().await;
+}
