@@ -107,6 +107,20 @@ def instructions(a, peer, tests):
         a.warmup = warmup
         peer.stop(); del peer.env["MB_WRAP"]
 
+def functions(a, peer, tests):
+    """has callgrind write into the peer's folder which functions its proxies run: to join (ran.join.*), from a start until they rest (ran.rest.PID.1)
+    and for the tests (ran.rest.PID.2)"""
+    wrap = f"valgrind -q --tool=callgrind --demangle=no --compress-strings=no --compress-pos=no --callgrind-out-file={peer.dir}/ran"
+    for old in glob.glob(f"{peer.dir}/ran.*"): os.unlink(old)
+    try:
+        peer.env["MB_WRAP"] = wrap + ".join.%p"; peer.call("prepare")
+        peer.env["MB_WRAP"] = wrap + ".rest.%p"; peer.start(); time.sleep(8); callgrind(peer.pids, "-d")
+        for test in tests:
+            if "failed" in client(a, peer, test): sys.exit(f"{peer.name}: {test} failed")
+        callgrind(peer.pids, "-d")
+    finally:
+        peer.stop(); del peer.env["MB_WRAP"]
+
 class Peer:
     seq = 0
     def __init__(self, name, a, services=10, tag="", script=None):
@@ -169,13 +183,20 @@ def lowest():
     try: open("/proc/self/autogroup", "w").write("19")
     except OSError: pass
 
+def warmup_of(a, args):
+    """what takes long to warm up is a handshake for each call at a time, which some peers make"""
+    number = lambda name: int((args.split(name)[1:] or ["1"])[0].split()[0])
+    part = 0.75 if "--rate" in args else number("--conns") * number("--streams") / 256
+    return max(0.3, a.warmup * part) if a.warmup > 1 else a.warmup
+
 def client(a, peer, test, secs=None, rt=False, host=None, requests=None):
     kind, args, factor, *_ = TESTS[test]
     port = peer.ports.get(kind)
     if not port: return None
     extra = peer.call("client_args", kind)
     d = secs or a.secs * factor
-    cmd = (["taskset", "-c", a.load_cpus] if a.load_cpus else []) + [MB] + args.split() + ["--target", f"127.0.0.1:{port}", "--duration", str(d), "--warmup", str(a.warmup),
+    warmup = warmup_of(a, args)
+    cmd = (["taskset", "-c", a.load_cpus] if a.load_cpus else []) + [MB] + args.split() + ["--target", f"127.0.0.1:{port}", "--duration", str(d), "--warmup", str(warmup),
         "--host", host or f"svc-{peer.services // 2}.mesh", "--pids", ",".join(peer.pids) or "0", "--other", str(a.be_pid)] + (["--requests", str(requests)] if requests else []) + extra.split()
     spin = []
     if TESTS[test][3] == "p50" and a.keep_awake:
@@ -183,7 +204,7 @@ def client(a, peer, test, secs=None, rt=False, host=None, requests=None):
     if test == "tcp_beside":
         # head-of-line blocking: an upload to the same service, which begins first
         upload = [{"pingpong": "upload"}.get(word, word) for word in cmd]
-        upload[upload.index("--duration") + 1] = str(d + 1)
+        upload[upload.index("--duration") + 1] = str(d + 0.4)
         spin = [sp.Popen(upload, stdout=sp.DEVNULL)]; time.sleep(0.1)
     if rt:
         realtime(peer.pids + [a.be_pid], True)
@@ -255,7 +276,7 @@ def syscalls(a, peer, test):
         f = l.split()
         if len(f) >= 5 and re.fullmatch(r"[\d.]+", f[0]) and f[3].isdigit() and f[-1] != "total": c[f[-1]] = c.get(f[-1], 0) + int(f[3])
     # the client counts only the measured window; scale to the whole time under strace
-    n = r["ok"] * (r["secs"] + a.warmup) / r["secs"] if r and r.get("ok") else 0
+    n = r["ok"] * (r["secs"] + warmup_of(a, TESTS[test][1])) / r["secs"] if r and r.get("ok") else 0
     return {"per_req": sum(c.values()) / n, "top": {k: round(v / n, 2) for k, v in sorted(c.items(), key=lambda x: -x[1])[:7]}, "requests": n} if n else None
 
 def cpu_of(pids):
@@ -370,7 +391,7 @@ def main():
     ap.add_argument("--subject", action="append", default=[], help="NAME (adapters/NAME.sh, may hold *) or NAME=/path/to/adapter.sh: the thing under test, run beside the peers")
     ap.add_argument("--rounds", type=int, default=3)
     ap.add_argument("--secs", type=float, default=3, help="measured seconds of a saturation run; fixed-rate runs take 5x")
-    ap.add_argument("--warmup", type=float, default=0.5)
+    ap.add_argument("--warmup", type=float, default=0.5, help="seconds; more than one is for 256 connections, and fewer get their part of it")
     ap.add_argument("--tests", default="", help="comma list or groups (h1,rate,h2,tcp,conn); default all")
     ap.add_argument("--profile", choices=("pin1", "free2"), default="pin1", help="pin1: 1 worker each, both proxies on core 0, load+backend on core 1; free2: 2 workers, unpinned")
     ap.add_argument("--phases", default="check,matrix,mem,size")
@@ -418,6 +439,8 @@ def main():
             versions={p.name: p.call("version") for p in peers})
         phases = a.phases.split(",")
         if "mem" in phases or "size" in phases:
+            # as after a boot: the kernel maps a binary in the pieces in which it was cached, and those of one that was just written are large
+            os.sync(); open("/proc/sys/vm/drop_caches", "w").write("1")
             sizes = [int(x) for x in a.sizes.split(",")]
             for rnd in range(max(1, min(a.rounds, 3))):
                 for n, s in names:
@@ -428,8 +451,10 @@ def main():
                         if size != sizes[0] and n == "floor": continue
                         p = Peer(n, a, services=size, tag=f"-s{size}", script=s); Peer.seq -= 1
                         try:
-                            p.env["MB_PORT"] = str(20000 + 20 * len(live)); p.start(); live.append(p); time.sleep(0.7)
+                            p.env["MB_PORT"] = str(20000 + 20 * len(live)); p.start(); live.append(p); time.sleep(3)
                             r, ps = p.mem()
+                            # the pages of the binary are now shared with the first pair, which lost as much of its share
+                            if size != sizes[0]: ps += m["idle_pss"] - live[0].mem()[1]
                             m[f"start_s{size}"], m[f"prepare_s{size}"] = p.t_start, p.t_prepare
                             if size == sizes[0]: m["idle_rss"], m["idle_pss"] = r, ps
                             else: m[f"svc{size}_rss"], m[f"svc{size}_pss"] = r, ps
@@ -449,6 +474,8 @@ def main():
                     except Exception as e: print("!!", n, repr(e), file=sys.stderr)
                     finally:
                         for p in live: p.stop()
+        if "functions" in phases:
+            for p in peers: functions(a, p, tests)
         if "instructions" in phases:
             # one after the other: none waits for another's beginning
             for p in peers:

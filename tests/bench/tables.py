@@ -5,6 +5,7 @@
     ./tables.py features results/RUN.jsonl...        what its phase `instructions` counted -> tests/results/features.json
     ./tables.py telemetry results/RUN.jsonl          ours beside ours-telemetry -> tests/results/telemetry.json
     ./tables.py before results/RUN.jsonl             ours beside the subject `before` -> tests/results/before.json
+    ./tables.py tunnels results/RUN.jsonl            ours beside the subject `tunnels` -> tests/results/tunnels.json
     ./tables.py write                                tests/results -> docs/performance.md
     ./tables.py check                                whether the page says what the results say
 """
@@ -157,6 +158,7 @@ STREAMS = [
 PAIRS = {
     "telemetry": {"ours": "metrics and flows, as always", "ours-telemetry": "and every call logged, 1 % traced"},
     "before": {"before": "without the features", "ours": "with all of them, none configured"},
+    "tunnels": {"ours": "streams", "tunnels": "reused tunnels"},
 }
 
 def pair(name, path):
@@ -167,7 +169,9 @@ def pair(name, path):
         each = {peer: three(goals.by_round(recs, peer, test, column).values()) for peer in PAIRS[name]}
         if ratio: tests.setdefault(test, {})[column] = {"ratio": ratio, "rounds": len(goals.by_round(recs, subject, test, column)), **each}
     meta = {k: v for k, v in recs[0].items() if k not in ("rec", "versions", "rounds")}
-    result = {"name": name, "commit": described(), "meta": meta, "tests": tests}  # before writing makes the tree dirty
+    mem = [r for r in recs if r["rec"] == "mem"]
+    memory = {label: {peer: three([dig(r, path) for r in mem if r["peer"] == peer]) for peer in PAIRS[name]} for label, path in MEMORY if mem}
+    result = {"name": name, "commit": described(), "meta": meta, "tests": tests, "memory": list(memory.items())}  # before writing makes the tree dirty
     with open(os.path.join(RESULTS, name + ".json"), "w") as out:
         out.write(json.dumps(result, indent=1, sort_keys=True) + "\n")
 
@@ -175,6 +179,9 @@ def pair_table(result):
     heads, meta = PAIRS[result["name"]], result["meta"]
     found = [(label, dig(result["tests"], (test, column))) for label, test, column, _ in ROWS]
     rows = [[label, *(cell(of[peer]) for peer in heads), str(of["rounds"]), goals.show(of["ratio"])] for label, of in found if of]
+    for label, of in result.get("memory", []):
+        base, subject = (of[peer] for peer in heads)
+        rows.append([label, cell(base), cell(subject), "3", f"{subject[0] / base[0]:.2f}"])
     how = "with both loaded at once; at fixed rates five times that, in turns" if meta.get("together") else "in turns, five times that at fixed rates"
     about = f"Run of {meta['time']} at {result['commit']}, rounds of {meta['secs']} s {how}. Median (least-most); the ratio is the median of the rounds' ratios (its 95 % interval)."
     return [about, ""] + lines_of(["", *heads.values(), "rounds", "ratio"], rows)

@@ -20,7 +20,7 @@ use crate::Needs;
 use crate::cluster::Mesh;
 use crate::net::{Host, Net};
 use etcd::Etcd;
-use load::{Figures, measure};
+use load::{Figures, Taken};
 use ours::Ours;
 
 /// What [`run`] needs.
@@ -39,6 +39,8 @@ const WRITERS: &str = "writers";
 const CONNECTIONS: usize = 16;
 /// Bytes of a value.
 const VALUE_BYTES: usize = 256;
+/// How long one writes before the next has its turn: a machine drifts by a fifth within seconds.
+const SLICE: Duration = Duration::from_millis(250);
 
 /// How much is measured.
 #[derive(Clone, Debug)]
@@ -124,10 +126,13 @@ async fn all(options: &Options, leaders: &Leaders, tokens: &[String]) -> Vec<Rou
     let mut rounds = Vec::new();
     for number in 1..=options.rounds {
         for &clients in &options.clients {
-            let time = options.time;
-            let first = measure(&etcd, clients, time).await;
-            let own = measure(&ours, clients, time).await;
-            let second = measure(&etcd, clients, time).await;
+            let [mut first, mut own, mut second] = <[Taken; 3]>::default();
+            for _ in 0..options.time.as_millis() / SLICE.as_millis() {
+                first.measure(&etcd, clients, SLICE).await;
+                own.measure(&ours, clients, SLICE).await;
+                second.measure(&etcd, clients, SLICE).await;
+            }
+            let [first, own, second] = [first, own, second].map(Taken::figures);
             println!("round {number}, {clients} clients: etcd {first}, ours {own}, etcd {second}");
             rounds.push(Round { clients, ours: own, etcd: [first, second] });
         }

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
@@ -30,33 +31,49 @@ impl fmt::Display for Figures {
     }
 }
 
-/// Has `clients` write for `time`, after a tenth of it that does not count.
-pub(super) async fn measure(writer: &impl Writer, clients: usize, time: Duration) -> Figures {
-    let from = Instant::now() + time / 10;
-    let until = from + time;
-    let mut running = JoinSet::new();
-    for client in 0..clients {
-        running.spawn(one(writer.clone(), client, from, until));
-    }
-    let (mut took, mut errors) = (Vec::new(), 0);
-    while let Some(done) = running.join_next().await {
-        let (times, failed) = done.expect("a client that does not panic");
-        took.extend(times);
-        errors += failed;
-    }
-    took.sort_unstable();
-    let at = |part: usize| took.get(took.len() * part / 100).copied().unwrap_or_default();
-    let ms = |time: Duration| time.as_secs_f64() * 1e3;
-    let per_second = took.len() as f64 / time.as_secs_f64();
-    Figures { per_second, p50_ms: ms(at(50)), p99_ms: ms(at(99)), errors }
+/// The writes of one measurement, which is taken in slices.
+#[derive(Debug, Default)]
+pub(super) struct Taken {
+    took: Vec<Duration>,
+    errors: usize,
+    time: Duration,
 }
 
-/// How long each write took that ended in time, and how many failed.
+impl Taken {
+    /// Has `clients` write for `time`, after a fifth of it that does not count.
+    pub(super) async fn measure(&mut self, writer: &impl Writer, clients: usize, time: Duration) {
+        let from = Instant::now() + time / 5;
+        let mut running = JoinSet::new();
+        for client in 0..clients {
+            running.spawn(one(writer.clone(), client, from, from + time));
+        }
+        while let Some(done) = running.join_next().await {
+            let (times, failed) = done.expect("a client that does not panic");
+            self.took.extend(times);
+            self.errors += failed;
+        }
+        // until the last write ended: a stall counts whole
+        self.time += from.elapsed();
+    }
+
+    pub(super) fn figures(self) -> Figures {
+        let Self { mut took, errors, time } = self;
+        took.sort_unstable();
+        let at = |part: usize| took.get(took.len() * part / 100).copied().unwrap_or_default();
+        let ms = |time: Duration| time.as_secs_f64() * 1e3;
+        let per_second = took.len() as f64 / time.as_secs_f64();
+        Figures { per_second, p50_ms: ms(at(50)), p99_ms: ms(at(99)), errors }
+    }
+}
+
+/// How long each write took that ended after `from`, and how many failed.
 async fn one(
     writer: impl Writer, client: usize, from: Instant, until: Instant,
 ) -> (Vec<Duration>, usize) {
     let (mut took, mut errors) = (Vec::new(), 0);
-    for count in 0.. {
+    // from where the last slice cannot have ended: the same value again would change nothing
+    let first = SLICES.fetch_add(1, Ordering::Relaxed) << 20;
+    for count in first.. {
         let began = Instant::now();
         if began >= until {
             break;
@@ -70,12 +87,15 @@ async fn one(
             continue;
         }
         let ended = Instant::now();
-        if ended >= from && ended < until {
+        if ended >= from {
             took.push(ended - began);
         }
     }
     (took, errors)
 }
+
+/// How many clients have begun a slice.
+static SLICES: AtomicUsize = AtomicUsize::new(0);
 
 /// A value that no other write has, of `bytes` bytes.
 pub(super) fn value(client: usize, count: usize, bytes: usize) -> String {
@@ -91,8 +111,6 @@ pub(super) fn turn<T>(all: &Arc<[T]>, client: usize, count: usize) -> &T {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicUsize, Ordering};
-
     use super::*;
 
     #[derive(Clone, Default)]
@@ -109,7 +127,10 @@ mod tests {
     #[tokio::test]
     async fn what_fails_counts_as_no_write() {
         let slow = Slow::default();
-        let found = measure(&slow, 2, Duration::from_millis(300)).await;
+        let mut taken = Taken::default();
+        taken.measure(&slow, 2, Duration::from_millis(150)).await;
+        taken.measure(&slow, 2, Duration::from_millis(150)).await;
+        let found = taken.figures();
         let asked = slow.0.load(Ordering::Relaxed);
         assert!(found.errors > 0 && found.per_second > 0.0, "{found}");
         let written = (found.per_second * 0.3).round() as usize;
