@@ -103,8 +103,18 @@ fn the_core_is_pure() {
     let manifest = fs::read_to_string(root().join("crates/mesh-core/Cargo.toml")).unwrap();
     let manifest: toml::Table = manifest.parse().unwrap();
     let found: BTreeSet<_> = manifest["dependencies"].as_table().unwrap().keys().cloned().collect();
-    let allowed =
-        ["serde", "thiserror", "ipnet", "toml", "toml_edit", "regex", "strsim", "imbl", "sha2"];
+    let allowed = [
+        "serde",
+        "thiserror",
+        "ipnet",
+        "toml",
+        "toml_edit",
+        "regex",
+        "strsim",
+        "imbl",
+        "sha2",
+        "smol_str",
+    ];
     let extra: Vec<_> = found.iter().filter(|name| !allowed.contains(&name.as_str())).collect();
     assert!(extra.is_empty(), "mesh-core may not depend on {extra:?}");
 }

@@ -15,6 +15,10 @@ use tokio_util::sync::CancellationToken;
 use crate::limits::control::{CACHE_BYTES_MAX, WRITE_PAUSE};
 use crate::live::Live;
 
+/// So much the allocator maps apart (`mmap_threshold` in the unit), and gives back whole. A buffer that grew
+/// would stay at the end of its thread's heap, which is not trimmed at rest.
+const MAPPED_BYTES: usize = 1 << 20;
+
 /// The cache of one agent. One writer at a time: the process that holds the data directory.
 #[derive(Clone, Debug)]
 pub struct Cache {
@@ -78,9 +82,10 @@ impl Cache {
     pub fn write(&mut self, snapshot: &ProxySnapshot) -> Result<(), String> {
         std::fs::create_dir_all(&self.dir)
             .map_err(|why| format!("cannot make {}: {why}", self.dir.display()))?;
-        let bytes = pack::to_vec(&KeptRef { sequence: self.next, snapshot })
+        let mut buffer = Vec::with_capacity(MAPPED_BYTES);
+        let bytes = pack::to_buffer(&mut buffer, &KeptRef { sequence: self.next, snapshot })
             .map_err(|why| Chain(&why).to_string())?;
-        files::write_checked(&slot_path(&self.dir, self.next % 2), &bytes)
+        files::write_checked(&slot_path(&self.dir, self.next % 2), bytes)
             .map_err(|why| Chain(&why).to_string())?;
         self.next += 1;
         Ok(())

@@ -171,7 +171,7 @@ pub enum LeafError {
     #[error("server issued a certificate for {found}, expected {expected}")]
     Identity {
         /// Whom it names.
-        found: SpiffeId,
+        found: Box<SpiffeId>,
         /// Whom it should.
         expected: SpiffeId,
     },
@@ -190,7 +190,7 @@ pub(crate) fn leaf(
 /// `svid`, if it names `expected`.
 fn naming(svid: Svid, expected: &SpiffeId) -> Result<Svid, LeafError> {
     if svid.id != *expected {
-        return Err(LeafError::Identity { found: svid.id, expected: expected.clone() });
+        return Err(LeafError::Identity { found: svid.id.into(), expected: expected.clone() });
     }
     Ok(svid)
 }

@@ -4,9 +4,12 @@
 //! case), so that any name can stand in a SPIFFE ID, a DNS name, a file name and a metric label.
 
 use std::fmt;
+use std::marker::PhantomData;
 use std::str::FromStr;
 
+use serde::de::{self, Visitor};
 use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
 
 /// The longest name, in bytes.
 pub const NAME_LEN_MAX: usize = 63;
@@ -71,14 +74,38 @@ fn check(what: &'static str, text: &str) -> Result<(), InvalidName> {
     }
 }
 
+/// Reads a name where its text lies.
+struct Parsed<N>(PhantomData<N>);
+
+impl<N: FromStr<Err = InvalidName>> Visitor<'_> for Parsed<N> {
+    type Value = N;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a string")
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<N, E> {
+        text.parse().map_err(E::custom)
+    }
+
+    fn visit_bytes<E: de::Error>(self, bytes: &[u8]) -> Result<N, E> {
+        self.visit_str(str::from_utf8(bytes).map_err(E::custom)?)
+    }
+}
+
 macro_rules! names {
     ($($(#[$doc:meta])* $name:ident = $what:literal, $reserved:expr;)*) => {$(
         $(#[$doc])*
         ///
         /// Holds 1 to 63 bytes of `[a-z0-9]([a-z0-9-]*[a-z0-9])?`; no other value can exist.
-        #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
-        #[serde(try_from = "String")]
-        pub struct $name(std::sync::Arc<str>);
+        #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        pub struct $name(SmolStr);
+
+        impl<'de> Deserialize<'de> for $name {
+            fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+                from.deserialize_str(Parsed(PhantomData))
+            }
+        }
 
         impl Serialize for $name {
             fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
@@ -117,7 +144,7 @@ macro_rules! names {
 
         impl From<$name> for String {
             fn from(name: $name) -> Self {
-                name.0.as_ref().to_owned()
+                name.as_str().to_owned()
             }
         }
 

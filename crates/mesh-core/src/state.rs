@@ -13,6 +13,7 @@ mod logins;
 mod nodes;
 mod policy;
 mod recover;
+mod register;
 mod say;
 mod trial;
 mod trust;

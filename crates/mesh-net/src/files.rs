@@ -139,8 +139,10 @@ fn check_private(path: &Path) -> Result<(), FileError> {
 /// [`FileError::TooLarge`], [`FileError::Io`].
 pub fn read_bounded(path: &Path, max: u64) -> Result<Vec<u8>, FileError> {
     let failed = |source| FileError::Io { action: "read", path: path.to_owned(), source };
-    let mut bytes = Vec::new();
     let file = File::open(path).map_err(failed)?;
+    // only a guess: it may grow meanwhile, or be of the kernel and say nothing
+    let size = file.metadata().map_or(0, |found| found.len()).min(max);
+    let mut bytes = Vec::with_capacity(usize::try_from(size).unwrap_or(0));
     file.take(max.saturating_add(1)).read_to_end(&mut bytes).map_err(failed)?;
     if bytes.len() as u64 > max {
         return Err(FileError::TooLarge { path: path.to_owned(), max });

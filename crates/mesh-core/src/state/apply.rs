@@ -17,38 +17,57 @@ impl MeshState {
     /// the entry. A rejected command changes nothing.
     pub fn apply(&mut self, index: u64, command: &Command) -> Outcome {
         let revision = Revision::new(self.revision.epoch.max(1), index);
+        if let Err(why) = self.admit(command) {
+            return Outcome::Rejected(why);
+        }
+        if let (CommandKind::SyncInstances1(sync), _) = command.kind.asked()
+            && self.is_sure(sync)
+        {
+            self.move_to(revision, command.at);
+            self.sync_in_place(sync, command);
+            return Outcome::Done(revision);
+        }
+        self.apply_to_copy(revision, command)
+    }
+
+    /// Applies a command that was admitted, and that may fail half-way.
+    pub(super) fn apply_to_copy(&mut self, revision: Revision, command: &Command) -> Outcome {
         let mut next = self.clone();
-        next.revision = revision;
-        next.clock = self.clock.max(command.at);
+        next.move_to(revision, command.at);
         match next.change(command) {
             Ok(outcome) => {
                 next.give_addresses(self);
-                let (kind, request) = command.kind.asked();
                 let before = std::mem::replace(self, next);
-                self.record(before, &command.by, request, kind);
+                self.record(before, command);
                 outcome
             }
             Err(why) => Outcome::Rejected(why),
         }
     }
 
-    fn change(&mut self, command: &Command) -> Result<Outcome, Rejected> {
-        // Lifetimes go by the command's own time: one leader whose clock was ahead must not end what
-        // the next ones give out.
-        let (Command { by, kind, .. }, at) = (command, command.at);
+    fn move_to(&mut self, revision: Revision, at: UnixMillis) {
+        (self.revision, self.clock) = (revision, self.clock.max(at));
+    }
+
+    /// Whether its author may propose such a command to this mesh.
+    fn admit(&self, Command { by, kind, .. }: &Command) -> Result<(), Rejected> {
         if !may_propose(by, kind) {
             return Err(Rejected::Forbidden { by: by.to_string() });
         }
-        if let CommandKind::InitMesh1(init) = kind {
-            return self.init(init, at);
+        if let CommandKind::InitMesh1(_) = kind {
+            return Ok(());
         }
         if self.mesh.is_none() {
             return Err(Rejected::NotInitialised);
         }
         let (now, found) = (self.feature_level, kind.level());
-        if found > now {
-            return Err(Rejected::FeatureLevel { now, found });
-        }
+        if found > now { Err(Rejected::FeatureLevel { now, found }) } else { Ok(()) }
+    }
+
+    fn change(&mut self, command: &Command) -> Result<Outcome, Rejected> {
+        // Lifetimes go by the command's own time: one leader whose clock was ahead must not end what
+        // the next ones give out.
+        let (Command { by, kind, .. }, at) = (command, command.at);
         match kind.asked().0 {
             CommandKind::InitMesh1(init) => return self.init(init, at),
             CommandKind::CreateToken1(token) => self.create_token(token, at)?,
@@ -79,7 +98,7 @@ impl MeshState {
             CommandKind::EndTrial1(end) => return self.end_trial(by, end, at),
             // the audit log keeps it, and nothing else
             CommandKind::Tap1(_) | CommandKind::TapDenied1(_) => {}
-            // refused above: none holds another
+            // not admitted: none holds another
             CommandKind::Asked1(_) => return Err(Rejected::Forbidden { by: by.to_string() }),
         }
         Ok(Outcome::Done(self.revision))

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::MeshState;
 use super::say::{self, said};
 use crate::audit::{Asker, AuditLog, AuditOf, Broken, Mark, Said};
-use crate::command::{CommandKind, Restore1};
+use crate::command::{Command, CommandKind, Restore1};
 use crate::name::{NodeName, RequestId, ServerName};
 use crate::trust::{Principal, Role};
 
@@ -17,18 +17,22 @@ use crate::trust::{Principal, Role};
 const LEVEL: u32 = 2;
 
 impl MeshState {
-    /// Adds to the audit log what `kind` made of the state `before`, if anything.
-    pub(super) fn record(
-        &mut self, before: Self, by: &Principal, request: Option<&RequestId>, kind: &CommandKind,
-    ) {
+    /// Adds to the audit log what `command` made of the state `before`, if anything.
+    pub(super) fn record(&mut self, before: Self, command: &Command) {
+        let (kind, _) = command.kind.asked();
+        let Some(said) = describe(&before, self, kind) else { return };
+        let changes_nothing = matches!(kind, CommandKind::Tap1(_) | CommandKind::TapDenied1(_));
+        if changes_nothing || !self.same_but_for_time(before) {
+            self.audit(command, said);
+        }
+    }
+
+    /// Adds to the audit log what is `said` of `command`.
+    pub(super) fn audit(&mut self, command: &Command, said: Said) {
         if self.feature_level < LEVEL {
             return;
         }
-        let Some(said) = describe(&before, self, kind) else { return };
-        let changes_nothing = matches!(kind, CommandKind::Tap1(_) | CommandKind::TapDenied1(_));
-        if !changes_nothing && self.same_but_for_time(before) {
-            return;
-        }
+        let (by, (kind, request)) = (&command.by, command.kind.asked());
         // who shows a join token is known by it, and by nothing else
         let name = match kind {
             CommandKind::EnrolNode1(enrol) => format!("token:{}", enrol.token),
@@ -200,9 +204,7 @@ fn describe(before: &MeshState, after: &MeshState, kind: &CommandKind) -> Option
             said("forget_nodes", old, what.to_owned(), none())
         }
         CommandKind::SyncInstances1(sync) => {
-            let ids = sync.upsert.iter().map(|spec| &spec.id).chain(&sync.remove);
-            let (old, new) = say::instances(before, after, &sync.node, ids);
-            said("sync_instances", &sync.node, old, new)
+            say::sync(sync, &say::named(before, sync), &say::named(after, sync))
         }
         CommandKind::ApplyPolicy1(apply) => say::policy(before, after, apply),
         CommandKind::SetAccess1 { .. } => {

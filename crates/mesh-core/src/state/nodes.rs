@@ -1,15 +1,12 @@
 //! Nodes and their instances.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::MeshState;
 use super::apply::{at_most, not_found};
 use super::trust::scope;
 use crate::catalog::{Instance, InstanceSpec, Liveness, Node, NodePolicy};
-use crate::command::{
-    EnrolNode1, Rejected, SetHealth1, SetLiveness1, SetNodeAddress1, SyncInstances1,
-};
+use crate::command::{EnrolNode1, Rejected, SetHealth1, SetLiveness1, SetNodeAddress1};
 use crate::limits;
 use crate::name::{InstanceId, NodeName, ServiceName};
 use crate::time::UnixMillis;
@@ -124,43 +121,6 @@ impl MeshState {
         self.revoke(&denied)
     }
 
-    pub(super) fn sync_instances(&mut self, sync: &SyncInstances1) -> Result<(), Rejected> {
-        let node = self.node(&sync.node)?;
-        let mut ids = BTreeSet::new();
-        for spec in &sync.upsert {
-            spec.check()?;
-            if !ids.insert(&spec.id) {
-                let (what, name) = ("instance".to_owned(), spec.id.to_string());
-                return Err(Rejected::Exists { what, name });
-            }
-            if !node.policy.allows(&spec.service) {
-                let allowed: Vec<_> =
-                    node.policy.services.iter().map(ToString::to_string).collect();
-                return Err(Rejected::NodePolicy {
-                    node: sync.node.clone(),
-                    service: spec.service.to_string(),
-                    allowed: if allowed.is_empty() { "none".into() } else { allowed.join(", ") },
-                });
-            }
-        }
-        let mut gone = Vec::new();
-        for (service, here) in self.hosted_on(&sync.node) {
-            let moved = sync.upsert.iter().filter(|spec| spec.service != *service);
-            let goes = moved.map(|spec| &spec.id).chain(&sync.remove);
-            gone.extend(goes.filter(|id| here.contains_key(*id)).map(|id| (service.clone(), id)));
-        }
-        for (service, id) in gone {
-            self.remove_instance(&sync.node, &service, id);
-        }
-        for spec in &sync.upsert {
-            self.put_instance(&sync.node, spec);
-        }
-        self.forget_empty_services();
-        at_most("number of services", self.services.len(), limits::SERVICES_MAX)?;
-        let hosted = self.hosted_on(&sync.node).iter().map(|(_, here)| here.len()).sum();
-        at_most("number of instances on the node", hosted, limits::INSTANCES_PER_NODE_MAX)
-    }
-
     pub(super) fn set_health(&mut self, set: &SetHealth1) -> Result<(), Rejected> {
         self.node(&set.node)?;
         let changed: Vec<_> = self
@@ -199,7 +159,7 @@ impl MeshState {
         }
     }
 
-    fn node(&self, name: &NodeName) -> Result<Arc<Node>, Rejected> {
+    pub(super) fn node(&self, name: &NodeName) -> Result<Arc<Node>, Rejected> {
         self.nodes.get(name).cloned().ok_or_else(|| not_found("node", name))
     }
 
@@ -211,7 +171,7 @@ impl MeshState {
         Ok(node)
     }
 
-    fn put_instance(&mut self, node: &NodeName, spec: &InstanceSpec) {
+    pub(super) fn put_instance(&mut self, node: &NodeName, spec: &InstanceSpec) {
         let revision = self.revision;
         let known = self
             .services
@@ -248,23 +208,6 @@ impl MeshState {
         }
         // an empty entry stays while there is room: its revision tells the last removal to those who
         // watch. Afterwards `services_forgotten` does, for all of them.
-    }
-
-    /// When there are too many services: forgets those that have no instances, the oldest first, and
-    /// more than has to be, for it looks at all of them.
-    fn forget_empty_services(&mut self) {
-        const SPARE: usize = limits::SERVICES_MAX / 16;
-        let over = self.services.len().saturating_sub(limits::SERVICES_MAX);
-        if over == 0 {
-            return;
-        }
-        let empty = self.services.iter().filter(|(_, entry)| entry.instances.is_empty());
-        let mut empty: Vec<_> = empty.map(|(name, entry)| (entry.modified, name.clone())).collect();
-        empty.sort();
-        for (modified, name) in empty.into_iter().take(over + SPARE) {
-            self.services.remove(&name);
-            self.services_forgotten = self.services_forgotten.max(Some(modified));
-        }
     }
 
     fn touch_node(&mut self, name: &NodeName) {

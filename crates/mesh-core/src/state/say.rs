@@ -7,9 +7,9 @@ use std::sync::Arc;
 use super::MeshState;
 use crate::audit::Said;
 use crate::catalog::{Instance, InstanceSpec, KeyHash};
-use crate::command::{ApplyPolicy1, EndTrial1, StageCa1};
+use crate::command::{ApplyPolicy1, EndTrial1, StageCa1, SyncInstances1};
 use crate::hash::sha256;
-use crate::name::{InstanceId, NodeName, ServerName};
+use crate::name::{NodeName, ServerName};
 use crate::trust::{CertDer, Login, Revoked, Role, Token, TokenGrant};
 
 pub(super) fn said(
@@ -93,22 +93,21 @@ pub(super) fn server(
     said(what, name, text(before), text(after))
 }
 
-/// Those of `ids` on `node` that changed, before and after.
-pub(super) fn instances<'a>(
-    before: &MeshState, after: &MeshState, node: &NodeName,
-    ids: impl Iterator<Item = &'a InstanceId>,
-) -> (String, String) {
-    let ids: BTreeSet<_> = ids.collect();
-    let [old, new] = [before, after].map(|state| {
-        let mut named = state.instances_named(node, &ids);
-        named.sort_by_key(|one| &one.spec.id);
-        named
-    });
-    (unlike(&old, &new), unlike(&new, &old))
+/// The instances that `sync` names, as `state` has them, in the order of their names.
+pub(super) fn named(state: &MeshState, sync: &SyncInstances1) -> Vec<Arc<Instance>> {
+    let ids: BTreeSet<_> = sync.upsert.iter().map(|spec| &spec.id).chain(&sync.remove).collect();
+    let mut named: Vec<_> = state.instances_named(&sync.node, &ids).into_iter().cloned().collect();
+    named.sort_by(|a, b| a.spec.id.cmp(&b.spec.id));
+    named
+}
+
+/// What changed of those that are [`named`].
+pub(super) fn sync(sync: &SyncInstances1, old: &[Arc<Instance>], new: &[Arc<Instance>]) -> Said {
+    said("sync_instances", &sync.node, unlike(old, new), unlike(new, old))
 }
 
 /// Those of `these` that are not among `others`; both are in the order of their names.
-fn unlike(these: &[&Arc<Instance>], others: &[&Arc<Instance>]) -> String {
+fn unlike(these: &[Arc<Instance>], others: &[Arc<Instance>]) -> String {
     let is_changed = |spec: &&InstanceSpec| {
         let found = others.binary_search_by_key(&&spec.id, |other| &other.spec.id);
         !found.is_ok_and(|at| others[at].spec == **spec)

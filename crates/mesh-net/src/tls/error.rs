@@ -54,7 +54,7 @@ pub enum TlsError {
     #[error("key usage of {id} is {found}, expected {expected}")]
     KeyUsage {
         /// The identity presented.
-        id: SpiffeId,
+        id: Box<SpiffeId>,
         /// What it has.
         found: String,
         /// The rule.
@@ -95,7 +95,7 @@ pub enum TlsError {
         id: SpiffeId,
         /// Why.
         #[source]
-        source: webpki::Error,
+        source: Box<webpki::Error>,
     },
     /// The issuer may not vouch for identities of this kind.
     #[error("issuer of {id} is {found}, expected /ca/{}", expected.as_str())]

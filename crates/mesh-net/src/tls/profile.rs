@@ -139,8 +139,9 @@ fn check_constraints(cert: &X509Certificate<'_>, id: &SpiffeId) -> Result<(), Tl
 }
 
 fn check_key_usage(cert: &X509Certificate<'_>, id: &SpiffeId) -> Result<(), TlsError> {
-    let broken =
-        |found: String, expected| Err(TlsError::KeyUsage { id: id.clone(), found, expected });
+    let broken = |found: String, expected| {
+        Err(TlsError::KeyUsage { id: id.clone().into(), found, expected })
+    };
     let Some(usage) = cert.key_usage().map_err(malformed)? else {
         return broken("absent".to_owned(), "digitalSignature");
     };

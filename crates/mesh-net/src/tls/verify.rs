@@ -136,7 +136,7 @@ fn verify_chain(
     leaf: &Leaf, presented: &Presented<'_>, anchors: &[TrustAnchor<'_>], at: UnixTime,
     deny: &dyn Fn(&Issuer) -> Option<String>,
 ) -> Result<(), TlsError> {
-    let chain = |source| TlsError::Chain { id: leaf.id.clone(), source };
+    let chain = |source| TlsError::Chain { id: leaf.id.clone(), source: Box::new(source) };
     let end_entity = EndEntityCert::try_from(presented.leaf).map_err(chain)?;
     let algorithms = super::provider().signature_verification_algorithms.all;
     let path = end_entity

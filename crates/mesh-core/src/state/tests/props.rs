@@ -177,6 +177,28 @@ impl Changes for Objects {
     }
 }
 
+#[test]
+fn a_registration_in_place_does_what_one_in_a_copy_does() {
+    let (mut changed, mut same) = (0, 0);
+    for seed in 0..300 {
+        let (mut draw, mut state) = (Draw(seed), World::new().state);
+        for index in 2..150 {
+            let command = command(&mut Draw(draw.below(u64::MAX)), &state);
+            let mut copy = state.clone();
+            let outcome = state.apply(index, &command);
+            if let (CommandKind::SyncInstances1(sync), _) = command.kind.asked()
+                && outcome == Outcome::Done(state.revision)
+                && copy.is_sure(sync)
+            {
+                *if copy.services == state.services { &mut same } else { &mut changed } += 1;
+                assert_eq!(copy.apply_to_copy(state.revision, &command), outcome);
+                assert_eq!(copy, state, "seed {seed}: {command:?}");
+            }
+        }
+    }
+    assert!(changed > 100 && same > 10, "{changed} and {same} were made in place");
+}
+
 /// The drawn logs reach most of what can happen; else they would prove little.
 #[test]
 fn drawn_logs_reach_every_kind_of_outcome() {

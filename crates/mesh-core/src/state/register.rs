@@ -1,0 +1,102 @@
+//! Registrations: a node says which instances it has.
+//!
+//! Other commands change a copy of the state, which is dropped if they are rejected. Registrations
+//! come in bursts, and one that cannot fail is made in place (docs/decisions/0020-durable-writes.md).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::apply::at_most;
+use super::{MeshState, say};
+use crate::command::{Command, Rejected, SyncInstances1};
+use crate::limits;
+use crate::name::NodeName;
+
+impl MeshState {
+    pub(super) fn sync_instances(&mut self, sync: &SyncInstances1) -> Result<(), Rejected> {
+        self.check_sync(sync)?;
+        self.write_sync(sync);
+        self.forget_empty_services();
+        at_most("number of services", self.services.len(), limits::SERVICES_MAX)?;
+        let hosted = self.hosted_count(&sync.node);
+        at_most("number of instances on the node", hosted, limits::INSTANCES_PER_NODE_MAX)
+    }
+
+    /// Whether `sync` is good, is within the limits even if all in it is new, and needs no address:
+    /// the services that it removes from have theirs, as all have that have instances.
+    pub(super) fn is_sure(&self, sync: &SyncInstances1) -> bool {
+        let added = sync.upsert.len();
+        self.services.len() + added <= limits::SERVICES_MAX
+            && self.hosted_count(&sync.node) + added <= limits::INSTANCES_PER_NODE_MAX
+            && sync.upsert.iter().all(|spec| self.addresses.by_service.contains_key(&spec.service))
+            && self.check_sync(sync).is_ok()
+    }
+
+    /// Makes and audits the `sync` of `command`, which [is sure](Self::is_sure).
+    pub(super) fn sync_in_place(&mut self, sync: &SyncInstances1, command: &Command) {
+        let before = say::named(self, sync);
+        self.write_sync(sync);
+        let after = say::named(self, sync);
+        if !before.iter().map(Arc::as_ptr).eq(after.iter().map(Arc::as_ptr)) {
+            self.audit(command, say::sync(sync, &before, &after));
+        }
+    }
+
+    fn check_sync(&self, sync: &SyncInstances1) -> Result<(), Rejected> {
+        let node = self.node(&sync.node)?;
+        let mut ids = BTreeSet::new();
+        for spec in &sync.upsert {
+            spec.check()?;
+            if !ids.insert(&spec.id) {
+                let (what, name) = ("instance".to_owned(), spec.id.to_string());
+                return Err(Rejected::Exists { what, name });
+            }
+            if !node.policy.allows(&spec.service) {
+                let allowed: Vec<_> =
+                    node.policy.services.iter().map(ToString::to_string).collect();
+                return Err(Rejected::NodePolicy {
+                    node: sync.node.clone(),
+                    service: spec.service.to_string(),
+                    allowed: if allowed.is_empty() { "none".into() } else { allowed.join(", ") },
+                });
+            }
+        }
+        Ok(())
+    }
+
+    fn write_sync(&mut self, sync: &SyncInstances1) {
+        let mut gone = Vec::new();
+        for (service, here) in self.hosted_on(&sync.node) {
+            let moved = sync.upsert.iter().filter(|spec| spec.service != *service);
+            let goes = moved.map(|spec| &spec.id).chain(&sync.remove);
+            gone.extend(goes.filter(|id| here.contains_key(*id)).map(|id| (service.clone(), id)));
+        }
+        for (service, id) in gone {
+            self.remove_instance(&sync.node, &service, id);
+        }
+        for spec in &sync.upsert {
+            self.put_instance(&sync.node, spec);
+        }
+    }
+
+    fn hosted_count(&self, node: &NodeName) -> usize {
+        self.hosted_on(node).iter().map(|(_, here)| here.len()).sum()
+    }
+
+    /// When there are too many services: forgets those that have no instances, the oldest first, and
+    /// more than has to be, for it looks at all of them.
+    fn forget_empty_services(&mut self) {
+        const SPARE: usize = limits::SERVICES_MAX / 16;
+        let over = self.services.len().saturating_sub(limits::SERVICES_MAX);
+        if over == 0 {
+            return;
+        }
+        let empty = self.services.iter().filter(|(_, entry)| entry.instances.is_empty());
+        let mut empty: Vec<_> = empty.map(|(name, entry)| (entry.modified, name.clone())).collect();
+        empty.sort();
+        for (modified, name) in empty.into_iter().take(over + SPARE) {
+            self.services.remove(&name);
+            self.services_forgotten = self.services_forgotten.max(Some(modified));
+        }
+    }
+}
