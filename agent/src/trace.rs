@@ -13,8 +13,9 @@ pub(crate) mod text;
 mod tracer;
 
 pub(crate) use context::{Context, FIELD_BYTES, SpanId, TraceId};
-pub(crate) use encode::Packed;
 pub(crate) use ids::Ids;
 pub(crate) use slow::{Past, Slow};
-pub(crate) use span::{Retried, Span, Value};
+#[cfg(test)]
+pub(crate) use span::testing::Read;
+pub(crate) use span::{Extent, Retried, Span};
 pub(crate) use tracer::{Outgoing, Tracer};

@@ -27,6 +27,11 @@ pub(super) enum Output {
 }
 
 impl Output {
+    /// Whether it takes any number of lines at once, as a file on a disk does.
+    pub(super) fn takes_all(&self) -> bool {
+        matches!(self, Self::File(file) if !file.is_pipe)
+    }
+
     /// Writes `frames`, or as many as go; the rest may be given to it again.
     ///
     /// Dropped before its end, it may lose what it was given.
@@ -120,13 +125,15 @@ async fn write_file(file: &mut LogFile, frames: &mut Frames) -> io::Result<()> {
 pub(super) struct LogFile {
     path: PathBuf,
     open: Option<File>,
+    /// It was a pipe or a device when it was opened last.
+    is_pipe: bool,
     /// How long it was when the kernel was last told what it need not keep.
     advised: u64,
 }
 
 impl LogFile {
     pub(super) fn new(path: PathBuf) -> Self {
-        Self { path, open: None, advised: 0 }
+        Self { path, ..Self::default() }
     }
 
     fn write(&mut self, frames: &mut Frames) -> io::Result<()> {
@@ -134,7 +141,9 @@ impl LogFile {
             // what was begun is in the other one
             frames.again();
             self.open = None;
-            self.open = Some(self.open()?);
+            let file = self.open()?;
+            self.is_pipe = !file.metadata()?.is_file();
+            self.open = Some(file);
         }
         let Some(file) = &mut self.open else { return Ok(()) };
         while !frames.is_done() {
@@ -198,3 +207,24 @@ impl LogFile {
 
 /// Its group may read it.
 const MODE: u32 = 0o640;
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+    use rustix::fs::{CWD, Mode, mkfifoat};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_pipe_is_not_given_as_much_at_once_as_a_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, pipe) = (dir.path().join("file"), dir.path().join("pipe"));
+        mkfifoat(CWD, &pipe, Mode::RWXU).unwrap();
+        let _reader = OpenOptions::new().read(true).write(true).open(&pipe).unwrap();
+        for (path, want) in [(file, true), (pipe, false)] {
+            let mut output = Output::File(LogFile::new(path));
+            output.send(&mut Frames::default()).await.unwrap();
+            assert_eq!(output.takes_all(), want, "{output:?}");
+        }
+    }
+}

@@ -146,7 +146,7 @@ impl Writer {
 
     /// Lets lines come together, so that busy callers need not wake this task for each.
     async fn gather(&self, stop: &CancellationToken) {
-        let is_file = matches!(self.way, Way::Framed(_, Output::File(_)));
+        let is_file = matches!(&self.way, Way::Framed(_, output) if output.takes_all());
         // Cancel safe, all.
         tokio::select! {
             () = sleep(if is_file { GATHER_FILE } else { GATHER }) => {}

@@ -43,9 +43,9 @@ pub(super) const BUCKETS: [f64; 13] =
 impl Exemplars {
     /// A call of `trace` that took so long, with the labels of its latency; and if it failed, those of
     /// its count.
-    pub(super) fn put(
-        &self, trace: &dyn fmt::Display, (took, now): (Duration, UnixMillis), pair: &str,
-        failed: Option<&str>,
+    pub(super) fn put<L: fmt::Display>(
+        &self, trace: &dyn fmt::Display, (took, now): (Duration, UnixMillis), pair: L,
+        failed: Option<L>,
     ) {
         let seconds = took.as_secs_f64();
         let bucket = BUCKETS.iter().position(|bound| seconds <= *bound);
@@ -128,11 +128,11 @@ fn add_to_metric(metric: &mut messages::Metric, lines: &Lines) {
     }
 }
 
-fn line_of_count(labels: &str) -> String {
+fn line_of_count(labels: impl fmt::Display) -> String {
     format!("{REQUESTS}{{{labels}}} ")
 }
 
-fn line_of_bucket(bound: f64, labels: &str) -> String {
+fn line_of_bucket(bound: f64, labels: impl fmt::Display) -> String {
     let bound =
         if bound.is_finite() { text::of(format_args!("{bound:?}")) } else { "+Inf".to_owned() };
     text::of(format_args!("{LATENCY}_bucket{{le=\"{bound}\",{labels}}} "))

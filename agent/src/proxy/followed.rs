@@ -2,15 +2,16 @@
 //!
 //! Most calls are neither recorded nor slow, and nothing is made of them.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, mem};
 
 use http::{Method, StatusCode};
 use mesh_core::ask::{SlowCall, Stages};
 use mesh_core::flow::template;
 use mesh_core::name::{NodeName, ServiceName};
 use mesh_net::clock;
+use smol_str::SmolStr;
 use tokio::time::Instant;
 
 use super::Proxy;
@@ -23,23 +24,24 @@ use super::tap::cut;
 use crate::edge::declared_length;
 use crate::limits::proxy::{LONG_ANSWER, SHORT_ANSWER_BYTES};
 use crate::message::{Fields, Part, Response};
-use crate::trace::{Context, Retried, Span, SpanId, Value, text};
+use crate::trace::{Context, Extent, Retried, Span, SpanId, text};
 
 /// A call whose answer begins, as its side knows it. Texts are made of it only if somebody is told.
+///
+/// Short ones lie in place. Small pieces of memory that some calls hold for longer than others would shuffle
+/// those that all calls take in turn, and the processor could no longer fetch them ahead.
 #[derive(Debug)]
 pub(super) struct Hop {
     pub(super) side: Side,
-    pub(super) src: Arc<str>,
+    pub(super) src: SmolStr,
     pub(super) dst: ServiceName,
     pub(super) method: Method,
-    /// Canonical, perhaps with a query, ...
-    pub(super) path: String,
-    /// ... which begins here.
-    pub(super) path_len: usize,
+    /// Canonical, without its query.
+    pub(super) path: SmolStr,
     pub(super) status: StatusCode,
     pub(super) refusal: Option<Refusal>,
     /// What decided, where it was decided.
-    pub(super) rule: Option<String>,
+    pub(super) rule: Option<SmolStr>,
     pub(super) began: Instant,
     /// Until its answer began.
     pub(super) head: Duration,
@@ -50,7 +52,7 @@ pub(super) struct Hop {
     /// Set if it is recorded.
     pub(super) span: Option<SpanId>,
     /// The host and the instance that it went to.
-    pub(super) endpoint: Option<(NodeName, String)>,
+    pub(super) endpoint: Option<(NodeName, SmolStr)>,
     /// The route that took it.
     pub(super) route: Option<RoutePlace>,
     pub(super) retries: Vec<Retried>,
@@ -132,38 +134,38 @@ impl Followed {
         let (hop, mut kind) = (&self.hop, text::room());
         // by whatever snapshot: it is a name for people, and decides nothing
         let snapshot = self.proxy.load();
-        template(hop.path(), snapshot.routes.get(&hop.dst).map(|routes| &**routes), &mut kind);
+        template(&hop.path, snapshot.routes.get(&hop.dst).map(|routes| &**routes), &mut kind);
         kind
     }
 
-    fn span(&mut self, id: SpanId, took: Duration, body_us: u64) -> Span {
-        let (kind, retries) = (self.kind(), mem::take(&mut self.hop.retries));
+    fn span(&self, id: SpanId, took: Duration, body_us: u64) -> Span {
         let hop = &self.hop;
         let is_server = hop.side == Side::Inbound;
-        let mut attributes = Vec::with_capacity(ATTRIBUTES_SIZE);
-        let name =
-            if hop.is_grpc { hop.rpc(&mut attributes) } else { hop.http(&kind, &mut attributes) };
-        hop.describe(&mut attributes);
-        let stages = Stages { body_us, ..hop.stages };
-        let named = STAGES.iter().zip(stages.all()).filter(|(_, (_, us))| *us > 0);
-        attributes.extend(named.map(|(name, (_, us))| (*name, us.into())));
-        if let Some(status) = self.grpc {
-            attributes.push(("rpc.response.status_code", grpc::name_of(status).into()));
-        }
-        let error = self.error();
-        attributes.extend(error.as_ref().map(|(what, _)| ("error.type", what.as_str().into())));
-        Span {
+        let mut span = Span::new(&Extent {
             context: hop.context,
             id,
             is_server,
-            service: if is_server { hop.dst.to_string() } else { hop.src.to_string() },
-            name,
+            service: if is_server { hop.dst.as_str() } else { &hop.src },
             began_ns: clock::now_ns().saturating_sub(micros(took).saturating_mul(1000)),
             took,
-            attributes,
-            retries,
-            error: error.map(|(_, why)| why),
+        });
+        match hop.is_grpc {
+            true => hop.rpc(&mut span),
+            false => hop.http(&self.kind(), &mut span),
         }
+        hop.describe(&mut span);
+        let stages = Stages { body_us, ..hop.stages };
+        let named = STAGES.iter().zip(stages.all()).filter(|(_, (_, us))| *us > 0);
+        named.for_each(|(name, (_, us))| span.number(name, us));
+        if let Some(status) = self.grpc {
+            span.text("rpc.response.status_code", grpc::name_of(status));
+        }
+        hop.retries.iter().for_each(|retried| span.retried(retried));
+        if let Some((what, why)) = self.error() {
+            span.text("error.type", &what);
+            span.failed(why);
+        }
+        span
     }
 
     /// What went wrong, in a word and in many. The callee's side is not to blame for its caller's
@@ -174,7 +176,8 @@ impl Followed {
             return Some(("broken".to_owned(), "the answer broke off".to_owned()));
         }
         let is_server = hop.side == Side::Inbound;
-        let why = || hop.refusal.as_ref().map(|why| cut(why.to_string())).unwrap_or_default();
+        let why =
+            || hop.refusal.as_ref().map(|why| cut(&why.to_string()).to_owned()).unwrap_or_default();
         if let Some(status) = self.grpc {
             let is_fault = status != 0 && (!is_server || grpc::is_fault(status));
             return is_fault.then(|| (grpc::name_of(status).to_owned(), why()));
@@ -203,7 +206,7 @@ impl Followed {
             method: known(hop.method.as_str()).to_owned(),
             template: self.kind(),
             code: hop.status.as_str().to_owned(),
-            instance,
+            instance: instance.map(String::from),
             node: node.map(|node| node.to_string()),
             trace: hop.context.trace.to_string(),
             took_us: micros(took),
@@ -227,54 +230,44 @@ impl Drop for Followed {
     }
 }
 
-type Attributes = Vec<(&'static str, Value)>;
-
-/// Those of nearly all spans fit.
-const ATTRIBUTES_SIZE: usize = 20;
-
 impl Hop {
-    /// The path without its query.
-    fn path(&self) -> &str {
-        self.path.get(..self.path_len).unwrap_or_default()
-    }
-
-    /// Adds the attributes of a gRPC call; its name.
-    fn rpc(&self, attributes: &mut Attributes) -> String {
-        let method = cut(self.path().trim_start_matches('/').to_owned());
-        attributes
-            .extend([("rpc.system.name", "grpc".into()), ("rpc.method", method.as_str().into())]);
-        method
+    /// Names the span of a gRPC call, and adds its attributes.
+    fn rpc(&self, span: &mut Span) {
+        let method = cut(self.path.trim_start_matches('/'));
+        span.name(&[method]);
+        span.text("rpc.system.name", "grpc");
+        span.text("rpc.method", method);
     }
 
     /// The same of another one, of this `kind`.
-    fn http(&self, kind: &str, attributes: &mut Attributes) -> String {
+    fn http(&self, kind: &str, span: &mut Span) {
         let method = known(self.method.as_str());
-        let template = if self.side == Side::Inbound { "http.route" } else { "url.template" };
-        attributes.extend([
-            ("http.request.method", method.into()),
-            ("url.path", cut(self.path().to_owned()).into()),
-            (template, kind.into()),
-            ("http.response.status_code", u64::from(self.status.as_u16()).into()),
-        ]);
         // what is none of HTTP's is no name either
-        [if method == OTHER { "HTTP" } else { method }, " ", kind].concat()
+        span.name(&[if method == OTHER { "HTTP" } else { method }, " ", kind]);
+        span.text("http.request.method", method);
+        span.text("url.path", cut(&self.path));
+        span.text(if self.side == Side::Inbound { "http.route" } else { "url.template" }, kind);
+        span.number("http.response.status_code", self.status.as_u16().into());
     }
 
     /// Adds what the mesh knows of it.
-    fn describe(&self, attributes: &mut Attributes) {
-        let (node, instance) = self.endpoint.as_ref().map(|(node, id)| (node, id)).unzip();
+    fn describe(&self, span: &mut Span) {
+        let endpoint = self.endpoint.as_ref().map(|(node, id)| (node.as_str(), id.as_str()));
+        let (node, instance) = endpoint.unzip();
+        let (route, marks) = (self.route.as_ref().map(text::of), self.marks.some().map(text::of));
         let texts = [
-            ("mesh.src", Some(self.src.to_string())),
-            ("mesh.dst", Some(self.dst.to_string())),
-            ("server.address", Some(self.dst.to_string())),
-            ("mesh.route", self.route.as_ref().map(text::of)),
-            ("mesh.rule", self.rule.clone()),
-            ("mesh.node", node.map(ToString::to_string)),
-            ("mesh.instance", instance.cloned()),
-            ("mesh.flags", self.refusal.as_ref().map(|refusal| refusal.code().to_owned())),
-            ("mesh.marks", self.marks.some().map(|marks| marks.to_string())),
+            ("mesh.src", Some(&*self.src)),
+            ("mesh.dst", Some(self.dst.as_str())),
+            ("server.address", Some(self.dst.as_str())),
+            ("mesh.route", route.as_deref()),
+            ("mesh.rule", self.rule.as_deref()),
+            ("mesh.node", node),
+            ("mesh.instance", instance),
+            ("mesh.flags", self.refusal.as_ref().map(Refusal::code)),
+            ("mesh.marks", marks.as_deref()),
         ];
-        attributes.extend(texts.into_iter().filter_map(|(key, text)| Some((key, text?.into()))));
+        let known = texts.into_iter().filter_map(|(key, text)| Some((key, text?)));
+        known.for_each(|(key, text)| span.text(key, text));
     }
 }
 

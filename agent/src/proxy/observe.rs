@@ -26,7 +26,7 @@ use super::pool::LinkMetrics;
 use super::refusal::Refusal;
 use crate::access_log::{Ended, Sizes, Tell};
 use crate::flows::Weight;
-use crate::trace::{Context, TraceId, text};
+use crate::trace::{Context, TraceId};
 
 pub(super) use held::Held;
 use known::CallRef;
@@ -361,14 +361,11 @@ impl super::Proxy {
         let Record { src, dst, code, refusal, took, .. } = *record;
         let code = label_of(code);
         let side = record.side.as_str();
-        let pair = text::of(format_args!("side=\"{side}\",src=\"{src}\",dst=\"{dst}\""));
-        let failed = (refusal.is_some() || code.starts_with('5')).then(|| {
-            let flags = refusal.map_or("", Refusal::code);
-            format!("{pair},code=\"{code}\",flags=\"{flags}\"")
-        });
-        let now = mesh_net::clock::now();
-        let exemplars = &self.metrics.exemplars;
-        exemplars.put(&context.trace, (took, now), &pair, failed.as_deref());
+        let pair = format_args!("side=\"{side}\",src=\"{src}\",dst=\"{dst}\"");
+        let flags = refusal.map_or("", Refusal::code);
+        let call = format_args!("{pair},code=\"{code}\",flags=\"{flags}\"");
+        let failed = (refusal.is_some() || code.starts_with('5')).then_some(call);
+        self.metrics.exemplars.put(&context.trace, (took, mesh_net::clock::now()), pair, failed);
     }
 }
 

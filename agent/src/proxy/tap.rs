@@ -91,7 +91,7 @@ impl Drop for Looking {
 }
 
 fn told(ended: &Ended<'_>) -> TappedCall {
-    let text = |text: &str| cut(text.to_owned());
+    let text = |text: &str| cut(text).to_owned();
     TappedCall {
         at: clock::now(),
         side: ended.side.to_owned(),
@@ -116,19 +116,13 @@ fn told(ended: &Ended<'_>) -> TappedCall {
 }
 
 fn shown(text: &dyn fmt::Display) -> String {
-    cut(text.to_string())
+    cut(&text.to_string()).to_owned()
 }
 
 /// `text` within the bound of what is told.
-pub(super) fn cut(mut text: String) -> String {
-    let mut end = TAPPED_PATH_BYTES_MAX;
-    if text.len() > end {
-        while !text.is_char_boundary(end) {
-            end -= 1;
-        }
-        text.truncate(end);
-    }
-    text
+pub(super) fn cut(text: &str) -> &str {
+    let mut ends = (0..=text.len().min(TAPPED_PATH_BYTES_MAX)).rev();
+    ends.find_map(|end| text.get(..end)).unwrap_or_default()
 }
 
 #[cfg(test)]

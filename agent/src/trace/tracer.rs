@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::{Context, Ids, Packed, Span, SpanId, encode};
+use super::{Context, Ids, Span, SpanId, encode};
 use crate::limits::trace::{ASKED_PER_SECOND_MAX, WAITING_MAX};
 use crate::rate::Rate;
 
@@ -21,7 +21,7 @@ use crate::rate::Rate;
 #[derive(Debug)]
 pub struct Tracer {
     /// `None` if there is no collector: then nothing is recorded.
-    spans: Option<mpsc::Sender<Packed>>,
+    spans: Option<mpsc::Sender<Span>>,
     asked: Rate,
     began: Instant,
     metrics: SpanMetrics,
@@ -30,7 +30,7 @@ pub struct Tracer {
 /// What goes to a collector.
 #[derive(Debug)]
 pub struct Outgoing {
-    spans: mpsc::Receiver<Packed>,
+    spans: mpsc::Receiver<Span>,
     collector: Collector,
     metrics: SpanMetrics,
 }
@@ -71,7 +71,7 @@ impl Tracer {
 
     /// One that records for a test.
     #[cfg(test)]
-    pub(crate) fn kept() -> (Arc<Self>, mpsc::Receiver<Packed>) {
+    pub(crate) fn kept() -> (Arc<Self>, mpsc::Receiver<Span>) {
         let (to, spans) = mpsc::channel(WAITING_MAX);
         let (asked, metrics) = (Rate::new(ASKED_PER_SECOND_MAX), SpanMetrics::default());
         (Arc::new(Self { spans: Some(to), asked, began: Instant::now(), metrics }), spans)
@@ -101,7 +101,7 @@ impl Tracer {
     /// A hop ended. Never waits: what finds no room is lost.
     pub(crate) fn tell(&self, span: Span) {
         let Some(spans) = &self.spans else { return };
-        let is_taken = spans.try_reserve().map(|place| place.send(span.into())).is_ok();
+        let is_taken = spans.try_reserve().map(|place| place.send(span)).is_ok();
         self.metrics.count(if is_taken { "recorded" } else { "lost" }, 1);
     }
 }
@@ -110,7 +110,7 @@ impl Outgoing {
     /// Sends spans of `node` until `stop`.
     pub(crate) async fn run(self, node: NodeName, stop: CancellationToken) {
         let Self { spans, collector, metrics } = self;
-        let encode = |spans: Vec<Packed>| encode::request(&node, &spans);
+        let encode = |spans: Vec<Span>| encode::request(&node, &spans);
         let lost = |count| metrics.count("undelivered", count);
         Exporter::new(collector).run(TRACES, spans, encode, lost, stop.cancelled()).await;
     }
@@ -123,6 +123,7 @@ mod tests {
 
     use super::*;
     use crate::message::Fields;
+    use crate::trace::Extent;
 
     fn tracer() -> (Arc<Tracer>, Outgoing) {
         let collector = Collector {
@@ -170,18 +171,9 @@ mod tests {
     fn who_tells_of_a_hop_never_waits() {
         let (ids, (tracer, spans)) = (Ids::default(), Tracer::kept());
         let context = context(Some("01"), &ids);
-        let span = Span {
-            context,
-            id: ids.span(),
-            is_server: false,
-            service: "web".to_owned(),
-            name: "GET /".to_owned(),
-            began_ns: 0,
-            took: Duration::ZERO,
-            attributes: Vec::new(),
-            retries: Vec::new(),
-            error: None,
-        };
+        let (id, took) = (ids.span(), Duration::ZERO);
+        let extent = Extent { context, id, is_server: false, service: "web", began_ns: 0, took };
+        let span = Span::new(&extent);
         for _ in 0..WAITING_MAX + 7 {
             tracer.tell(span.clone());
         }

@@ -142,9 +142,9 @@ impl Told<'_> {
             return None;
         }
         let refusal = outcome.as_ref().err();
-        let reason = self.decided.as_ref().ok().map(|decision| text::of(&decision.reason));
+        let reason = self.decided.as_ref().ok().map(|decision| text::of(&decision.reason).into());
         let us = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        let (app_us, path) = (us(app), &asked.target.path_and_query);
+        let app_us = us(app);
         let agents_us = us(head).saturating_sub(app_us);
         let node = proxy.load().host.node.clone();
         let hop = Hop {
@@ -152,8 +152,7 @@ impl Told<'_> {
             src: peer.name.as_str().into(),
             dst: service.clone(),
             method: asked.method.clone(),
-            path: path.clone(),
-            path_len: asked.path().len(),
+            path: asked.path().into(),
             status: outcome.as_ref().map_or_else(Refusal::status, Sent::status),
             refusal: refusal.cloned(),
             rule: reason,
@@ -162,7 +161,7 @@ impl Told<'_> {
             stages: Stages { agents_us, app_us, ..Stages::default() },
             context,
             span,
-            endpoint: outcome.is_ok().then(|| (node, self.instance.clone())),
+            endpoint: outcome.is_ok().then(|| (node, self.instance.into())),
             route: None,
             retries: Vec::new(),
             marks: if self.is_copy { Marks::COPY } else { Marks::default() },

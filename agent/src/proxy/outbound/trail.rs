@@ -59,25 +59,24 @@ impl Trail {
     /// Follows a call of `src` to the end of its answer, if somebody may ask about it. What it found is
     /// given away.
     pub(super) fn follow(
-        &mut self, proxy: &Arc<Proxy>, src: &Arc<str>, (began, head): (Instant, Duration),
+        &mut self, proxy: &Arc<Proxy>, src: &str, (began, head): (Instant, Duration),
         outcome: &Result<Response<ProxyBody>, Refusal>,
     ) -> Option<Box<Followed>> {
         let (answer, refusal) = (outcome.as_ref().ok(), outcome.as_ref().err());
         let dst = self.service.as_ref()?;
-        let is_slow = || proxy.is_slow((&**src, dst.as_str()), (began, head));
+        let is_slow = || proxy.is_slow((src, dst.as_str()), (began, head));
         if self.span.is_none() && !answer.is_some_and(is_long) && !is_slow() {
             return None;
         }
-        let Asked { head: asked, path_len } = self.asked.take()?;
+        let asked = self.asked.as_ref()?;
         let times = answer.and_then(|answer| answer.body.times());
         let refusal = refusal.or(self.instead_of.as_ref().map(|(_, why)| why));
         let hop = Hop {
             side: Side::Outbound,
-            src: Arc::clone(src),
+            src: src.into(),
             dst: self.service.take()?,
-            method: asked.method,
-            path: asked.path.unwrap_or_default(),
-            path_len,
+            method: asked.head.method.clone(),
+            path: asked.path().into(),
             status: outcome.as_ref().map_or_else(Refusal::status, |answer| answer.status),
             refusal: refusal.cloned(),
             rule: None,
@@ -87,10 +86,14 @@ impl Trail {
             context: self.trace,
             span: self.span,
             retries: self.tries.retried(began),
-            endpoint: self.tries.upstream.take().map(|Upstream(node, id)| (node, id.to_string())),
+            endpoint: self
+                .tries
+                .upstream
+                .take()
+                .map(|Upstream(node, id)| (node, id.as_str().into())),
             route: self.route.take(),
             marks: self.marks,
-            is_grpc: grpc::is_call(&asked.fields),
+            is_grpc: grpc::is_call(&asked.head.fields),
         };
         Some(Followed::new(proxy, hop, true))
     }

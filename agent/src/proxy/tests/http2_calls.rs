@@ -309,11 +309,10 @@ async fn a_recorded_call_by_http2_or_grpc_has_its_parents_too() {
         let answer = client(to, &mut tasks).await.send_request(request).await.unwrap();
         answer.into_body().collect().await.unwrap();
         let (server, caller) = (span(&mut peers.world.n2).await, span(&mut peers.world.n1).await);
-        assert_eq!(server.context.span, caller.id, "{name}");
-        for span in [server, caller] {
-            assert_eq!((&*span.name, &span.error), (name, &None));
-            let code = ("rpc.response.status_code", "OK".into());
-            assert_eq!(span.attributes.contains(&code), name == "a.B/C", "{span:?}");
+        assert_eq!(server.span.parent_span_id, caller.span.span_id, "{name}");
+        for read in [server, caller] {
+            assert_eq!((&*read.span.name, &read.span.status), (name, &None));
+            assert_eq!(read.said("rpc.response.status_code") == "OK", name == "a.B/C", "{read:?}");
         }
     }
     drop(tasks);

@@ -1,10 +1,14 @@
 //! Which calls belong together, over all hops.
 
-use crate::trace::{Span, Value};
+use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 
 use super::world::{Client, World, span};
 
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
 
 /// What the application got as `traceparent`.
 fn parent(body: &str) -> &str {
@@ -44,14 +48,6 @@ async fn a_call_without_a_trace_begins_one() {
     world.stop().await;
 }
 
-/// What `span` says by `key`.
-fn said<'a>(span: &'a Span, key: &str) -> &'a str {
-    match span.attributes.iter().find(|(name, _)| *name == key) {
-        Some((_, Value::Text(text))) => text,
-        Some((_, Value::Number(_))) | None => "",
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_hop_of_a_recorded_call_is_a_span() {
     let mut world = World::new().await;
@@ -60,22 +56,24 @@ async fn each_hop_of_a_recorded_call_is_a_span() {
     let request = format!("GET /items/17?key=1 HTTP/1.1\r\nHost: orders\r\n{parent}\r\n\r\n");
     let (_, body) = client.ask(&request).await.unwrap();
     let (server, caller) = (span(&mut world.n2).await, span(&mut world.n1).await);
-    assert_eq!(caller.context.span.to_string(), "b7ad6b7169203331");
-    assert_eq!(server.context.span, caller.id);
-    assert!(body.contains(&format!("00-{TRACE}-{}-01", server.id)), "{body}");
-    assert_eq!((caller.is_server, server.is_server), (false, true));
+    assert_eq!(hex(&caller.span.parent_span_id), "b7ad6b7169203331");
+    assert_eq!(server.span.parent_span_id, caller.span.span_id);
+    let id = hex(&server.span.span_id);
+    assert!(body.contains(&format!("00-{TRACE}-{id}-01")), "{body}");
+    assert_eq!((caller.span.kind(), server.span.kind()), (SpanKind::Client, SpanKind::Server));
     assert_eq!((&*caller.service, &*server.service), ("web", "orders"));
-    assert_eq!((&*caller.name, &*server.name), ("GET /items/*", "GET /items/*"));
-    assert_eq!((said(&caller, "mesh.node"), said(&caller, "mesh.instance")), ("n2", "orders-1"));
-    assert_eq!(said(&server, "mesh.rule"), "allow.orders/callers");
-    assert_eq!(said(&server, "url.path"), "/items/17");
-    assert!(caller.took >= server.took && caller.error.is_none(), "{caller:?} {server:?}");
+    assert_eq!((&*caller.span.name, &*server.span.name), ("GET /items/*", "GET /items/*"));
+    assert_eq!([caller.said("mesh.node"), caller.said("mesh.instance")], ["n2", "orders-1"]);
+    assert_eq!(server.said("mesh.rule"), "allow.orders/callers");
+    assert_eq!(server.said("url.path"), "/items/17");
+    assert!(caller.took_ns() >= server.took_ns(), "{caller:?} {server:?}");
+    assert_eq!(caller.span.status, None);
 
     world.deny("orders");
     client.ask(&request).await.unwrap();
     let (server, caller) = (span(&mut world.n2).await, span(&mut world.n1).await);
-    assert_eq!((said(&server, "mesh.flags"), said(&caller, "error.type")), ("denied", "403"));
-    assert!(server.error.is_none(), "its callee is not to blame: {server:?}");
+    assert_eq!([server.said("mesh.flags"), caller.said("error.type")], ["denied", "403"]);
+    assert!(server.span.status.is_none(), "its callee is not to blame: {server:?}");
     world.stop().await;
 }
 

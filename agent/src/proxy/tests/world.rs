@@ -25,7 +25,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::super::*;
-use crate::trace::{Packed, Span};
+use crate::trace::{Read, Span};
 
 /// A port that was free a moment ago, on a loopback address that no other test takes one on.
 pub(super) async fn free_port() -> SocketAddr {
@@ -47,7 +47,7 @@ pub(super) struct Agent {
     pub(super) shutdown: CancellationToken,
     pub(super) registry: Registry,
     /// What it recorded.
-    pub(super) spans: mpsc::Receiver<Packed>,
+    pub(super) spans: mpsc::Receiver<Span>,
 }
 
 /// What worlds differ in.
@@ -164,9 +164,9 @@ pub(super) async fn listening(port: SocketAddr) -> TcpStream {
 }
 
 /// The next hop that `agent` recorded.
-pub(super) async fn span(agent: &mut Agent) -> Span {
+pub(super) async fn span(agent: &mut Agent) -> Read {
     let span = tokio::time::timeout(Duration::from_secs(5), agent.spans.recv()).await;
-    span.expect("a span in time").unwrap().span
+    Read::of(&span.expect("a span in time").unwrap())
 }
 
 /// Puts a changed snapshot in force at `agent`.
