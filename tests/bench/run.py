@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Mesh-path benchmark: load generator -> outbound proxy -> mTLS -> inbound proxy -> backend, peers interleaved.
 See README.md. Python 3 standard library only. All traffic stays on 127.0.0.1 inside a network namespace made here."""
-import argparse, glob, json, os, re, shutil, signal, socket, statistics as st, subprocess as sp, sys, time
+import argparse, glob, json, os, re, select, shutil, signal, socket, statistics as st, subprocess as sp, sys, time
 from concurrent.futures import ThreadPoolExecutor
 
 ROOT = os.path.dirname(os.path.abspath(__file__))
@@ -68,7 +68,7 @@ def wait_port(port, secs=20):
     end = time.time() + secs
     while time.time() < end:
         try: socket.create_connection(("127.0.0.1", int(port)), 1).close(); return True
-        except OSError: time.sleep(0.05)
+        except OSError: time.sleep(0.002)
     return False
 
 def callgrind(pids, how):
@@ -139,8 +139,10 @@ class Peer:
         said, secs = os.path.join(self.dir, "said"), 300 if verb in ("prepare", "start") else 60
         with open(said, "w") as out, open(said + ".err", "w") as err:
             p = sp.Popen(["bash", self.script, verb, *more], env=self.env, stdin=sp.DEVNULL, stdout=out, stderr=err, start_new_session=True)
-            try: code = p.wait(secs)
-            except sp.TimeoutExpired:
+            # p.wait() with a deadline sleeps for up to 50 ms, which would count as part of a start
+            with open(os.pidfd_open(p.pid), "rb") as ended: is_ended = select.select([ended], [], [], secs)[0]
+            if is_ended: code = p.wait()
+            else:
                 os.killpg(p.pid, signal.SIGKILL); p.wait(); code = f"no end within {secs} s"
         answer, why = open(said).read().strip(), open(said + ".err").read().strip()
         if code and verb == "prepare" or isinstance(code, str):
@@ -150,14 +152,15 @@ class Peer:
     def start(self):
         if not self.prepared:
             t = time.time(); self.call("prepare"); self.prepared, self.t_prepare = True, time.time() - t
+        self.ports, ib = {k: self.call(k + "_port") for k in ("http", "h2", "tcp")}, self.call("inbound_port")
         t = time.time(); self.up = True; self.call("start")
-        self.ports = {k: self.call(k + "_port") for k in ("http", "h2", "tcp")}
         for k, p in self.ports.items():
             if p and not wait_port(p, self.a.start_timeout): print(f"!! {self.name}: {k} port {p} did not open", file=sys.stderr); self.ports[k] = ""
-        ib = self.call("inbound_port")
         if ib: wait_port(ib, self.a.start_timeout)
         self.t_start = time.time() - t
-        self.pids = self.call("pids").split()
+        # some listen before they fork their workers
+        self.pids = None
+        while self.pids != (pids := self.call("pids").split()): self.pids = pids; time.sleep(0.1)
         return self
     def stop(self):
         if self.up: self.up = False; self.call("stop")
@@ -399,6 +402,7 @@ def main():
     ap.add_argument("--keep-awake", type=int, default=1, help="1: during latency runs a SCHED_IDLE spinner per core keeps the virtual cores from halting (a halted vCPU costs 30-60 us per wake-up)")
     ap.add_argument("--anew", type=int, default=0, help="start the proxies anew every so many rounds: a process is a few percent faster or slower for its life, by where its memory lies")
     ap.add_argument("--together", action="store_true", help="in tests of throughput load all proxies at once: they share the core, and whatever the machine does befalls them alike")
+    ap.add_argument("--starts", type=int, default=1, help="how often each round of the phase mem starts the proxies, for the median of how long that takes")
     ap.add_argument("--sizes", default="10,1000")
     ap.add_argument("--out", default="")
     ap.add_argument("--start-timeout", type=float, default=60)
@@ -469,6 +473,9 @@ def main():
                             m["c1000_http"] = idle_mem(a, live[0], "http")
                             live[0].stop(); live[0].start(); time.sleep(2.5)
                             m["c1000_tcp"] = idle_mem(a, live[0], "tcp")
+                            for p in live:
+                                more = [(p.stop(), p.start().t_start)[1] for _ in range(a.starts - 1)]
+                                m[f"start_s{p.services}"] = st.median([m[f"start_s{p.services}"], *more])
                             rec(**m)
                         print(f"[mem/size {rnd}] {n} idle {m.get('idle_pss', 0):.1f} MiB, 1000 svc {m.get('svc1000_pss') or 0:.1f}, 1000 http conns {((m.get('c1000_http') or {}).get('pss') or 0):.1f}, tcp {((m.get('c1000_tcp') or {}).get('pss') or 0):.1f}", flush=True)
                     except Exception as e: print("!!", n, repr(e), file=sys.stderr)

@@ -39,8 +39,6 @@ const WRITERS: &str = "writers";
 const CONNECTIONS: usize = 16;
 /// Bytes of a value.
 const VALUE_BYTES: usize = 256;
-/// How long one writes before the next has its turn: a machine drifts by a fifth within seconds.
-const SLICE: Duration = Duration::from_millis(250);
 
 /// How much is measured.
 #[derive(Clone, Debug)]
@@ -49,6 +47,8 @@ pub struct Options {
     pub rounds: usize,
     /// How long each measurement takes.
     pub time: Duration,
+    /// How long one writes before the next has its turn: a machine drifts by a fifth within seconds.
+    pub turn: Duration,
     /// Clients that write at a time.
     pub clients: Vec<usize>,
 }
@@ -61,6 +61,7 @@ impl Options {
     pub fn from_args(args: &mut Args) -> Result<Self, String> {
         let rounds = args.number("rounds", 5)?;
         let seconds = args.number("seconds", 4)?;
+        let turn_ms = args.number("turn-ms", 500)?;
         let clients = args.text("clients", "1,16,64,256");
         let number = |text: &str| text.parse().ok().filter(|found| (1..=1_000).contains(found));
         let clients: Option<Vec<usize>> = clients.split(',').map(number).collect();
@@ -68,7 +69,11 @@ impl Options {
         if !(1..=100).contains(&rounds) || !(1..=600).contains(&seconds) {
             return Err("--rounds are 1 to 100, --seconds 1 to 600".to_owned());
         }
-        Ok(Self { rounds, time: Duration::from_secs(seconds), clients })
+        if !(100..=seconds * 1000).contains(&turn_ms) {
+            return Err("--turn-ms is from 100 to as long as --seconds".to_owned());
+        }
+        let (time, turn) = (Duration::from_secs(seconds), Duration::from_millis(turn_ms));
+        Ok(Self { rounds, time, turn, clients })
     }
 }
 
@@ -93,6 +98,7 @@ pub fn run(options: &Options) -> Outcome {
     mesh.wait_same_state();
     let parameters = json!({
         "rounds": options.rounds, "seconds": options.time.as_secs(), "clients": options.clients,
+        "turn_ms": options.turn.as_millis(),
         "servers": SERVERS.len(), "connections": CONNECTIONS, "value_bytes": VALUE_BYTES,
         "etcd": etcd.version(),
     });
@@ -127,10 +133,10 @@ async fn all(options: &Options, leaders: &Leaders, tokens: &[String]) -> Vec<Rou
     for number in 1..=options.rounds {
         for &clients in &options.clients {
             let [mut first, mut own, mut second] = <[Taken; 3]>::default();
-            for _ in 0..options.time.as_millis() / SLICE.as_millis() {
-                first.measure(&etcd, clients, SLICE).await;
-                own.measure(&ours, clients, SLICE).await;
-                second.measure(&etcd, clients, SLICE).await;
+            for _ in 0..options.time.as_millis() / options.turn.as_millis() {
+                first.measure(&etcd, clients, options.turn).await;
+                own.measure(&ours, clients, options.turn).await;
+                second.measure(&etcd, clients, options.turn).await;
             }
             let [first, own, second] = [first, own, second].map(Taken::figures);
             println!("round {number}, {clients} clients: etcd {first}, ours {own}, etcd {second}");

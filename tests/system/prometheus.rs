@@ -318,12 +318,12 @@ impl Watched {
         }
     }
 
-    /// Has all servers issue certificates from now on that last for half a minute.
-    fn issues_for_half_a_minute(&mut self) {
+    /// Has all servers issue certificates from now on that last for `life`.
+    fn issues_for(&mut self, life: Duration) {
         for name in SERVERS {
             let config = self.mesh.server(name).config();
             let mut config = fs::OpenOptions::new().append(true).open(config).unwrap();
-            writeln!(config, "\nleaf_ttl = \"30s\"").unwrap();
+            writeln!(config, "\nleaf_ttl = \"{}s\"", life.as_secs()).unwrap();
             self.mesh.server_mut(name).kill();
             self.mesh.start_server(name);
         }
@@ -341,11 +341,17 @@ impl Watched {
         back.signal(Signal::STOP);
         self.fires("an agent hangs", &["MeshAgentDown"]);
         back.signal(Signal::CONT);
-        self.issues_for_half_a_minute();
+        // Its last quarter is to outlast the alert's wait: once it has ended, nobody can scrape the agent.
+        let life = Duration::from_secs(if in_full() { 22 * 60 } else { 30 });
+        self.issues_for(life);
         self.mesh.add_agent("late", "late", "[instance.late]\nservice = \"late\"\nport = 8080\n");
         self.mesh.net.part(&["late"], &SERVERS);
-        let late = ["MeshAgentCertificateEnds", "MeshAgentStale"];
-        self.fires("an agent cannot renew its certificate", &late);
+        self.fires("an agent is cut off", &["MeshAgentStale"]);
+        eventually("its certificate is late", life + SOON, || {
+            let late = "0 < mesh_agent_certificate_late_timestamp_seconds{node=\"late\"} < time()";
+            self.ask(late).pop()
+        });
+        self.fires("it cannot renew its certificate", &["MeshAgentCertificateEnds"]);
         self.mesh.net.heal();
         // those of servers last for a day, whatever they issue
         let text = fs::read_to_string(&self.rules).unwrap();
