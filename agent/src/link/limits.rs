@@ -142,8 +142,9 @@ pub(super) const GIVEN_LEAST: usize = 4 << 10;
 /// Parts written at once.
 pub(super) const SLICES_MAX: usize = 40;
 
-/// A buffer for writing of as many bytes is kept while the link is busy; smaller ones cost little.
-pub(super) const KEPT_LEAST: usize = 16 << 10;
+/// A buffer for writing of as many bytes is kept while the link is busy: one that grew anew for each
+/// write would wander through cold memory. Smaller ones are those of pings.
+pub(super) const KEPT_LEAST: usize = 128;
 
 /// Bytes taken from the transport in one turn of the event loop, give or take one record.
 pub(super) const READ_PER_TURN: usize = 1 << 20;

@@ -105,7 +105,7 @@ impl Slices {
         Some(part)
     }
 
-    /// Gives memory back that is soon made anew; a large buffer stays until the link rests.
+    /// Gives memory back that is soon made anew; another buffer stays until the link rests.
     pub fn settle(&mut self) {
         if self.tail.capacity() < KEPT_LEAST {
             *self = Self::default();
@@ -149,8 +149,17 @@ mod tests {
                 out.advance(len);
             }
             assert_eq!(written, whole, "by {step}");
+        }
+    }
+
+    #[test]
+    fn the_buffer_of_a_call_stays_and_that_of_a_ping_does_not() {
+        for (len, stays) in [(20, false), (200, true)] {
+            let mut out = Slices::default();
+            out.buffer().extend_from_slice(&vec![0; len]);
+            out.advance(len);
             out.settle();
-            assert_eq!(out.held(), 0);
+            assert_eq!(out.held() > 0, stays, "{len}");
         }
     }
 

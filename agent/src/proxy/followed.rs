@@ -27,9 +27,6 @@ use crate::message::{Fields, Part, Response};
 use crate::trace::{Context, Extent, Retried, Span, SpanId, text};
 
 /// A call whose answer begins, as its side knows it. Texts are made of it only if somebody is told.
-///
-/// Short ones lie in place. Small pieces of memory that some calls hold for longer than others would shuffle
-/// those that all calls take in turn, and the processor could no longer fetch them ahead.
 #[derive(Debug)]
 pub(super) struct Hop {
     pub(super) side: Side,

@@ -1,7 +1,6 @@
 //! [`Span`]: one hop of a call, as it is recorded: OTLP's message `Span`, written field by field.
 //!
-//! It is one piece of memory from the start. The sixty small ones of a message that is built first
-//! would scatter what a worker's allocator keeps at hand, and every call would pay for it.
+//! It is one piece of memory from the start. A message that is built first takes sixty.
 
 use std::time::Duration;
 
