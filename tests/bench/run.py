@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Mesh-path benchmark: load generator -> outbound proxy -> mTLS -> inbound proxy -> backend, peers interleaved.
 See README.md. Python 3 standard library only. All traffic stays on 127.0.0.1 inside a network namespace made here."""
-import argparse, glob, json, os, re, select, shutil, signal, socket, statistics as st, subprocess as sp, sys, time
+import argparse, glob, json, os, re, select, shutil, signal, socket, statistics as st, subprocess as sp, sys, time, urllib.request
 from concurrent.futures import ThreadPoolExecutor
 
 ROOT = os.path.dirname(os.path.abspath(__file__))
@@ -70,6 +70,17 @@ def wait_port(port, secs=20):
         try: socket.create_connection(("127.0.0.1", int(port)), 1).close(); return True
         except OSError: time.sleep(0.002)
     return False
+
+def wait_certificates(port, services, secs):
+    """an agent may listen before it has read them, and serves nobody until then"""
+    end = time.time() + secs
+    while time.time() < end:
+        try:
+            with urllib.request.urlopen(f"http://127.0.0.1:{port}/status", timeout=secs) as answer:
+                if len(json.load(answer)["leaves"]) > services: return
+        except OSError: pass
+        time.sleep(0.005)
+    sys.exit(f"the agent at port {port} has not the certificates of {services} services within {secs} s")
 
 def callgrind(pids, how):
     """tells callgrind in these processes to do `how`; one that does not answer ends the run"""
@@ -153,10 +164,12 @@ class Peer:
         if not self.prepared:
             t = time.time(); self.call("prepare"); self.prepared, self.t_prepare = True, time.time() - t
         self.ports, ib = {k: self.call(k + "_port") for k in ("http", "h2", "tcp")}, self.call("inbound_port")
+        admin = self.call("admin_port")
         t = time.time(); self.up = True; self.call("start")
         for k, p in self.ports.items():
             if p and not wait_port(p, self.a.start_timeout): print(f"!! {self.name}: {k} port {p} did not open", file=sys.stderr); self.ports[k] = ""
         if ib: wait_port(ib, self.a.start_timeout)
+        if admin: wait_certificates(admin, self.services, self.a.start_timeout)
         self.t_start = time.time() - t
         # some listen before they fork their workers
         self.pids = None

@@ -225,6 +225,7 @@ start() {
   start_beside
   start_agents
 }
+admin_port() { is_outside || P 10; }
 after_stop() { stop_control; stop_beside; }
 version() { "$MESH_BIN/mesh-agent" --version; }
 main "$@"
