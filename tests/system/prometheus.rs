@@ -351,7 +351,9 @@ impl Watched {
             let late = "0 < mesh_agent_certificate_late_timestamp_seconds{node=\"late\"} < time()";
             self.ask(late).pop()
         });
-        self.fires("it cannot renew its certificate", &["MeshAgentCertificateEnds"]);
+        // both: at first others may have been stale too, for the servers had restarted
+        let late = ["MeshAgentCertificateEnds", "MeshAgentStale"];
+        self.fires("it cannot renew its certificate", &late);
         self.mesh.net.heal();
         // those of servers last for a day, whatever they issue
         let text = fs::read_to_string(&self.rules).unwrap();
