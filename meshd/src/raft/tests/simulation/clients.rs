@@ -36,7 +36,7 @@ impl Clients {
                 0 => self.number(&server).await,
                 1 => self.write(&server, key, None).await,
                 _ => {
-                    let Some((from, version)) = self.read(&server, key).await else { continue };
+                    let Ok((from, version)) = self.read(&server, key).await else { continue };
                     let Some(server) = lab.any(&mut rng) else { continue };
                     self.write(&server, key, Some((from, version))).await;
                 }
@@ -45,18 +45,19 @@ impl Clients {
     }
 
     /// What the register holds, and the version of the policy that it is from.
-    async fn read(&self, (node, host): &Server, key: usize) -> Option<(Value, u64)> {
+    async fn read(&self, (node, host): &Server, key: usize) -> Result<(Value, u64), String> {
         let asked = self.record.ask(key, Ask::Read);
         let read = host.run(async {
-            node.linearizable(PATIENCE / 2).await.ok()?;
+            node.linearizable(PATIENCE / 2).await.map_err(|error| error.to_string())?;
             let state = node.state();
             let file = state.policy.files.get(&file(key));
             let text = file.map(|one| one.file.text.trim_start_matches("# "));
             let value = text.map(|text| text.lines().next().unwrap().parse().unwrap());
-            Some((value, state.policy.version))
+            Ok((value, state.policy.version))
         });
-        let read = timeout(PATIENCE, read).await.ok().flatten();
-        self.record.answer(asked, read.map_or(Told::Nothing, |(value, _)| Told::Holds(value)));
+        let read = timeout(PATIENCE, read).await.unwrap_or_else(|_| Err("silence".to_owned()));
+        let told = read.as_ref().map_or(Told::Nothing, |(value, _)| Told::Holds(*value));
+        self.record.answer(asked, told);
         read
     }
 
@@ -92,7 +93,7 @@ impl Clients {
     pub(super) async fn read_all(&self, server: &Server) -> Result<(), String> {
         for key in 0..REGISTERS as usize {
             let read = self.read(server, key).await;
-            read.ok_or_else(|| format!("{} answers no read in the end", server.0.name()))?;
+            read.map_err(|why| format!("{} answers no read in the end: {why}", server.0.name()))?;
         }
         Ok(())
     }

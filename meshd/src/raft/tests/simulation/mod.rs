@@ -34,7 +34,7 @@ pub(crate) use self::runtime::Host;
 )]
 pub use self::runtime::Runtime;
 
-use tokio::time::sleep;
+use tokio::time::{sleep, sleep_until};
 
 use self::clients::Clients;
 use self::ledger::Ledger;
@@ -182,9 +182,15 @@ struct Run {
     behind: usize,
 }
 
+/// How long a fault is felt after it was mended: a message that was lost is waited for until its
+/// deadline, and the next one goes after openraft's pause of 200 ms.
+fn aftermath(options: &Options) -> Duration {
+    options.timing.append_deadline() + Duration::from_millis(200)
+}
+
 /// Has a cluster live through the faults of `seed`.
 async fn live(seed: u64, servers: u64, options: Options, lab: Arc<Lab>) -> Result<Run, String> {
-    let mut world = World::simulated(servers, options, Arc::clone(&lab)).await;
+    let mut world = World::simulated(servers, options.clone(), Arc::clone(&lab)).await;
     lab.note("all run".to_owned());
     let (clients, stop) = (Arc::<Clients>::default(), Arc::<AtomicBool>::default());
     let mut tasks = tokio::task::JoinSet::new();
@@ -200,11 +206,13 @@ async fn live(seed: u64, servers: u64, options: Options, lab: Arc<Lab>) -> Resul
     let watch = tokio::spawn(async move { watched.watch().await });
     faults::storm(&mut world, &mut Rng(seed), STORM).await;
     lab.note("all is mended".to_owned());
+    let settled = Instant::now() + aftermath(&options);
     world.leader().await;
     watch.abort();
     stop.store(true, Ordering::Relaxed);
     tasks.join_all().await;
     let agent = agent.await.unwrap();
+    sleep_until(settled).await;
     world.converge().await;
     for id in world.nodes.keys() {
         clients.read_all(&lab.server(*id).unwrap()).await?;
@@ -293,4 +301,27 @@ fn the_simulation_finds_a_leader_that_leads_on_without_what_it_sent() {
     let mut seeds = asked().unwrap_or(10..=200);
     let found = seeds.find_map(|seed| simulate(seed, 3, &options).err());
     println!("{}", found.expect("it was not found"));
+}
+
+/// Found by seed 3 of five servers, whose last reads were asked for too early.
+#[test]
+fn a_follower_whose_entries_were_lost_reads_nothing_old_and_is_sent_them_again() {
+    jumping(1).block_on(async {
+        let lab = Lab::new(1);
+        let world = World::simulated(3, options(), Arc::clone(&lab)).await;
+        let (leader, follower) = (world.leader().await, world.follower().await);
+        world.converge().await;
+        lab.net.cut(&[(leader, follower)], true);
+        world.nodes[&leader].propose(admin(), numbered(1)).await.unwrap();
+        sleep(Duration::from_millis(50)).await;
+        lab.net.mend();
+        let settled = Instant::now() + aftermath(&options());
+        let (node, host) = lab.server(follower).unwrap();
+        let read = || host.run(node.linearizable(Duration::from_millis(500)));
+        let early = read().await;
+        assert!(matches!(early, Err(ReadError::Behind(_))), "{early:?}");
+        sleep_until(settled).await;
+        read().await.unwrap();
+        assert!(holds(&node, 1));
+    });
 }
