@@ -20,7 +20,7 @@ use crate::limits::events::{
     EVENTS_MAX, LEADER_LOOK, REFUSED_EVERY_MS, REFUSED_MAX, TAP_DENIAL_EVERY_MS, TAP_DENIALS_MAX,
     TEXT_BYTES_MAX,
 };
-use crate::server::Server;
+use crate::server::{Server, next_change};
 
 /// The last events.
 #[derive(Debug)]
@@ -187,7 +187,7 @@ pub(crate) async fn run(server: Arc<Server>, mut stop: Stop) -> Result<(), Infal
         // All branches are cancel safe.
         tokio::select! {
             () = stop.requested() => return Ok(()),
-            changed = changed.changed() => if changed.is_err() {
+            changed = next_change(&mut changed) => if changed.is_err() {
                 return Ok(());
             },
             () = tokio::time::sleep(LEADER_LOOK) => {}

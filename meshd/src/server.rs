@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use mesh_core::identity::SpiffeId;
 use mesh_core::name::ServerName;
+use mesh_core::revision::Revision;
 use mesh_core::rotation::{CaLife, Scope};
 use mesh_core::state::{Mesh, MeshState};
 use mesh_core::trust::CertDer;
@@ -15,6 +16,7 @@ use mesh_net::tasks::Stop;
 use mesh_net::tls::{Svid, SvidSource, TrustStore};
 use prometheus_client::registry::Registry;
 use tokio::sync::Semaphore;
+use tokio::sync::watch::{self, error::RecvError};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -27,7 +29,7 @@ use crate::disk::Disk;
 use crate::events::Events;
 use crate::flows::Flows;
 use crate::lease::{Agents, Balance, Rules};
-use crate::limits::server::LOOK_EVERY;
+use crate::limits::server::{CHANGES_APART, LOOK_EVERY};
 use crate::metrics::Metrics;
 use crate::raft::Node;
 use crate::shares::Shares;
@@ -173,6 +175,13 @@ pub(crate) fn former_roots(state: &MeshState) -> Vec<CertDer> {
     before.into_iter().chain(former).cloned().collect()
 }
 
+/// The next change of the state, for who need not see each of a thousand a second: to be woken for each
+/// is at the cost of the writes. An error if the server is stopping. Cancel safe.
+pub(crate) async fn next_change(changed: &mut watch::Receiver<Revision>) -> Result<(), RecvError> {
+    tokio::time::sleep(CHANGES_APART).await;
+    changed.changed().await
+}
+
 /// Puts each new bundle and deny list in force here, and keeps the roots on disk; until `stop`.
 pub(crate) async fn follow_trust(
     server: Arc<Server>, disk: Disk, mut stop: Stop,
@@ -199,7 +208,7 @@ pub(crate) async fn follow_trust(
         // Both branches are cancel safe.
         tokio::select! {
             () = stop.requested() => return Ok(()),
-            changed = changed.changed() => if changed.is_err() {
+            changed = next_change(&mut changed) => if changed.is_err() {
                 return Ok(());
             }
         }
@@ -220,7 +229,12 @@ pub(crate) async fn renew_own(
         }
         // Where it failed, the same CA would fail again at once.
         let known = CaMark::of(&state);
-        let ca_changed = changed.wait_for(|_| !known.is_of(&server.node.state()));
+        let ca_changed = async {
+            while known.is_of(&server.node.state()) {
+                next_change(&mut changed).await?;
+            }
+            Ok::<_, RecvError>(())
+        };
         // All branches are cancel safe.
         tokio::select! {
             () = stop.requested() => return Ok(()),

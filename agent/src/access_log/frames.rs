@@ -106,6 +106,14 @@ impl Frames {
         self.text.as_bytes().get(self.written..).unwrap_or_default()
     }
 
+    /// The same up to the end of the frame with which that comes to `bytes`: no line is cut, for
+    /// another process may append to the file too.
+    pub(super) fn piece(&self, bytes: usize) -> &[u8] {
+        let last = self.ends.partition_point(|end| *end < self.written + bytes);
+        let end = self.ends.get(last).copied().unwrap_or(self.text.len());
+        self.text.as_bytes().get(self.written..end).unwrap_or_default()
+    }
+
     /// The same of the first frame that is not written whole.
     pub(super) fn next(&self) -> &[u8] {
         let end = self.ends.get(self.passed());

@@ -16,6 +16,12 @@ pub(super) const QUEUE_BYTES_MAX: usize = 4 << 20;
 pub(super) const KEPT_BYTES_MAX: usize = 2 << 20;
 /// Bytes of lines that are moved into the queue together.
 pub(super) const FRESH_BYTES_MAX: usize = 4 << 10;
+/// A file gets lines in pieces of about this size ...
+pub(super) const PIECE_BYTES: usize = 8 << 10;
+/// ... unless they are more than this, as of 7,000 calls a second ...
+pub(super) const PIECES_BYTES_MAX: usize = 512 << 10;
+/// ... and for so long.
+pub(super) const PIECES_WITHIN: Duration = Duration::from_millis(25);
 /// Bytes at the end of a file that are left in the kernel's cache.
 pub(super) const CACHED_BYTES: u64 = 2 << 20;
 /// Records that a collector gets at once.

@@ -6,6 +6,8 @@ use std::mem;
 use std::num::NonZeroU64;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::PathBuf;
+use std::thread;
+use std::time::Instant;
 
 use rustix::fs::{Advice, OFlags, fadvise};
 use tokio::io::AsyncWriteExt;
@@ -14,7 +16,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::frames::Frames;
-use super::limits::{CACHED_BYTES, SEND_WITHIN};
+use super::limits::{CACHED_BYTES, PIECE_BYTES, PIECES_BYTES_MAX, PIECES_WITHIN, SEND_WITHIN};
 
 /// Where lines go, open or not.
 #[derive(Debug)]
@@ -146,8 +148,15 @@ impl LogFile {
             self.open = Some(file);
         }
         let Some(file) = &mut self.open else { return Ok(()) };
+        // Calls that share the core pass between the pieces. Who has much to write, or has waited for
+        // them too long, writes the rest at once: lines would be lost otherwise.
+        let (began, is_little) = (Instant::now(), frames.rest().len() <= PIECES_BYTES_MAX);
         while !frames.is_done() {
-            match file.write(frames.rest()) {
+            let gives_way = is_little && began.elapsed() < PIECES_WITHIN;
+            if gives_way {
+                thread::yield_now();
+            }
+            match file.write(if gives_way { frames.piece(PIECE_BYTES) } else { frames.rest() }) {
                 Ok(written) => frames.advance(written),
                 Err(why) if why.kind() == ErrorKind::Interrupted => {}
                 Err(why) => {
@@ -211,9 +220,31 @@ const MODE: u32 = 0o640;
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+    use mesh_core::time::UnixMillis;
     use rustix::fs::{CWD, Mode, mkfifoat};
 
+    use super::super::entry::{Batch, Keeps};
+    use super::super::format::Format;
+    use super::super::frames::{Framer, Wrap};
+    use super::super::testing::seen;
     use super::*;
+
+    #[test]
+    fn lines_are_written_in_pieces_that_end_with_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
+        let mut batch = Batch::default();
+        (0..1_000).for_each(|at| batch.push(UnixMillis(at), &seen("/"), Keeps::Line));
+        batch.settle();
+        let framer = Framer { format: Format::Json, wrap: Wrap::Line, node: "n".parse().unwrap() };
+        let mut frames = framer.frames(&mut batch);
+        let (all, line) = (frames.rest().to_vec(), frames.next().len());
+        let piece = frames.piece(PIECE_BYTES);
+        assert!((PIECE_BYTES..PIECE_BYTES + line).contains(&piece.len()) && piece.ends_with(b"\n"));
+        assert_eq!(frames.piece(all.len() + 1), all);
+        LogFile::new(path.clone()).write(&mut frames).unwrap();
+        assert_eq!(fs::read(path).unwrap(), all);
+    }
 
     #[tokio::test]
     async fn a_pipe_is_not_given_as_much_at_once_as_a_file() {

@@ -157,10 +157,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let done = move |outcome: Result<(), WalError>| {
             callback.io_completed(outcome.map_err(io::Error::from));
         };
+        let has_company = entries.len() > 1 || self.wal.is_busy();
         self.wal.append(entries, Box::new(done))?;
         // Each caller wakes openraft's task, which would run next and append for that one alone. So
-        // those that are ready come together, for one sync.
-        tokio::task::yield_now().await;
+        // those that are ready come together, for one sync. One that is alone would only wait.
+        if has_company {
+            tokio::task::yield_now().await;
+        }
         Ok(())
     }
 

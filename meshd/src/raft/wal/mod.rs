@@ -215,6 +215,11 @@ impl Wal {
         Ok(())
     }
 
+    /// Whether something is being written, or about to be.
+    pub fn is_busy(&self) -> bool {
+        self.shared().lock().is_ok_and(|state| state.is_busy())
+    }
+
     /// Removes the entries above `last`, or all if it is none.
     ///
     /// # Errors

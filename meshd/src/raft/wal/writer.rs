@@ -46,8 +46,20 @@ pub(super) struct State {
     /// When the oldest commit index in `pending` must be written, if nothing urgent came before.
     due: Option<Instant>,
     urgent: usize,
+    writer: Writer,
     closed: bool,
     failed: Option<WalError>,
+}
+
+/// What the writer does. To wake it costs as much as a write does, so nobody does without need.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Writer {
+    /// It looks at the queue when it is done.
+    Works,
+    /// It looks at the queue within [`Options::commit_delay`].
+    Lingers,
+    /// It looks at the queue when it is woken.
+    Sleeps,
 }
 
 impl Shared {
@@ -57,6 +69,7 @@ impl Shared {
             pending: VecDeque::new(),
             due: None,
             urgent: 0,
+            writer: Writer::Works,
             closed: false,
             failed: None,
         };
@@ -88,8 +101,11 @@ impl Shared {
         }
         // Before the writer can see them, or it would subtract first.
         self.queued.send_modify(|queued| *queued += bytes);
+        let wakes = state.needs_waking();
         drop(state);
-        self.work.notify_one();
+        if wakes {
+            self.work.notify_one();
+        }
     }
 
     /// Lets the writer end once the queue is empty.
@@ -106,20 +122,24 @@ impl Shared {
     /// The next batch, at most `batch_bytes` unless one record is larger; none once closed and empty.
     fn take(&self) -> Option<Vec<Op>> {
         let mut state = self.state();
+        // entries are followed by their commit, which then finds the writer's clock set
+        let mut linger = Some(self.options.commit_delay);
         loop {
             let now = Instant::now();
             if state.is_ready(now) {
+                state.writer = Writer::Works;
                 return Some(state.drain(self.options.batch_bytes));
             }
             if state.closed {
                 return None;
             }
-            state = match state.due {
-                Some(due) => {
-                    let wait = self.work.wait_timeout(state, due.saturating_duration_since(now));
-                    wait.unwrap_or_else(PoisonError::into_inner).0
-                }
-                None => self.work.wait(state).unwrap_or_else(PoisonError::into_inner),
+            let due = state.due.map(|due| due.saturating_duration_since(now));
+            state = if let Some(time) = due.or(linger.take()) {
+                state.writer = Writer::Lingers;
+                self.work.wait_timeout(state, time).unwrap_or_else(PoisonError::into_inner).0
+            } else {
+                state.writer = Writer::Sleeps;
+                self.work.wait(state).unwrap_or_else(PoisonError::into_inner)
             };
         }
     }
@@ -172,6 +192,19 @@ impl State {
             self.due.get_or_insert_with(|| Instant::now() + options.commit_delay);
         }
         self.pending.push_back(op);
+    }
+
+    /// Whether something is being written, or about to be.
+    pub(super) fn is_busy(&self) -> bool {
+        self.writer == Writer::Works || self.urgent > 0
+    }
+
+    fn needs_waking(&self) -> bool {
+        match self.writer {
+            Writer::Works => false,
+            Writer::Lingers => self.urgent > 0,
+            Writer::Sleeps => true,
+        }
     }
 
     fn is_ready(&self, now: Instant) -> bool {

@@ -63,6 +63,44 @@ fn one_sync_serves_all_that_wait() {
 }
 
 #[test]
+fn a_writer_that_lingers_is_woken_for_entries() {
+    let slow = Options { commit_delay: Duration::from_secs(3_600), ..small() };
+    let wal = open(&Sim::default(), slow).unwrap();
+    for index in 1..=3 {
+        until_idle(&wal);
+        let (done, rx) = answer();
+        wal.append(vec![(index, body("entry"))], done).unwrap();
+        rx.recv_timeout(DEADLINE).unwrap().unwrap();
+        wal.save_committed(Some(mark(index))).unwrap();
+    }
+}
+
+#[test]
+fn a_commit_index_is_written_whether_the_writer_lingers_or_sleeps() {
+    let (sim, commit_delay) = (Sim::default(), Duration::from_millis(30));
+    let wal = open(&sim, Options { commit_delay, ..small() }).unwrap();
+    for (index, pause) in [(1, commit_delay * 4), (2, Duration::ZERO)] {
+        until_idle(&wal);
+        std::thread::sleep(pause);
+        let before = sim.syncs();
+        wal.save_committed(Some(mark(index))).unwrap();
+        until("it is written", || sim.syncs() > before);
+    }
+}
+
+fn until_idle(wal: &Wal) {
+    until("the writer waits", || !wal.is_busy());
+}
+
+fn until(what: &str, holds: impl Fn() -> bool) {
+    let began = std::time::Instant::now();
+    while !holds() {
+        assert!(began.elapsed() < DEADLINE, "not within {DEADLINE:?}: {what}");
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+#[test]
 fn a_commit_index_alone_is_written_after_its_delay_and_on_close() {
     let sim = Sim::default();
     let slow = Options { commit_delay: Duration::from_secs(3_600), ..small() };
