@@ -88,7 +88,7 @@ pub(crate) mod run {
 pub(crate) mod server {
     use std::time::Duration;
 
-    /// While writes follow each other closely, trust and events are brought up to date this often.
+    /// While writes follow each other closely, what is not urgent looks at the state this often.
     pub(crate) const CHANGES_APART: Duration = Duration::from_millis(10);
     /// How often this server looks at its certificate's age.
     pub(crate) const LOOK_EVERY: Duration = Duration::from_secs(30);

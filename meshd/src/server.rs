@@ -175,8 +175,8 @@ pub(crate) fn former_roots(state: &MeshState) -> Vec<CertDer> {
     before.into_iter().chain(former).cloned().collect()
 }
 
-/// The next change of the state, for who need not see each of a thousand a second: to be woken for each
-/// is at the cost of the writes. An error if the server is stopping. Cancel safe.
+/// The next change of the state, for who need not see each of a thousand a second: to be woken
+/// for each is at the cost of the writes. An error if the server is stopping. Cancel safe.
 pub(crate) async fn next_change(changed: &mut watch::Receiver<Revision>) -> Result<(), RecvError> {
     tokio::time::sleep(CHANGES_APART).await;
     changed.changed().await
@@ -186,10 +186,11 @@ pub(crate) async fn next_change(changed: &mut watch::Receiver<Revision>) -> Resu
 pub(crate) async fn follow_trust(
     server: Arc<Server>, disk: Disk, mut stop: Stop,
 ) -> Result<(), Infallible> {
-    let mut changed = server.node.changed();
+    let (mut changed, mut urgent) = (server.node.changed(), server.node.trust_changed());
     let mut known = None;
     loop {
         changed.borrow_and_update();
+        urgent.borrow_and_update();
         let state = server.node.state();
         let former = former_roots(&state);
         let servers: Vec<_> = state.servers.values().map(|record| record.key).collect();
@@ -205,9 +206,11 @@ pub(crate) async fn follow_trust(
             let (disk, roots) = (disk.clone(), pem::certificates(&bundle.roots));
             write(move || disk.write_roots(&roots)).await;
         }
-        // Both branches are cancel safe.
+        // All branches are cancel safe.
         tokio::select! {
             () = stop.requested() => return Ok(()),
+            // who is revoked is refused at once
+            Ok(()) = urgent.changed() => {}
             changed = next_change(&mut changed) => if changed.is_err() {
                 return Ok(());
             }

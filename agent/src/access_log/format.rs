@@ -89,7 +89,8 @@ fn write_number(of: Attribute, number: u64, line: &mut String) {
 }
 
 pub(super) fn put_number(line: &mut String, number: u64) {
-    line.push_str(itoa::Buffer::new().format(number));
+    // too few for a call of `memcpy`; the mask tells the compiler that each is one byte of UTF-8
+    itoa::Buffer::new().format(number).bytes().for_each(|digit| line.push((digit & 0x7f).into()));
 }
 
 /// Writing to a string does not fail.

@@ -20,7 +20,7 @@ pub(super) const FRESH_BYTES_MAX: usize = 4 << 10;
 pub(super) const PIECE_BYTES: usize = 8 << 10;
 /// ... unless they are more than this, as of 7,000 calls a second ...
 pub(super) const PIECES_BYTES_MAX: usize = 512 << 10;
-/// ... and for so long.
+/// ... or have taken longer than this.
 pub(super) const PIECES_WITHIN: Duration = Duration::from_millis(25);
 /// Bytes at the end of a file that are left in the kernel's cache.
 pub(super) const CACHED_BYTES: u64 = 2 << 20;

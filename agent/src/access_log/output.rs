@@ -148,11 +148,12 @@ impl LogFile {
             self.open = Some(file);
         }
         let Some(file) = &mut self.open else { return Ok(()) };
-        // Calls that share the core pass between the pieces. Who has much to write, or has waited for
-        // them too long, writes the rest at once: lines would be lost otherwise.
-        let (began, is_little) = (Instant::now(), frames.rest().len() <= PIECES_BYTES_MAX);
+        // Calls that share the core pass between the pieces. Who has much to write, or has waited
+        // too long, writes the rest at once: lines would be lost otherwise.
+        let is_little = (PIECE_BYTES..=PIECES_BYTES_MAX).contains(&frames.rest().len());
+        let (began, in_pieces) = (Instant::now(), is_little && !self.is_pipe);
         while !frames.is_done() {
-            let gives_way = is_little && began.elapsed() < PIECES_WITHIN;
+            let gives_way = in_pieces && began.elapsed() < PIECES_WITHIN;
             if gives_way {
                 thread::yield_now();
             }

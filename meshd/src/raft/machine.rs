@@ -29,6 +29,7 @@ use super::types::{LogId, Membership, Request, SnapshotMeta, TypeConfig};
 pub(crate) struct Published {
     in_force: ArcSwap<InForce>,
     revision: watch::Sender<Revision>,
+    trust_modified: watch::Sender<Revision>,
     hashes: Mutex<Hashes>,
     halt: watch::Sender<Option<String>>,
     checkpoint_bytes: AtomicU64,
@@ -59,6 +60,10 @@ impl Published {
         self.revision.subscribe()
     }
 
+    pub(crate) fn trust_changed(&self) -> watch::Receiver<Revision> {
+        self.trust_modified.subscribe()
+    }
+
     /// Has the server end: it was given something that it must not go on with. The first reason
     /// counts.
     pub(crate) fn halt(&self, why: &(dyn std::error::Error + 'static)) {
@@ -87,9 +92,10 @@ impl Published {
     }
 
     fn publish(&self, in_force: InForce) {
-        let now = in_force.state.revision;
+        let (now, trust) = (in_force.state.revision, in_force.state.trust_modified);
         self.hashes().push(in_force.index, in_force.hash);
         self.in_force.store(Arc::new(in_force));
+        self.trust_modified.send_if_modified(|known| std::mem::replace(known, trust) != trust);
         self.revision.send_if_modified(|revision| std::mem::replace(revision, now) != now);
     }
 }
@@ -154,6 +160,7 @@ impl Machine {
         let published = Arc::new(Published {
             in_force: ArcSwap::from_pointee(in_force),
             revision: watch::Sender::new(state.revision),
+            trust_modified: watch::Sender::new(state.trust_modified),
             hashes: Mutex::new(hashes),
             halt: watch::Sender::new(None),
             checkpoint_bytes: AtomicU64::new(0),

@@ -202,6 +202,11 @@ impl Node {
         self.cluster.published.changed()
     }
 
+    /// The same of those that change the bundle or the deny list.
+    pub(crate) fn trust_changed(&self) -> watch::Receiver<Revision> {
+        self.cluster.published.trust_changed()
+    }
+
     /// Writes with a deadline of 10 s; see [`Node::propose_within`].
     ///
     /// # Errors

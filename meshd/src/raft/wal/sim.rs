@@ -117,6 +117,7 @@ impl Pace {
                 if !shared.settle(&mut disk, batch, written) {
                     break;
                 }
+                shared.rest();
             }
         });
     }

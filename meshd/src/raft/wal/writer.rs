@@ -134,7 +134,7 @@ impl Shared {
                 return None;
             }
             let due = state.due.map(|due| due.saturating_duration_since(now));
-            state = if let Some(time) = due.or(linger.take()) {
+            state = if let Some(time) = due.or_else(|| linger.take()) {
                 state.writer = Writer::Lingers;
                 self.work.wait_timeout(state, time).unwrap_or_else(PoisonError::into_inner).0
             } else {
@@ -166,7 +166,14 @@ impl Shared {
     #[cfg(test)]
     pub(super) fn take_now(&self) -> Vec<Op> {
         let mut state = self.state();
+        state.writer = Writer::Works;
         if state.pending.is_empty() { Vec::new() } else { state.drain(self.options.batch_bytes) }
+    }
+
+    /// Says that who called [`Self::take_now`] is done.
+    #[cfg(test)]
+    pub(super) fn rest(&self) {
+        self.state().writer = Writer::Sleeps;
     }
 
     /// Ends the log: nothing more gets in, then `batch` and all that is queued are answered in order.
