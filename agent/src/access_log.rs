@@ -25,7 +25,7 @@ pub use format::{Format, Part};
 pub use metrics::AccessMetrics;
 pub use settings::{Sink, Target};
 
-pub(crate) use entry::{Ended, Sizes, Tell, tell_parts};
+pub(crate) use entry::{Ended, Sizes, Tell};
 pub(crate) use settings::{KEYS, read};
 pub(crate) use writer::{Writer, run};
 

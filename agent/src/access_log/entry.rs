@@ -10,7 +10,7 @@ use mesh_core::attribute::{Attribute, Call, Value, caller, class, instance};
 use mesh_core::flow::{Verdict, Wire};
 use mesh_core::time::{Clock, UnixMillis};
 
-use super::format::{is_plain, put};
+use super::format::put;
 use super::json::{Json, cut};
 use super::limits::{FRESH_BYTES_MAX, KEPT_BYTES_MAX, QUEUE_BYTES_MAX, QUEUE_MAX};
 use crate::trace::TraceId;
@@ -44,37 +44,24 @@ pub(crate) struct Ended<'a> {
 
 /// What stands in the line of nearly each call: to be shown takes several times as long.
 pub(crate) trait Tell: fmt::Display {
-    /// Appends what is shown; says whether it is known that nothing in it is to be escaped.
-    fn tell(&self, line: &mut String) -> bool {
+    /// Appends what is shown.
+    fn tell(&self, line: &mut String) {
         put(line, format_args!("{self}"));
-        false
     }
 }
 
-/// [`Tell::tell`] of what is made of `parts`. They are looked at where they come from: to read what
-/// was just written, the processor waits for all that it has still to store.
-#[inline(always)]
-pub(crate) fn tell_parts<const N: usize>(parts: [&str; N], line: &mut String) -> bool {
-    let are_plain = parts.into_iter().all(is_plain);
-    parts.into_iter().for_each(|part| line.push_str(part));
-    are_plain
-}
-
 impl Tell for Reason {
-    fn tell(&self, line: &mut String) -> bool {
+    fn tell(&self, line: &mut String) {
         match self {
-            Self::Rule(rule) => tell_parts(rule.id.parts(), line),
-            Self::NoRule | Self::AuditOnly => {
-                put(line, format_args!("{self}"));
-                false
-            }
+            Self::Rule(rule) => rule.id.parts().into_iter().for_each(|part| line.push_str(part)),
+            Self::NoRule | Self::AuditOnly => put(line, format_args!("{self}")),
         }
     }
 }
 
 impl Tell for String {
-    fn tell(&self, line: &mut String) -> bool {
-        tell_parts([self], line)
+    fn tell(&self, line: &mut String) {
+        line.push_str(self);
     }
 }
 
@@ -145,11 +132,7 @@ impl Ended<'_> {
         }
         if let Some(trace) = self.trace {
             let digits = trace.digits();
-            // of a length that is known here, they are copied in place
-            if let Some(text) = str::from_utf8(&digits).ok().and_then(|all| all.get(..digits.len()))
-            {
-                to.take(Attribute::Trace, Seen::Name(text));
-            }
+            to.take(Attribute::Trace, Seen::Name(str::from_utf8(&digits).unwrap_or_default()));
         }
         if let Some(marks) = self.marks {
             to.take(Attribute::Marks, Seen::Shown(marks));
@@ -338,7 +321,7 @@ impl Take for Batch {
             Seen::Number(number) => return values.push((attribute, Held::Number(number))),
             Seen::Name(text) | Seen::Text(text) => texts.push_str(text),
             Seen::Shown(shown) => put(texts, format_args!("{shown}")),
-            Seen::Told(told) => _ = told.tell(texts),
+            Seen::Told(told) => told.tell(texts),
         }
         cut(texts, from);
         if texts.len() > from {

@@ -89,8 +89,7 @@ fn write_number(of: Attribute, number: u64, line: &mut String) {
 }
 
 pub(super) fn put_number(line: &mut String, number: u64) {
-    // too few for a call of `memcpy`; the mask tells the compiler that each is one byte of UTF-8
-    itoa::Buffer::new().format(number).bytes().for_each(|digit| line.push((digit & 0x7f).into()));
+    line.push_str(itoa::Buffer::new().format(number));
 }
 
 /// Writing to a string does not fail.

@@ -3,7 +3,7 @@
 use mesh_core::attribute::Attribute;
 use mesh_core::time::{Clock, UnixMillis};
 
-use super::entry::{Seen, Take, tell_parts};
+use super::entry::{Seen, Take};
 use super::format::{escape, is_plain, put, put_number};
 use super::limits::TEXT_BYTES_MAX;
 
@@ -78,28 +78,25 @@ impl<'l> Json<'l> {
                 self.0.push_str(name);
                 self.0.push('"');
             }
-            Seen::Text(text) => self.text(attribute, |line| tell_parts([text], line)),
+            Seen::Text(text) => self.text(attribute, |line| line.push_str(text)),
             Seen::Told(told) => self.text(attribute, |line| told.tell(line)),
-            Seen::Shown(shown) => self.text(attribute, |line| {
-                put(line, format_args!("{shown}"));
-                false
-            }),
+            Seen::Shown(shown) => self.text(attribute, |line| put(line, format_args!("{shown}"))),
         }
     }
 
-    /// Adds what `write` appends, within its bound, and escaped unless it says that it is plain.
+    /// Adds what `write` appends, within its bound and escaped.
     #[inline(always)]
-    fn text(&mut self, attribute: Attribute, write: impl FnOnce(&mut String) -> bool) {
+    fn text(&mut self, attribute: Attribute, write: impl FnOnce(&mut String)) {
         let line = &mut *self.0;
         let before = line.len();
         line.push_str(begin(attribute));
         let from = line.len();
-        let is_known_plain = write(line);
+        write(line);
         if line.len() == from {
             return line.truncate(before);
         }
         cut(line, from);
-        if !is_known_plain && !line.get(from..).is_some_and(is_plain) {
+        if !line.get(from..).is_some_and(is_plain) {
             let text = line.split_off(from);
             escape(&text, line);
         }
