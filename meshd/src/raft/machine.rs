@@ -356,6 +356,20 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    fn who_follows_trust_is_woken_by_its_changes_and_by_no_others() {
+        let root = tempfile::tempdir().unwrap();
+        let mut machine = Machine::open(root.path().to_owned(), None, 1).unwrap();
+        let (any, trust) = (machine.published.changed(), machine.published.trust_changed());
+        Arc::make_mut(&mut machine.state).revision.index += 1;
+        machine.publish();
+        assert!(any.has_changed().unwrap() && !trust.has_changed().unwrap());
+        let state = Arc::make_mut(&mut machine.state);
+        state.trust_modified = state.revision;
+        machine.publish();
+        assert!(trust.has_changed().unwrap());
+    }
+
     /// A bit of the state, or of its hash, flipped: the log goes on standing for the state.
     #[tokio::test]
     async fn a_state_that_is_not_the_sum_of_its_changes_is_not_written() {

@@ -95,7 +95,7 @@ fn until_idle(wal: &Wal) {
 fn until(what: &str, holds: impl Fn() -> bool) {
     let began = std::time::Instant::now();
     while !holds() {
-        assert!(began.elapsed() < DEADLINE, "not within {DEADLINE:?}: {what}");
+        assert!(began.elapsed() < Duration::from_secs(10), "not within 10 s: {what}");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
@@ -116,13 +116,7 @@ fn a_commit_index_alone_is_written_after_its_delay_and_on_close() {
     let wal = open(&sim, small()).unwrap();
     let before = sim.syncs();
     wal.save_committed(Some(mark(4))).unwrap();
-    for _ in 0..1_000 {
-        if sim.syncs() > before {
-            return;
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    panic!("never written");
+    until("it is written", || sim.syncs() > before);
 }
 
 #[test]
