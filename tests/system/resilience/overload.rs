@@ -28,7 +28,9 @@ fn twice_the_capacity_leaves_most_of_it_in_good_answers() {
     println!("measured: {capacity:.0} calls a second, {} in all", app.asked());
     let rate = (2.0 * capacity) as u32;
     for (name, keys, is_guarded) in [
-        ("a fixed limit", "circuit = { max_requests = 4, max_pending = 8 }", true),
+        // Above what the service does at once: a call has its place on the way there and back too,
+        // and with just as many the service would be idle for as long as that takes on this machine.
+        ("a fixed limit", "circuit = { max_requests = 8, max_pending = 4 }", true),
         ("a learned limit", "concurrency = \"adaptive\"\ncircuit = { max_pending = 8 }", true),
         // the last, as the service goes on with what nobody waits for any more
         ("no limit", "", false),
