@@ -30,7 +30,7 @@ use crate::lease::{self, Agents, App, Balance, Rules};
 use crate::limits::run::{HAND_OVER_MAX, STOP_MAX, STREAMS_MAX};
 use crate::metrics::Metrics;
 use crate::raft::wal::RealVfs;
-use crate::raft::{Clock, Node, Options, Parts, ServerIdentity, Start};
+use crate::raft::{Clock, Home, Node, Options, Parts, ServerIdentity, Start};
 use crate::server::{self, IssuerCell, Server};
 use crate::shares::Shares;
 use crate::trial;
@@ -81,6 +81,7 @@ pub struct Running {
     notify: bool,
     listeners: Listeners,
     api: SocketAddr,
+    home: Home,
 }
 
 /// Starts a server that was set up before; when this returns, its ports are open.
@@ -103,7 +104,8 @@ pub async fn start(config: Config, deps: Deps) -> Result<Running, RunError> {
     let mut parts = parts(&config, &disk, me, raft_listener, &svid, &trust);
     parts.options.level = deps.level;
     parts.clock = Arc::clone(&deps.clock);
-    let node = Node::open(Start::Join, parts).await.map_err(Box::new)?;
+    let home = Home::new().map_err(Box::new)?;
+    let node = home.open(Start::Join, parts).await.map_err(Box::new)?;
     let is_ended = (deps.clock)() > svid.current().not_after;
     if is_ended && matches!(node.is_initialised().await, Ok(false)) {
         // The leader would not even shake hands with it, and it has no CA to renew by.
@@ -125,7 +127,7 @@ pub async fn start(config: Config, deps: Deps) -> Result<Running, RunError> {
     if notify {
         notify::ready();
     }
-    Ok(Running { server, tasks, shutdown, notify, listeners, api })
+    Ok(Running { server, tasks, shutdown, notify, listeners, api, home })
 }
 
 impl Running {
@@ -157,7 +159,7 @@ impl Running {
 
     /// Hands leadership over, lets requests and streams end, closes the log.
     async fn stop(self) -> Result<(), RunError> {
-        let Self { server, tasks, notify, listeners, .. } = self;
+        let Self { server, tasks, notify, listeners, home, .. } = self;
         if notify {
             notify::stopping();
         }
@@ -178,6 +180,7 @@ impl Running {
             tracing::warn!(left = server.streams.len(), "streams did not end in time");
         }
         let closed = server.node.shutdown().await;
+        drop(home);
         match tasks {
             Ok(()) => {}
             // Cut off, and so stopped.

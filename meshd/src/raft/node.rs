@@ -27,6 +27,7 @@ use super::backup::{BackupError, encode_backup};
 use super::checkpoint;
 use super::cluster::{Cluster, ProposeError, ReadError, check_size};
 use super::compact;
+use super::home::Away;
 use super::identity::ServerIdentity;
 use super::log_store::LogStore;
 use super::machine::InForce;
@@ -155,9 +156,10 @@ impl Node {
         self.cluster.raft.initialize(members).await.map_err(|e| OpenError::Raft(describe(&e)))
     }
 
-    /// Says who answers generic calls; only the first counts. Until then callers are told to wait.
+    /// Says who answers generic calls, on the runtime that this is called in; only the first counts.
+    /// Until then callers are told to wait.
     pub fn set_app(&self, app: Arc<dyn AppHandler>) {
-        if self.app.set(app).is_err() {
+        if self.app.set(Arc::new(Away::new(app))).is_err() {
             tracing::warn!("the handler of calls was set before");
         }
     }
