@@ -23,7 +23,7 @@ const USAGE: &str = "usage: mesh-long soak  [--minutes N] [--rate N] [--clock N]
                        [--rounds N] [--minutes N] [--away SECONDS] [--idle SECONDS] [--rates N,N]
                        [--phases idle,policy,endpoints,rates,flap,slow,streams,leader,servers,agree]
                        [--out FILE]
-       mesh-long writes [--rounds N] [--seconds N] [--turn-ms N] [--clients N,N] [--out FILE]";
+       mesh-long writes [--rounds N] [--seconds N] [--writes N] [--turn-ms N] [--clients N,N] [--out FILE]";
 
 fn main() -> ExitCode {
     let mut words = std::env::args().skip(1);

@@ -40,6 +40,9 @@ const CONNECTIONS: usize = 16;
 /// Bytes of a value.
 const VALUE_BYTES: usize = 256;
 
+/// The longest that a measurement takes.
+const TIME_MAX: Duration = Duration::from_secs(600);
+
 /// How much is measured.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -47,6 +50,8 @@ pub struct Options {
     pub rounds: usize,
     /// How long each measurement takes.
     pub time: Duration,
+    /// It goes on until ours has made so many writes: a p99 of few is mostly chance.
+    pub writes: usize,
     /// How long one writes before the next has its turn: a machine drifts by a fifth within seconds.
     pub turn: Duration,
     /// Clients that write at a time.
@@ -61,19 +66,20 @@ impl Options {
     pub fn from_args(args: &mut Args) -> Result<Self, String> {
         let rounds = args.number("rounds", 5)?;
         let seconds = args.number("seconds", 4)?;
+        let writes = args.number("writes", 0)?;
         let turn_ms = args.number("turn-ms", 500)?;
         let clients = args.text("clients", "1,16,64,256");
         let number = |text: &str| text.parse().ok().filter(|found| (1..=1_000).contains(found));
         let clients: Option<Vec<usize>> = clients.split(',').map(number).collect();
         let clients = clients.ok_or("--clients are numbers from 1 to 1000, such as 1,16,64")?;
-        if !(1..=100).contains(&rounds) || !(1..=600).contains(&seconds) {
+        if !(1..=100).contains(&rounds) || !(1..=TIME_MAX.as_secs()).contains(&seconds) {
             return Err("--rounds are 1 to 100, --seconds 1 to 600".to_owned());
         }
         if !(100..=seconds * 1000).contains(&turn_ms) {
             return Err("--turn-ms is from 100 to as long as --seconds".to_owned());
         }
         let (time, turn) = (Duration::from_secs(seconds), Duration::from_millis(turn_ms));
-        Ok(Self { rounds, time, turn, clients })
+        Ok(Self { rounds, time, writes, turn, clients })
     }
 }
 
@@ -98,7 +104,7 @@ pub fn run(options: &Options) -> Outcome {
     mesh.wait_same_state();
     let parameters = json!({
         "rounds": options.rounds, "seconds": options.time.as_secs(), "clients": options.clients,
-        "turn_ms": options.turn.as_millis(),
+        "turn_ms": options.turn.as_millis(), "writes": options.writes,
         "servers": SERVERS.len(), "connections": CONNECTIONS, "value_bytes": VALUE_BYTES,
         "etcd": etcd.version(),
     });
@@ -133,7 +139,11 @@ async fn all(options: &Options, leaders: &Leaders, tokens: &[String]) -> Vec<Rou
     for number in 1..=options.rounds {
         for &clients in &options.clients {
             let [mut first, mut own, mut second] = <[Taken; 3]>::default();
-            for _ in 0..options.time.as_millis() / options.turn.as_millis() {
+            let turns = |time: Duration| time.as_millis() / options.turn.as_millis();
+            for turn in 0..turns(TIME_MAX) {
+                if turn >= turns(options.time) && own.len() >= options.writes {
+                    break;
+                }
                 first.measure(&etcd, clients, options.turn).await;
                 own.measure(&ours, clients, options.turn).await;
                 second.measure(&etcd, clients, options.turn).await;

@@ -56,6 +56,11 @@ impl Taken {
         self.time += from.elapsed();
     }
 
+    /// How many writes were tried.
+    pub(super) fn len(&self) -> usize {
+        self.took.len() + self.errors
+    }
+
     pub(super) fn figures(self) -> Figures {
         let Self { mut took, errors, time } = self;
         took.sort_unstable();
