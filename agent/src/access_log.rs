@@ -26,6 +26,7 @@ pub use metrics::AccessMetrics;
 pub use settings::{Sink, Target};
 
 pub(crate) use entry::{Ended, Sizes, Tell};
+pub(crate) use format::put_short;
 pub(crate) use settings::{KEYS, read};
 pub(crate) use writer::{Writer, run};
 
@@ -96,7 +97,7 @@ impl AccessLog {
 impl Door {
     /// Leaves it in the queue.
     fn tell(&self, seen: &Ended<'_>) {
-        let at = clock::now();
+        let at = seen.at.map_or_else(clock::now, |at| clock::of(at.into_std()));
         if self.rate.as_ref().is_some_and(|rate| !rate.takes(at.0 / 1000)) {
             self.counts.over_rate.inc();
         } else if !self.queue.put(at, seen) {

@@ -9,10 +9,11 @@ use mesh_core::access::Reason;
 use mesh_core::attribute::{Attribute, Call, Value, caller, class, instance};
 use mesh_core::flow::{Verdict, Wire};
 use mesh_core::time::{Clock, UnixMillis};
+use tokio::time::Instant;
 
-use super::format::put;
+use super::format::{is_plain, put, put_short};
 use super::json::{Json, cut};
-use super::limits::{FRESH_BYTES_MAX, KEPT_BYTES_MAX, QUEUE_BYTES_MAX, QUEUE_MAX};
+use super::limits::{FRESH_BYTES_MAX, KEPT_BYTES_MAX, QUEUE_BYTES_MAX, QUEUE_MAX, TEXT_BYTES_MAX};
 use crate::trace::TraceId;
 
 /// A call that ended, as the proxy has it at hand.
@@ -39,6 +40,8 @@ pub(crate) struct Ended<'a> {
     pub(crate) trace: Option<TraceId>,
     pub(crate) marks: Option<&'a dyn fmt::Display>,
     pub(crate) took: Duration,
+    /// When it ended, if the time was asked for that anyway.
+    pub(crate) at: Option<Instant>,
     pub(crate) sizes: Sizes,
 }
 
@@ -48,21 +51,40 @@ pub(crate) trait Tell: fmt::Display {
     fn tell(&self, line: &mut String) {
         put(line, format_args!("{self}"));
     }
+
+    /// Whether that surely may stand in a line as it is, as names may: not empty, short, and with nothing
+    /// to escape.
+    fn is_name(&self) -> bool {
+        false
+    }
 }
 
 impl Tell for Reason {
     fn tell(&self, line: &mut String) {
         match self {
-            Self::Rule(rule) => rule.id.parts().into_iter().for_each(|part| line.push_str(part)),
+            Self::Rule(rule) => rule.id.parts().into_iter().for_each(|part| put_short(line, part)),
             Self::NoRule | Self::AuditOnly => put(line, format_args!("{self}")),
         }
+    }
+
+    fn is_name(&self) -> bool {
+        matches!(self, Self::Rule(_))
     }
 }
 
 impl Tell for String {
     fn tell(&self, line: &mut String) {
-        line.push_str(self);
+        put_short(line, self);
     }
+
+    fn is_name(&self) -> bool {
+        is_name(self)
+    }
+}
+
+/// See [`Tell::is_name`].
+pub(super) fn is_name(text: &str) -> bool {
+    (1..=TEXT_BYTES_MAX).contains(&text.len()) && is_plain(text)
 }
 
 impl Tell for SocketAddr {}
@@ -205,8 +227,6 @@ fn micros(took: Duration) -> u64 {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Entry<'a> {
     pub(super) at: UnixMillis,
-    /// The call as a line of JSON, where that is all that is asked for: it has no values then.
-    pub(super) line: Option<&'a str>,
     /// Of its batch.
     texts: &'a str,
     values: &'a [(Attribute, Held)],
@@ -280,6 +300,8 @@ pub(super) struct Batch {
     fresh: String,
     values: Vec<(Attribute, Held)>,
     calls: Vec<Waiting>,
+    /// How many calls are kept as lines: nothing else is known of these.
+    lines: usize,
     clock: Clock,
 }
 
@@ -293,7 +315,7 @@ pub(super) enum Keeps {
     Derived,
     /// And its template, which costs more than all others.
     Template,
-    /// A line of JSON, with its end: made once, and written as it is.
+    /// A line of JSON, with its end: made once, and written to a file as it is.
     Line,
 }
 
@@ -303,13 +325,12 @@ impl Keeps {
         [Attribute::Class, Attribute::Verdict, Attribute::Wire, Attribute::Instance];
 }
 
-/// One call of a batch.
+/// One call of a batch that is kept as values.
 #[derive(Clone, Copy, Debug)]
 struct Waiting {
     at: UnixMillis,
-    keeps: Keeps,
-    /// Where its texts end, and its values.
-    ends: (usize, usize),
+    /// Where its values end.
+    end: usize,
 }
 
 /// Keeps it as a value.
@@ -333,22 +354,27 @@ impl Take for Batch {
 impl Batch {
     pub(super) fn push(&mut self, at: UnixMillis, call: &Ended<'_>, keeps: Keeps) {
         match keeps {
-            Keeps::Values | Keeps::Derived | Keeps::Template => self.push_values(call, keeps),
-            Keeps::Line => {
-                let mut json = Json::begin((at, &mut self.clock), &mut self.fresh);
-                match call.common {
-                    Some(written) => json.push(written),
-                    None => call.each_common(&mut json),
-                }
-                call.each_own(&mut json);
-                json.end();
-                self.fresh.push('\n');
-                if self.fresh.len() >= FRESH_BYTES_MAX {
-                    self.settle();
-                }
+            Keeps::Values | Keeps::Derived | Keeps::Template => {
+                self.push_values(call, keeps);
+                self.calls.push(Waiting { at, end: self.values.len() });
             }
+            Keeps::Line => self.push_line(at, call),
         }
-        self.calls.push(Waiting { at, keeps, ends: (self.bytes(), self.values.len()) });
+    }
+
+    fn push_line(&mut self, at: UnixMillis, call: &Ended<'_>) {
+        let mut json = Json::begin((at, &mut self.clock), &mut self.fresh);
+        match call.common {
+            Some(written) => json.push(written),
+            None => call.each_common(&mut json),
+        }
+        call.each_own(&mut json);
+        json.end();
+        self.fresh.push('\n');
+        self.lines += 1;
+        if self.fresh.len() >= FRESH_BYTES_MAX {
+            self.settle();
+        }
     }
 
     /// Makes it ready to be read, after the last call was pushed.
@@ -361,6 +387,7 @@ impl Batch {
         self.texts.len() + self.fresh.len()
     }
 
+    #[inline(never)]
     fn push_values(&mut self, call: &Ended<'_>, keeps: Keeps) {
         call.each_common(self);
         call.each_own(self);
@@ -381,42 +408,37 @@ impl Batch {
         }
     }
 
+    /// The calls that it keeps as values.
     pub(super) fn entries(&self) -> impl Iterator<Item = Entry<'_>> {
-        let mut from = (0, 0);
-        self.calls.iter().map(move |&Waiting { at, keeps, ends }| {
-            let line = self.texts.get(from.0..ends.0).filter(|_| keeps == Keeps::Line);
-            let line = line.map(|line| line.trim_end_matches('\n'));
-            let values = self.values.get(from.1..ends.1).unwrap_or_default();
-            from = ends;
-            Entry { at, line, texts: &self.texts, values }
+        let mut from = 0;
+        self.calls.iter().map(move |&Waiting { at, end: to }| {
+            let values = self.values.get(from..to).unwrap_or_default();
+            from = to;
+            Entry { at, texts: &self.texts, values }
         })
     }
 
     pub(super) fn len(&self) -> usize {
-        self.calls.len()
+        self.calls.len() + self.lines
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.calls.is_empty()
+        self.len() == 0
     }
 
     /// Whether it has as much as may wait.
     pub(super) fn is_full(&self) -> bool {
-        self.calls.len() >= QUEUE_MAX || self.bytes() >= QUEUE_BYTES_MAX
+        self.len() >= QUEUE_MAX || self.bytes() >= QUEUE_BYTES_MAX
     }
 
     /// Whether it has so much that it waits for no more.
     pub(super) fn is_ripe(&self) -> bool {
-        self.calls.len() >= QUEUE_MAX / 4 || self.bytes() >= QUEUE_BYTES_MAX / 4
+        self.len() >= QUEUE_MAX / 4 || self.bytes() >= QUEUE_BYTES_MAX / 4
     }
 
-    /// Gives its lines away, and where each ends, if it keeps nothing else.
-    pub(super) fn take_lines(&mut self) -> Option<(String, Vec<usize>)> {
-        if self.calls.iter().any(|call| call.keeps != Keeps::Line) {
-            return None;
-        }
-        let ends = self.calls.drain(..).map(|call| call.ends.0).collect();
-        Some((mem::take(&mut self.texts), ends))
+    /// Gives its lines away, and how many they are, if it keeps such.
+    pub(super) fn take_lines(&mut self) -> Option<(String, usize)> {
+        (self.lines > 0).then(|| (mem::take(&mut self.texts), mem::take(&mut self.lines)))
     }
 
     /// Has the memory of `text`, which nobody needs any more, for what comes next.
@@ -435,5 +457,6 @@ impl Batch {
         self.fresh.clear();
         self.values.clear();
         self.calls.clear();
+        self.lines = 0;
     }
 }

@@ -48,14 +48,11 @@ impl Format {
     /// Writes `entry` as one line, without its end.
     pub(super) fn write(&self, entry: Entry<'_>, line: &mut String) {
         match self {
-            Self::Json => match entry.line {
-                Some(written) => line.push_str(written),
-                None => {
-                    let mut json = Json::begin((entry.at, &mut Clock::default()), line);
-                    entry.all().for_each(|(attribute, known)| json.put(attribute, known.into()));
-                    json.end();
-                }
-            },
+            Self::Json => {
+                let mut json = Json::begin((entry.at, &mut Clock::default()), line);
+                entry.all().for_each(|(attribute, known)| json.put(attribute, known.into()));
+                json.end();
+            }
             Self::Template(parts) => {
                 for part in parts {
                     match part {
@@ -89,7 +86,35 @@ fn write_number(of: Attribute, number: u64, line: &mut String) {
 }
 
 pub(super) fn put_number(line: &mut String, number: u64) {
-    line.push_str(itoa::Buffer::new().format(number));
+    put_short(line, itoa::Buffer::new().format(number));
+}
+
+/// [`String::push_str`] for what has a few bytes: the system's copy of a length that is not known
+/// takes several times as long for these.
+pub(crate) fn put_short(line: &mut String, text: &str) {
+    let is_put = match text.len() {
+        1 => put_ends::<1>(line, text),
+        2..4 => put_ends::<2>(line, text),
+        4..8 => put_ends::<4>(line, text),
+        8..=16 => put_ends::<8>(line, text),
+        _ => None,
+    };
+    if is_put.is_none() {
+        line.push_str(text);
+    }
+}
+
+/// Appends `text`, of `N` bytes to twice as many, as its first `N` and its last `N` over them; nothing
+/// if one of these would cut a character.
+#[inline(always)]
+fn put_ends<const N: usize>(line: &mut String, text: &str) -> Option<()> {
+    let rest = text.len().checked_sub(N)?;
+    let (first, last) = (text.get(..N)?, text.get(rest..)?.get(..N)?);
+    let kept = line.len() + rest;
+    line.push_str(first);
+    line.truncate(kept);
+    line.push_str(last);
+    Some(())
 }
 
 /// Writing to a string does not fail.

@@ -33,9 +33,22 @@ pub(super) struct Framer {
 #[derive(Debug, Default)]
 pub(super) struct Frames {
     text: String,
-    /// Where each ends.
-    ends: Vec<usize>,
+    ends: Ends,
     written: usize,
+}
+
+/// Where each frame ends.
+#[derive(Debug)]
+enum Ends {
+    At(Vec<usize>),
+    /// They are so many lines, whose ends are looked for when somebody asks: mostly nobody does.
+    Lines(usize),
+}
+
+impl Default for Ends {
+    fn default() -> Self {
+        Self::Lines(0)
+    }
 }
 
 /// By what name the lines are filed: of its own, so that one finds them apart from what the agent says
@@ -48,25 +61,21 @@ const PRIORITY: u8 = 3 * 8 + 6;
 impl Framer {
     /// Makes frames of all calls in `batch`, and leaves it empty.
     pub(super) fn frames(&self, batch: &mut Batch) -> Frames {
-        if self.wrap == Wrap::Line
-            && self.format == Format::Json
-            && let Some((text, ends)) = batch.take_lines()
-        {
-            return Frames { text, ends, written: 0 };
+        if let Some((text, count)) = batch.take_lines() {
+            return Frames { text, ends: Ends::Lines(count), written: 0 };
         }
-        let mut frames = Frames::default();
-        frames.text.reserve(batch.len() * LINE_BYTES);
+        let mut text = String::with_capacity(batch.len() * LINE_BYTES);
+        let mut ends = Vec::with_capacity(batch.len());
         for entry in batch.entries() {
-            let text = &mut frames.text;
             let from = text.len();
-            self.write(entry, text);
+            self.write(entry, &mut text);
             if self.wrap == Wrap::SyslogStream {
                 text.insert_str(from, &format!("{} ", text.len() - from));
             }
-            frames.ends.push(frames.text.len());
+            ends.push(text.len());
         }
         batch.clear();
-        frames
+        Frames { text, ends: Ends::At(ends), written: 0 }
     }
 
     fn write(&self, entry: Entry<'_>, text: &mut String) {
@@ -109,15 +118,29 @@ impl Frames {
     /// The same up to the end of the frame with which that comes to `bytes`: no line is cut, for
     /// another process may append to the file too.
     pub(super) fn piece(&self, bytes: usize) -> &[u8] {
-        let last = self.ends.partition_point(|end| *end < self.written + bytes);
-        let end = self.ends.get(last).copied().unwrap_or(self.text.len());
+        let end = self.end_after((self.written + bytes).saturating_sub(1));
         self.text.as_bytes().get(self.written..end).unwrap_or_default()
     }
 
     /// The same of the first frame that is not written whole.
     pub(super) fn next(&self) -> &[u8] {
-        let end = self.ends.get(self.passed());
-        end.and_then(|end| self.text.as_bytes().get(self.written..*end)).unwrap_or_default()
+        self.piece(1)
+    }
+
+    /// The end of the frame that the byte `at` is of, or else of all.
+    fn end_after(&self, at: usize) -> usize {
+        let end = match &self.ends {
+            Ends::At(ends) => ends.get(ends.partition_point(|end| *end <= at)).copied(),
+            Ends::Lines(_) => {
+                let rest = self.text.as_bytes().get(at..).unwrap_or_default();
+                rest.iter().position(is_end).map(|found| at + found + 1)
+            }
+        };
+        end.unwrap_or(self.text.len())
+    }
+
+    fn behind(&self) -> &[u8] {
+        self.text.as_bytes().get(..self.written).unwrap_or_default()
     }
 
     pub(super) fn is_done(&self) -> bool {
@@ -131,7 +154,11 @@ impl Frames {
 
     /// How many lines are behind it.
     pub(super) fn passed(&self) -> usize {
-        self.ends.partition_point(|end| *end <= self.written)
+        match &self.ends {
+            Ends::At(ends) => ends.partition_point(|end| *end <= self.written),
+            Ends::Lines(count) if self.is_done() => *count,
+            Ends::Lines(_) => self.behind().iter().filter(|byte| is_end(byte)).count(),
+        }
     }
 
     /// That so many more bytes are written.
@@ -141,9 +168,16 @@ impl Frames {
 
     /// Goes back to the beginning of a frame that was begun: its other part is elsewhere.
     pub(super) fn again(&mut self) {
-        let before = self.passed().checked_sub(1).and_then(|last| self.ends.get(last));
-        self.written = before.copied().unwrap_or(0);
+        let end = match &self.ends {
+            Ends::At(ends) => self.passed().checked_sub(1).and_then(|last| ends.get(last)).copied(),
+            Ends::Lines(_) => self.behind().iter().rposition(is_end).map(|found| found + 1),
+        };
+        self.written = end.unwrap_or(0);
     }
+}
+
+fn is_end(byte: &u8) -> bool {
+    *byte == b'\n'
 }
 
 #[cfg(test)]
@@ -152,8 +186,12 @@ mod tests {
 
     #[test]
     fn a_frame_that_was_begun_elsewhere_begins_anew() {
-        let mut frames =
-            Frames { text: "one\ntwo\n".to_owned(), ends: vec![4, 8], ..Frames::default() };
+        [Ends::At(vec![4, 8]), Ends::Lines(2)].into_iter().for_each(begins_anew);
+    }
+
+    fn begins_anew(ends: Ends) {
+        let mut frames = Frames { text: "one\ntwo\n".to_owned(), ends, written: 0 };
+        assert_eq!([4, 5, 9].map(|bytes| frames.piece(bytes).len()), [4, 8, 8]);
         frames.advance(2);
         assert_eq!(frames.next(), b"e\n");
         frames.again();
@@ -168,6 +206,6 @@ mod tests {
         frames.advance(4);
         assert!(frames.is_done() && frames.next().is_empty());
         frames.again();
-        assert!(frames.is_done(), "all of them are whole");
+        assert!(frames.is_done() && frames.passed() == 2, "all of them are whole");
     }
 }

@@ -3,8 +3,8 @@
 use mesh_core::attribute::Attribute;
 use mesh_core::time::{Clock, UnixMillis};
 
-use super::entry::{Seen, Take};
-use super::format::{escape, is_plain, put, put_number};
+use super::entry::{Seen, Take, is_name};
+use super::format::{escape, is_plain, put, put_number, put_short};
 use super::limits::TEXT_BYTES_MAX;
 
 /// A line that is being written, attribute by attribute.
@@ -72,21 +72,28 @@ impl<'l> Json<'l> {
                 put_number(self.0, number);
             }
             Seen::Name("") => {}
-            Seen::Name(name) => {
-                debug_assert!(is_plain(name), "{name:?}");
-                self.0.push_str(begin(attribute));
-                self.0.push_str(name);
-                self.0.push('"');
-            }
-            Seen::Text(text) => self.text(attribute, |line| line.push_str(text)),
-            Seen::Told(told) => self.text(attribute, |line| told.tell(line)),
-            Seen::Shown(shown) => self.text(attribute, |line| put(line, format_args!("{shown}"))),
+            Seen::Name(name) => self.name(attribute, |line| line.push_str(name)),
+            Seen::Text(text) if is_name(text) => self.name(attribute, |line| put_short(line, text)),
+            Seen::Told(told) if told.is_name() => self.name(attribute, |line| told.tell(line)),
+            Seen::Text(text) => self.text(attribute, &|line| line.push_str(text)),
+            Seen::Told(told) => self.text(attribute, &|line| told.tell(line)),
+            Seen::Shown(shown) => self.text(attribute, &|line| put(line, format_args!("{shown}"))),
         }
     }
 
-    /// Adds what `write` appends, within its bound and escaped.
+    /// Adds what `write` appends, as it is.
     #[inline(always)]
-    fn text(&mut self, attribute: Attribute, write: impl FnOnce(&mut String)) {
+    fn name(&mut self, attribute: Attribute, write: impl FnOnce(&mut String)) {
+        self.0.push_str(begin(attribute));
+        let from = self.0.len();
+        write(self.0);
+        debug_assert!(self.0.get(from..).is_some_and(is_plain), "{:?}", self.0);
+        self.0.push('"');
+    }
+
+    /// Adds what `write` appends, within its bound and escaped. Out of the way of the usual line.
+    #[inline(never)]
+    fn text(&mut self, attribute: Attribute, write: &dyn Fn(&mut String)) {
         let line = &mut *self.0;
         let before = line.len();
         line.push_str(begin(attribute));

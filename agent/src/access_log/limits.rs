@@ -18,7 +18,7 @@ pub(super) const KEPT_BYTES_MAX: usize = 2 << 20;
 pub(super) const FRESH_BYTES_MAX: usize = 4 << 10;
 /// A file gets lines in pieces of about this size ...
 pub(super) const PIECE_BYTES: usize = 8 << 10;
-/// ... unless they are more than this, as of 7,000 calls a second ...
+/// ... unless they are more than this, as of 4,000 calls a second ...
 pub(super) const PIECES_BYTES_MAX: usize = 512 << 10;
 /// ... or have taken longer than this.
 pub(super) const PIECES_WITHIN: Duration = Duration::from_millis(25);
@@ -30,7 +30,7 @@ pub(super) const RECORDS_MAX: usize = 256;
 pub(super) const GATHER: Duration = Duration::from_millis(25);
 /// ... and for a file, which takes any number at once: to wake three threads for a batch costs as much as
 /// 200 lines do.
-pub(super) const GATHER_FILE: Duration = Duration::from_millis(250);
+pub(super) const GATHER_FILE: Duration = Duration::from_millis(500);
 /// Lines a second to the journal, unless the settings say otherwise: it takes ten thousand in half a
 /// minute of one unit, and then drops whatever comes, also what the agent says of itself.
 pub(super) const JOURNAL_RATE: u32 = 300;

@@ -177,7 +177,7 @@ impl LogFile {
     fn let_go(&mut self) {
         // a pipe has no place
         let Some(Ok(len)) = self.open.as_mut().map(Seek::stream_position) else { return };
-        if len.abs_diff(self.advised) < CACHED_BYTES / 2 {
+        if len.abs_diff(self.advised) < CACHED_BYTES {
             return;
         }
         self.advised = len;

@@ -34,6 +34,7 @@ pub(crate) fn seen(path: &str) -> Ended<'_> {
         trace: None,
         marks: None,
         took: Duration::from_micros(1_500),
+        at: None,
         sizes: Sizes::default(),
     }
 }

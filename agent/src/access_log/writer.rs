@@ -75,11 +75,7 @@ impl Way {
     /// What it needs of a call.
     fn keeps(&self) -> Keeps {
         match self {
-            Self::Framed(Framer { format: Format::Json, wrap, .. }, _)
-                if *wrap != Wrap::Journal =>
-            {
-                Keeps::Line
-            }
+            Self::Framed(Framer { format: Format::Json, wrap: Wrap::Line, .. }, _) => Keeps::Line,
             Self::Framed(Framer { format, .. }, _) | Self::Records(_, format, _)
                 if format.names(Attribute::Template) =>
             {

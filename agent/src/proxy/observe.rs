@@ -16,6 +16,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
+use tokio::time::Instant;
 
 use super::exemplars::{BUCKETS, Exemplars};
 use super::flow::Flow;
@@ -240,6 +241,8 @@ pub(super) struct Record<'a> {
     pub(super) rule: Option<&'a dyn Tell>,
     pub(super) refusal: Option<&'a Refusal>,
     pub(super) took: Duration,
+    /// When it ended, if the time was asked for that.
+    pub(super) at: Option<Instant>,
     pub(super) bytes: Sizes,
     /// The call among flows, if this side counts it there: each is counted at one.
     pub(super) flow: Option<Flow<'a>>,
@@ -268,6 +271,7 @@ impl<'a> Record<'a> {
             rule: None,
             refusal: None,
             took: Duration::ZERO,
+            at: None,
             bytes: Sizes::default(),
             flow: None,
             trace: None,
@@ -333,6 +337,7 @@ impl super::Proxy {
             trace: record.trace,
             marks: marks.as_ref().map(|marks| -> &dyn fmt::Display { marks }),
             took: record.took,
+            at: record.at,
             sizes: record.bytes,
         };
         let Ended { side, src, dst, code, .. } = ended;

@@ -52,11 +52,13 @@ pub struct Clock {
 
 impl Clock {
     /// As [`UnixMillis::write_with_millis`].
+    #[inline]
     pub fn write(&mut self, at: UnixMillis, text: &mut String) {
         if at.0 != self.at || self.text.is_empty() {
             self.turn(at.0);
         }
-        text.push_str(&self.text);
+        // it is never of another length, and one that is known is copied in place
+        text.push_str(self.text.get(..SECOND_LEN + "000Z".len()).unwrap_or_default());
     }
 
     #[cold]

@@ -1,6 +1,7 @@
 //! The wall clock, read at the edge only: the pure part takes time as an argument.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::cell::Cell;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use mesh_core::time::UnixMillis;
 
@@ -16,10 +17,45 @@ pub fn now_ns() -> u64 {
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
 
+/// What the wall clock said at `instant`, which is just past: for who has asked for the time already,
+/// and does so for every call. A step of the wall clock is seen up to 100 ms late.
+pub fn of(instant: Instant) -> UnixMillis {
+    thread_local! {
+        /// An instant, and the nanoseconds since 1970 that it was.
+        static KNOWN: Cell<Option<(Instant, u64)>> = const { Cell::new(None) };
+    }
+    let since = |(then, ns): (Instant, u64)| {
+        let passed = instant.checked_duration_since(then).filter(|passed| *passed < KNOWN_FOR)?;
+        Some(ns.saturating_add(passed.subsec_nanos().into()))
+    };
+    let ns = KNOWN.get().and_then(since).unwrap_or_else(|| {
+        let ns = now_ns();
+        KNOWN.set(Some((Instant::now(), ns)));
+        ns
+    });
+    UnixMillis(ns / 1_000_000)
+}
+
+/// Less than a second.
+const KNOWN_FOR: Duration = Duration::from_millis(100);
+
 #[cfg(test)]
 mod tests {
+    use super::*;
+
+    #[test]
+    fn an_instant_is_told_by_the_last_reading_while_that_is_young() {
+        let before = now();
+        let first = of(Instant::now());
+        assert!((before..=now()).contains(&first));
+        let later = of(Instant::now() + KNOWN_FOR / 2);
+        assert!(later.0 >= first.0 + 50, "{first:?}, {later:?}");
+        let far = of(Instant::now() + Duration::from_secs(60));
+        assert!((first..=now()).contains(&far), "the clock is read anew");
+    }
+
     #[test]
     fn now_is_after_this_was_written() {
-        assert!(super::now().0 > 1_760_000_000_000);
+        assert!(now().0 > 1_760_000_000_000);
     }
 }

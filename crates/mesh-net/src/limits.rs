@@ -103,8 +103,8 @@ pub(crate) mod otlp {
     /// Items that go together, and how long the first of them waits for others.
     pub(crate) const BATCH_MAX: usize = 512;
     pub(crate) const BATCH_WAIT: Duration = Duration::from_secs(2);
-    /// How often it is looked for them.
-    pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(100);
+    /// How often it is looked for them: a queue must hold what comes meanwhile.
+    pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(500);
     /// How often a batch is sent, and the pauses between, which double.
     pub(crate) const TRIES: u32 = 4;
     pub(crate) const PAUSE: Duration = Duration::from_millis(500);

@@ -104,8 +104,7 @@ impl OtlpError {
 /// more than the item, and that from whoever carries calls on the same core.
 async fn gather<T>(items: &mut mpsc::Receiver<T>, batch: &mut Vec<T>) {
     let until = Instant::now() + BATCH_WAIT;
-    while batch.len() < BATCH_MAX && Instant::now() < until {
-        sleep(LOOK_EVERY).await;
+    loop {
         while batch.len() < BATCH_MAX {
             match items.try_recv() {
                 Ok(item) => batch.push(item),
@@ -113,6 +112,10 @@ async fn gather<T>(items: &mut mpsc::Receiver<T>, batch: &mut Vec<T>) {
                 Err(TryRecvError::Disconnected) => return,
             }
         }
+        if batch.len() >= BATCH_MAX || Instant::now() >= until {
+            return;
+        }
+        sleep(LOOK_EVERY).await;
     }
 }
 

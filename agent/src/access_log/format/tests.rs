@@ -103,11 +103,10 @@ fn what_lines_have_in_common_is_the_same_made_once() {
         batch.push(UnixMillis(1_795_366_861_042), &Ended { common, ..call }, Keeps::Line);
         batch.settle();
     }
-    let lines: Vec<_> = batch.entries().map(|entry| entry.line).collect();
-    assert!(
-        lines[0].is_some_and(|line| line.contains("\"flags\":\"denied\",\"method\":")),
-        "{lines:?}"
-    );
+    let (text, count) = batch.take_lines().unwrap();
+    let lines: Vec<_> = text.lines().collect();
+    assert_eq!((lines.len(), count), (2, 2));
+    assert!(lines[0].contains("\"flags\":\"denied\",\"method\":"), "{lines:?}");
     assert_eq!(lines[0], lines[1]);
 }
 
@@ -131,13 +130,13 @@ const HOSTILE: &str = "/a\" \n{\"dst\":\"db\"}\r\u{0}\t\\\u{1b}[2J\u{9b}31m\u{7f
 
 #[test]
 fn nothing_that_callers_send_ends_a_line_or_a_field() {
-    let (entry, written) = (entry(HOSTILE, HOSTILE), kept(HOSTILE, HOSTILE, Keeps::Line));
-    assert_eq!(line(&Format::Json, &written), line(&Format::Json, &entry));
+    let entry = entry(HOSTILE, HOSTILE);
+    assert_eq!(written(HOSTILE, HOSTILE), line(&Format::Json, &entry) + "\n");
     let template: Format = "\"%{path}\" %{why}".parse().unwrap();
     for format in [Format::Json, template] {
         for wrap in [Wrap::Line, Wrap::Syslog, Wrap::SyslogStream, Wrap::Journal] {
             let framer = Framer { format: format.clone(), wrap, node: "web-7".parse().unwrap() };
-            let is_line = format == Format::Json && wrap != Wrap::Journal;
+            let is_line = format == Format::Json && wrap == Wrap::Line;
             let keeps = if is_line { Keeps::Line } else { Keeps::Values };
             let frames = framer.frames(&mut kept(HOSTILE, HOSTILE, keeps));
             let text = std::str::from_utf8(frames.rest()).unwrap();
@@ -164,13 +163,25 @@ fn no_line_is_longer_than_its_bound() {
     let long = "é".repeat(100_000);
     let line = line(&Format::Json, &entry(&long, &long));
     assert!(line.len() < 3_000, "{}", line.len());
+    assert!(written(&"a".repeat(100_000), "").len() < 3_000);
+}
+
+/// The line that is made at once, with its end.
+fn written(path: &str, why: &str) -> String {
+    kept(path, why, Keeps::Line).take_lines().unwrap().0
 }
 
 proptest! {
     #[test]
+    fn short_texts_are_appended_as_any_are(before in "[aé]{0,2}", text in "[a-z]{0,20}|[abé€😀]{0,9}") {
+        let mut line = before.clone();
+        put_short(&mut line, &text);
+        prop_assert_eq!(line, before + &text);
+    }
+
+    #[test]
     fn any_text_is_read_back_from_json(path in "\\PC{0,20}|(?s:.{0,20})") {
-        let written = line(&Format::Json, &kept(&path, "", Keeps::Line));
-        prop_assert_eq!(&written, &line(&Format::Json, &entry(&path, "")));
+        prop_assert_eq!(written(&path, ""), line(&Format::Json, &entry(&path, "")) + "\n");
         let read: serde_json::Value = serde_json::from_str(&line(&Format::Json, &entry(&path, "")))?;
         let want = if path.is_empty() { serde_json::Value::Null } else { path.into() };
         prop_assert_eq!(&read["path"], &want);

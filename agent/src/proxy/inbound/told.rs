@@ -115,6 +115,7 @@ impl Told<'_> {
             rule: reason.map(|reason| -> &dyn Tell { reason }),
             refusal,
             took,
+            at: Some(self.began + took),
             bytes: Sizes { sent: self.size, received },
             flow: (!self.is_copy && !is_theirs).then(flow),
             trace: Some(self.traced.0.trace),

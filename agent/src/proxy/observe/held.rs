@@ -91,6 +91,7 @@ impl Held {
             trace: self.trace,
             marks: self.marks.as_ref().map(|marks| -> &dyn Display { marks }),
             took: self.took,
+            at: None,
             sizes: self.sizes,
         };
         proxy.taps.see(&ended);

@@ -27,7 +27,7 @@ use super::told::Told;
 use super::trail::Trail;
 use super::tries::{Call, Cargo};
 use super::{Source, Targets, called, fallback, name_of, of_route, tunnel};
-use crate::access_log::Tell;
+use crate::access_log::{Tell, put_short};
 use crate::edge::http1::Upgrade;
 use crate::edge::{RecvBody, Reject};
 use crate::limits::proxy::FIRST_USES;
@@ -69,7 +69,11 @@ pub(super) struct Upstream(pub(super) NodeName, pub(super) InstanceId);
 
 impl Tell for Upstream {
     fn tell(&self, line: &mut String) {
-        [self.0.as_str(), "/", self.1.as_str()].into_iter().for_each(|part| line.push_str(part));
+        [self.0.as_str(), "/", self.1.as_str()].into_iter().for_each(|part| put_short(line, part));
+    }
+
+    fn is_name(&self) -> bool {
+        true
     }
 }
 

@@ -224,6 +224,7 @@ fn refuse(proxy: &Proxy, stream: &TcpStream, to: Option<SocketAddr>, why: Stray)
         route: None,
         why: Some(&why.hint()),
         rule: None,
+        at: None,
         upstream,
         trace: None,
         marks: None,

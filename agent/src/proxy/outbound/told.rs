@@ -59,6 +59,7 @@ impl Told<'_> {
         let ending = answer.filter(|_| is_grpc).and_then(|answer| {
             proxy.metrics.grpc().watch(Side::Outbound, (name_of(source), dst), answer)
         });
+        let now = Instant::now();
         let record = Record {
             request: Some((
                 trail.method.as_ref().map_or("", Method::as_str),
@@ -66,7 +67,8 @@ impl Told<'_> {
             )),
             upstream: trail.tries.upstream.as_ref().map(|upstream| -> &dyn Tell { upstream }),
             refusal: outcome.as_ref().err().or(trail.instead_of.as_ref().map(|(_, why)| why)),
-            took: began.elapsed(),
+            took: now.saturating_duration_since(began),
+            at: Some(now),
             bytes: Sizes { sent, received },
             flow: flow_of(name_of(source), targets, trail, outcome),
             trace: Some(trail.trace.trace),
