@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use mesh_core::command::{FEATURE_LEVEL, ServerRecord};
@@ -12,6 +12,7 @@ use mesh_net::tls::{SvidSource, TrustStore};
 use mesh_net::{clock, notify, open_files};
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
+use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -50,6 +51,8 @@ pub struct Deps {
     pub listeners: Listeners,
     /// The highest feature level to speak: [`FEATURE_LEVEL`], or less to stand for an older release.
     pub level: u32,
+    /// Is told the runtime that Raft has for itself, for a watchdog to look whether it turns.
+    pub raft: Arc<OnceLock<Handle>>,
 }
 
 impl Default for Deps {
@@ -61,6 +64,7 @@ impl Default for Deps {
             notify: false,
             listeners: Listeners::default(),
             level: FEATURE_LEVEL,
+            raft: Arc::default(),
         }
     }
 }
@@ -105,6 +109,7 @@ pub async fn start(config: Config, deps: Deps) -> Result<Running, RunError> {
     parts.options.level = deps.level;
     parts.clock = Arc::clone(&deps.clock);
     let home = Home::new().map_err(Box::new)?;
+    deps.raft.get_or_init(|| home.handle().clone());
     let node = home.open(Start::Join, parts).await.map_err(Box::new)?;
     let is_ended = (deps.clock)() > svid.current().not_after;
     if is_ended && matches!(node.is_initialised().await, Ok(false)) {
@@ -274,6 +279,7 @@ pub(crate) fn parts(
         raft_address: config.raft_address.clone(),
         api_address: config.api_address.clone(),
         listener,
+        away: Handle::current(),
         svid: Arc::clone(svid),
         trust: Arc::clone(trust),
         clock: Arc::new(clock::now),

@@ -86,10 +86,10 @@ def writes_table(result):
     for clients in result["parameters"]["clients"]:
         of = result["figures"][f"clients_{clients}"]
         both = lambda what: f"{of[what]['ours']:,.{0 if what == 'writes_per_s' else 1}f} / {of[what]['etcd']:,.{0 if what == 'writes_per_s' else 1}f}"
-        low, high = of["writes_per_s"]["etcd_to_itself"]
-        rows.append([str(clients), both("writes_per_s"), f"{of['writes_per_s']['ratio']:.2f}", f"{low:.2f}-{high:.2f}", both("p50_ms"), both("p99_ms")])
+        ratio = lambda what: [f"{of[what]['ratio']:.2f}", "{:.2f}-{:.2f}".format(*of[what]["etcd_to_itself"])]
+        rows.append([str(clients), both("writes_per_s"), *ratio("writes_per_s"), both("p50_ms"), both("p99_ms"), *ratio("p99_ms")])
     parameters = result["parameters"]
-    about = f"Run of {result['date']} at {result['commit']}, {result['profile']} build, {result['cores']} cores, Linux {result['kernel']}: {parameters['servers']} servers of each, values of {parameters['value_bytes']} bytes, medians of {parameters['rounds']} rounds of {parameters['seconds']} s in turns, {parameters['etcd'].replace('Version: ', '')}."
-    return [about, ""] + lines_of(["clients", "writes/s, ours / etcd", "ratio", "etcd to itself", "p50, ms", "p99, ms"], rows)
+    about = f"Run of {result['date']} at {result['commit']}, {result['profile']} build, {result['cores']} cores, Linux {result['kernel']}: {parameters['servers']} servers of each, values of {parameters['value_bytes']} bytes, medians of {parameters['rounds']} rounds of {parameters['seconds']} s and {parameters.get('writes', 0):,} writes at least, in turns, {parameters['etcd'].replace('Version: ', '')}."
+    return [about, ""] + lines_of(["clients", "writes/s, ours / etcd", "ratio", "etcd to itself", "p50, ms", "p99, ms", "ratio", "etcd to itself"], rows)
 
 TABLES = [("scale", scale_table), ("curves", curves_table), ("leaders", leaders_table), ("writes", writes_table)]

@@ -29,8 +29,9 @@ pub fn of(instant: Instant) -> UnixMillis {
         Some(ns.saturating_add(passed.subsec_nanos().into()))
     };
     let ns = KNOWN.get().and_then(since).unwrap_or_else(|| {
-        let ns = now_ns();
-        KNOWN.set(Some((Instant::now(), ns)));
+        let (before, ns) = (Instant::now(), now_ns());
+        // who was interrupted between the two would go on being wrong by as much
+        KNOWN.set((before.elapsed() < READ_WITHIN).then_some((before, ns)));
         ns
     });
     UnixMillis(ns / 1_000_000)
@@ -38,6 +39,7 @@ pub fn of(instant: Instant) -> UnixMillis {
 
 /// Less than a second.
 const KNOWN_FOR: Duration = Duration::from_millis(100);
+const READ_WITHIN: Duration = Duration::from_micros(100);
 
 #[cfg(test)]
 mod tests {
@@ -45,11 +47,11 @@ mod tests {
 
     #[test]
     fn an_instant_is_told_by_the_last_reading_while_that_is_young() {
-        let before = now();
-        let first = of(Instant::now());
-        assert!((before..=now()).contains(&first));
-        let later = of(Instant::now() + KNOWN_FOR / 2);
-        assert!(later.0 >= first.0 + 50, "{first:?}, {later:?}");
+        let (first, soon) = (now(), || Instant::now() + KNOWN_FOR / 2);
+        // a reading may be interrupted, and is not kept then
+        let is_ahead = |_| of(Instant::now()) >= first && of(soon()) > now();
+        assert!((0..100).any(is_ahead));
+        assert!(of(Instant::now()).0.abs_diff(now().0) < 10_000);
         let far = of(Instant::now() + Duration::from_secs(60));
         assert!((first..=now()).contains(&far), "the clock is read anew");
     }

@@ -8,7 +8,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use mesh_core::command::CommandKind;
 use mesh_core::name::ServerName;
+use openraft::EntryPayload;
+use openraft::alias::EntryOf;
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 use tokio_util::task::AbortOnDropHandle;
@@ -16,6 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::node::Node;
 use super::parts::{OpenError, Parts, Start};
 use super::service::AppHandler;
+use super::types::{Request, TypeConfig};
 
 /// See the module. All that runs here ends when it is dropped: [`Node::shutdown`] comes first.
 #[derive(Debug)]
@@ -36,6 +40,11 @@ impl Home {
         let runtime = builder.worker_threads(1).thread_name("raft").enable_all().build();
         let runtime = runtime.map_err(failed)?;
         Ok(Self { handle: runtime.handle().clone(), runtime: Some(runtime) })
+    }
+
+    /// For who wants to know whether it still runs tasks.
+    pub(crate) fn handle(&self) -> &Handle {
+        &self.handle
     }
 
     /// [`Node::open`], with the node's tasks and connections here.
@@ -68,10 +77,24 @@ fn failed(error: io::Error) -> OpenError {
 
 /// Does `work`; if that `is_long`, the other tasks of this thread go on by another meanwhile.
 pub(super) fn aside<T>(is_long: bool, work: impl FnOnce() -> T) -> T {
-    match is_long && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
+    let can_hand_over = |here: Handle| here.runtime_flavor() == RuntimeFlavor::MultiThread;
+    match is_long && Handle::try_current().is_ok_and(can_hand_over) {
         true => tokio::task::block_in_place(work),
         false => work(),
     }
+}
+
+/// Whether one of `entries` may be of megabytes, and so takes long to encode.
+pub(super) fn are_large(entries: &[EntryOf<TypeConfig>]) -> bool {
+    entries.iter().any(|entry| match &entry.payload {
+        EntryPayload::Normal(Request(command)) => {
+            matches!(
+                command.kind.asked().0,
+                CommandKind::ApplyPolicy1(_) | CommandKind::Restore1(_)
+            )
+        }
+        EntryPayload::Blank | EntryPayload::Membership(_) => false,
+    })
 }
 
 /// Answers the calls that are not Raft's own where it was made, and so takes none of Raft's time.

@@ -24,6 +24,7 @@ use super::fold::{Fold, Hashes};
 use super::home::aside;
 use super::peers::describe;
 use super::types::{LogId, Membership, Request, SnapshotMeta, TypeConfig};
+use crate::limits::raft::LONG_ENTRIES;
 
 /// The state in force: readers never wait, and see whole batches.
 #[derive(Debug)]
@@ -210,7 +211,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
         let mut next = MeshState::clone(&self.state);
-        let (mut answers, mut has_long) = (Vec::new(), false);
+        let (mut answers, mut count, mut has_long) = (Vec::new(), 0, false);
         while let Some((entry, responder)) = entries.try_next().await? {
             let index = entry.log_id.index;
             let outcome = match &entry.payload {
@@ -231,13 +232,14 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 }
             };
             self.last_applied = Some(entry.log_id);
+            count += 1;
             answers.extend(responder.map(|responder| (responder, outcome)));
             // who catches up has thousands, and must be heard from meanwhile
             tokio::task::consume_budget().await;
         }
         // Once for the batch: nobody sees a state in between. Followers mostly end theirs where the
         // leader did, and always once writes pause, and so have hashes to compare.
-        aside(has_long, || self.fold.advance(&self.state, &next));
+        aside(has_long || count > LONG_ENTRIES, || self.fold.advance(&self.state, &next));
         self.state = Arc::new(next);
         self.publish();
         for (responder, outcome) in answers {

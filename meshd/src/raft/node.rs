@@ -83,7 +83,7 @@ impl Node {
             #[cfg(test)]
             port: parts.port,
         };
-        let acceptor = server::acceptor(&me)?;
+        let acceptor = server::acceptor(&me, parts.away)?;
         let raft_error = |e: &(dyn std::error::Error + 'static)| OpenError::Raft(describe(e));
         let config = parts.options.config(&me.trust_domain).map_err(|e| raft_error(&e))?;
         let peers = Peers::new(me);
@@ -120,7 +120,7 @@ impl Node {
     }
 
     fn run(
-        &self, listener: TcpListener, acceptor: tokio_rustls::TlsAcceptor,
+        &self, listener: TcpListener, acceptor: server::Acceptor,
         asked: mpsc::Receiver<members::Asked>, checkpoints: PathBuf,
     ) {
         let service = Service { cluster: Arc::clone(&self.cluster), app: Arc::clone(&self.app) };
