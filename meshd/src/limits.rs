@@ -286,9 +286,6 @@ pub(crate) mod raft {
     pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(50);
     /// Entries for one replication message stop at this many bytes; one entry always goes.
     pub(crate) const REPLICATE_BYTES: usize = 1 << 20;
-    /// More bytes are not decoded on Raft's own thread, and more entries not hashed.
-    pub(crate) const LONG_BYTES: usize = 512 << 10;
-    pub(crate) const LONG_ENTRIES: usize = 512;
     /// The last entries that are kept as they were before they were encoded, and their bytes in the log.
     pub(crate) const RECENT_MAX: usize = 1_024;
     pub(crate) const RECENT_BYTES_MAX: usize = 2 << 20;

@@ -1,14 +1,12 @@
 //! The daemon: arguments, logs, signals and the exit code.
 
 use std::process::ExitCode;
-use std::sync::{Arc, OnceLock};
 
 use mesh_net::listeners::Listeners;
 use mesh_net::telemetry::{self, Chain};
 use meshd::args::{Action, ArgsError};
 use meshd::{Deps, RunError};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
-use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -100,24 +98,17 @@ async fn serve(config: meshd::Config) -> Result<(), RunError> {
         }
         std::future::pending::<()>().await;
     };
-    let raft = Arc::clone(&deps.raft);
     // The watcher never ends by itself; neither does the watchdog once it is on.
     tokio::select! {
         ended = meshd::run(config, deps) => ended,
         () = watched => Ok(()),
-        () = feed(&raft) => Ok(()),
+        () = feed() => Ok(()),
     }
 }
 
-/// Feeds systemd's watchdog for as long as this runtime turns, and Raft's once there is one.
-async fn feed(raft: &OnceLock<Handle>) {
-    let turns = || async {
-        match raft.get() {
-            Some(raft) => raft.spawn(async {}).await.is_ok(),
-            None => true,
-        }
-    };
-    mesh_net::notify::watchdog(turns).await;
+/// Feeds systemd's watchdog for as long as this runtime turns.
+async fn feed() {
+    mesh_net::notify::watchdog(async || true).await;
     std::future::pending().await
 }
 

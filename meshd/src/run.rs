@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mesh_core::command::{FEATURE_LEVEL, ServerRecord};
@@ -12,7 +12,6 @@ use mesh_net::tls::{SvidSource, TrustStore};
 use mesh_net::{clock, notify, open_files};
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
-use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -31,7 +30,7 @@ use crate::lease::{self, Agents, App, Balance, Rules};
 use crate::limits::run::{HAND_OVER_MAX, STOP_MAX, STREAMS_MAX};
 use crate::metrics::Metrics;
 use crate::raft::wal::RealVfs;
-use crate::raft::{Clock, Home, Node, Options, Parts, ServerIdentity, Start};
+use crate::raft::{Clock, Node, Options, Parts, ServerIdentity, Start};
 use crate::server::{self, IssuerCell, Server};
 use crate::shares::Shares;
 use crate::trial;
@@ -51,8 +50,6 @@ pub struct Deps {
     pub listeners: Listeners,
     /// The highest feature level to speak: [`FEATURE_LEVEL`], or less to stand for an older release.
     pub level: u32,
-    /// Is told the runtime that Raft has for itself, for a watchdog to look whether it turns.
-    pub raft: Arc<OnceLock<Handle>>,
 }
 
 impl Default for Deps {
@@ -64,7 +61,6 @@ impl Default for Deps {
             notify: false,
             listeners: Listeners::default(),
             level: FEATURE_LEVEL,
-            raft: Arc::default(),
         }
     }
 }
@@ -85,7 +81,6 @@ pub struct Running {
     notify: bool,
     listeners: Listeners,
     api: SocketAddr,
-    home: Home,
 }
 
 /// Starts a server that was set up before; when this returns, its ports are open.
@@ -108,9 +103,7 @@ pub async fn start(config: Config, deps: Deps) -> Result<Running, RunError> {
     let mut parts = parts(&config, &disk, me, raft_listener, &svid, &trust);
     parts.options.level = deps.level;
     parts.clock = Arc::clone(&deps.clock);
-    let home = Home::new().map_err(Box::new)?;
-    deps.raft.get_or_init(|| home.handle().clone());
-    let node = home.open(Start::Join, parts).await.map_err(Box::new)?;
+    let node = Node::open(Start::Join, parts).await.map_err(Box::new)?;
     let is_ended = (deps.clock)() > svid.current().not_after;
     if is_ended && matches!(node.is_initialised().await, Ok(false)) {
         // The leader would not even shake hands with it, and it has no CA to renew by.
@@ -132,7 +125,7 @@ pub async fn start(config: Config, deps: Deps) -> Result<Running, RunError> {
     if notify {
         notify::ready();
     }
-    Ok(Running { server, tasks, shutdown, notify, listeners, api, home })
+    Ok(Running { server, tasks, shutdown, notify, listeners, api })
 }
 
 impl Running {
@@ -164,7 +157,7 @@ impl Running {
 
     /// Hands leadership over, lets requests and streams end, closes the log.
     async fn stop(self) -> Result<(), RunError> {
-        let Self { server, tasks, notify, listeners, home, .. } = self;
+        let Self { server, tasks, notify, listeners, .. } = self;
         if notify {
             notify::stopping();
         }
@@ -185,7 +178,6 @@ impl Running {
             tracing::warn!(left = server.streams.len(), "streams did not end in time");
         }
         let closed = server.node.shutdown().await;
-        drop(home);
         match tasks {
             Ok(()) => {}
             // Cut off, and so stopped.
@@ -279,7 +271,6 @@ pub(crate) fn parts(
         raft_address: config.raft_address.clone(),
         api_address: config.api_address.clone(),
         listener,
-        away: Handle::current(),
         svid: Arc::clone(svid),
         trust: Arc::clone(trust),
         clock: Arc::new(clock::now),

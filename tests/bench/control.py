@@ -89,7 +89,8 @@ def writes_table(result):
         ratio = lambda what: [f"{of[what]['ratio']:.2f}", "{:.2f}-{:.2f}".format(*of[what]["etcd_to_itself"])]
         rows.append([str(clients), both("writes_per_s"), *ratio("writes_per_s"), both("p50_ms"), both("p99_ms"), *ratio("p99_ms")])
     parameters = result["parameters"]
-    about = f"Run of {result['date']} at {result['commit']}, {result['profile']} build, {result['cores']} cores, Linux {result['kernel']}: {parameters['servers']} servers of each, values of {parameters['value_bytes']} bytes, medians of {parameters['rounds']} rounds of {parameters['seconds']} s and {parameters.get('writes', 0):,} writes at least, in turns, {parameters['etcd'].replace('Version: ', '')}."
+    least = f" and {parameters['writes']:,} writes at least" if parameters.get("writes") else ""
+    about = f"Run of {result['date']} at {result['commit']}, {result['profile']} build, {result['cores']} cores, Linux {result['kernel']}: {parameters['servers']} servers of each, values of {parameters['value_bytes']} bytes, medians of {parameters['rounds']} rounds of {parameters['seconds']} s{least} in turns, {parameters['etcd'].replace('Version: ', '')}."
     return [about, ""] + lines_of(["clients", "writes/s, ours / etcd", "ratio", "etcd to itself", "p50, ms", "p99, ms", "ratio", "etcd to itself"], rows)
 
 TABLES = [("scale", scale_table), ("curves", curves_table), ("leaders", leaders_table), ("writes", writes_table)]

@@ -22,9 +22,8 @@ use tokio::time::Instant;
 
 use super::TypeConfig;
 use super::commits::Commits;
-use super::home::{are_large, aside};
 use super::wal::{Mark, Wal, WalError};
-use crate::limits::raft::{LONG_BYTES, REPLICATE_BYTES};
+use crate::limits::raft::REPLICATE_BYTES;
 use recent::Recent;
 
 /// Raft's log store; also its reader. Clones share the log.
@@ -59,8 +58,7 @@ impl LogStore {
             let known = self.recent().get(*index, body).cloned();
             known.map_or_else(|| decode_entry(*index, body), Ok)
         };
-        let bytes: usize = found.iter().map(|(_, body)| body.len()).sum();
-        aside(bytes > LONG_BYTES, || found.iter().map(entry).collect())
+        found.iter().map(entry).collect()
     }
 
     fn recent(&self) -> MutexGuard<'_, Recent<EntryOf<TypeConfig>>> {
@@ -148,8 +146,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let entries = entries.into_iter().map(|entry| {
-            let is_long = are_large(std::slice::from_ref(&entry));
-            let (index, body) = (entry.index(), aside(is_long, || encode(&entry))?);
+            let (index, body) = (entry.index(), encode(&entry)?);
             // the leader applies the entry as it is, and its followers what they decode
             debug_assert!(decode_entry(index, &body).is_ok_and(|decoded| decoded == entry));
             self.recent().put(index, &body, entry);

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::ArcSwap;
 use futures_util::{Stream, TryStreamExt};
-use mesh_core::command::{CommandKind, Outcome};
+use mesh_core::command::Outcome;
 use mesh_core::revision::Revision;
 use mesh_core::state::MeshState;
 use openraft::alias::SnapshotOf;
@@ -21,10 +21,8 @@ use tokio::sync::watch;
 
 use super::checkpoint::{self, Checkpoint, CheckpointError};
 use super::fold::{Fold, Hashes};
-use super::home::aside;
 use super::peers::describe;
 use super::types::{LogId, Membership, Request, SnapshotMeta, TypeConfig};
-use crate::limits::raft::LONG_ENTRIES;
 
 /// The state in force: readers never wait, and see whole batches.
 #[derive(Debug)]
@@ -211,16 +209,14 @@ impl RaftStateMachine<TypeConfig> for Machine {
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
         let mut next = MeshState::clone(&self.state);
-        let (mut answers, mut count, mut has_long) = (Vec::new(), 0, false);
+        let mut answers = Vec::new();
         while let Some((entry, responder)) = entries.try_next().await? {
             let index = entry.log_id.index;
             let outcome = match &entry.payload {
                 EntryPayload::Normal(Request(command)) => {
                     let what = format_args!("entry {index} of the log");
                     self.check_level(command.kind.level(), &what)?;
-                    let is_long = is_long(&command.kind);
-                    has_long |= is_long;
-                    let outcome = aside(is_long, || next.apply(index, command));
+                    let outcome = next.apply(index, command);
                     let what = format_args!("the state after entry {index}");
                     self.check_level(next.feature_level, &what)?;
                     outcome
@@ -232,14 +228,11 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 }
             };
             self.last_applied = Some(entry.log_id);
-            count += 1;
             answers.extend(responder.map(|responder| (responder, outcome)));
-            // who catches up has thousands, and must be heard from meanwhile
-            tokio::task::consume_budget().await;
         }
         // Once for the batch: nobody sees a state in between. Followers mostly end theirs where the
         // leader did, and always once writes pause, and so have hashes to compare.
-        aside(has_long || count > LONG_ENTRIES, || self.fold.advance(&self.state, &next));
+        self.fold.advance(&self.state, &next);
         self.state = Arc::new(next);
         self.publish();
         for (responder, outcome) in answers {
@@ -275,19 +268,6 @@ impl RaftStateMachine<TypeConfig> for Machine {
     ) -> Result<Option<SnapshotOf<TypeConfig, Self::SnapshotData>>, io::Error> {
         Ok(self.store.current().clone().map(into_snapshot))
     }
-}
-
-/// Whether applying it may take as long as a mesh is large. What hosts say of themselves is frequent,
-/// and bounded by what one hosts.
-fn is_long(kind: &CommandKind) -> bool {
-    !matches!(
-        kind.asked().0,
-        CommandKind::SyncInstances1(_)
-            | CommandKind::SetHealth1(_)
-            | CommandKind::EnrolNode1(_)
-            | CommandKind::SetNodeAddress1(_)
-            | CommandKind::CreateToken1(_)
-    )
 }
 
 /// Writes one checkpoint, of the state at the time it was asked for.

@@ -7,7 +7,7 @@
 //! carries it elsewhere. `quorum` tells whether the leader has a majority behind it, `cluster` writes
 //! and reads through it, `members` changes who takes part, `compact` keeps
 //! the log short, `recover` goes on with one server where a majority is lost. `wire` says what goes over the Raft port, `server` and `service` answer there,
-//! `peers` and `network` ask. All of it runs on the one thread of `home`.
+//! `peers` and `network` ask.
 
 mod types;
 
@@ -62,8 +62,6 @@ mod recover;
 
 mod node;
 
-mod home;
-
 #[cfg(test)]
 mod tamper;
 
@@ -77,7 +75,6 @@ pub use self::cluster::{Clock, ProposeError, ReadError};
 pub use self::codec::CodecError;
 #[cfg(test)]
 pub(crate) use self::codec::state_hash;
-pub(crate) use self::home::Home;
 pub use self::identity::{IdentityError, ServerIdentity};
 pub use self::machine::{InForce, LevelUnknown};
 pub use self::node::Node;

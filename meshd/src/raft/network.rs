@@ -24,7 +24,6 @@ use super::backup::encode_backup;
 use super::coalesce::coalesce;
 use super::codec;
 use super::commits::Commits;
-use super::home::{are_large, aside};
 use super::peers::{Peer, Peers};
 use super::quorum::Quorum;
 use super::types::{ServerNode, TypeConfig};
@@ -138,8 +137,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         let committed = rpc.leader_commit.and_then(|last| self.commits.at(last.index));
         let commit_us = committed.and_then(|at| at.elapsed().as_micros().try_into().ok());
         let mut body = Vec::with_capacity((rpc.entries.len() + 1) * ENTRY_SIZE);
-        let append = Append { quorum_ms, commit_us, rpc: &rpc };
-        aside(are_large(&rpc.entries), || mesh_net::pack::to_buffer(&mut body, &append).map(drop))
+        mesh_net::pack::to_buffer(&mut body, &Append { quorum_ms, commit_us, rpc: &rpc })
             .map_err(|e| Unreachable::new(&e))?;
         Ok(self.send(wire::APPEND, body.into(), limit).await?)
     }

@@ -27,7 +27,6 @@ use super::backup::{BackupError, encode_backup};
 use super::checkpoint;
 use super::cluster::{Cluster, ProposeError, ReadError, check_size};
 use super::compact;
-use super::home::Away;
 use super::identity::ServerIdentity;
 use super::log_store::LogStore;
 use super::machine::InForce;
@@ -83,7 +82,7 @@ impl Node {
             #[cfg(test)]
             port: parts.port,
         };
-        let acceptor = server::acceptor(&me, parts.away)?;
+        let acceptor = server::acceptor(&me)?;
         let raft_error = |e: &(dyn std::error::Error + 'static)| OpenError::Raft(describe(e));
         let config = parts.options.config(&me.trust_domain).map_err(|e| raft_error(&e))?;
         let peers = Peers::new(me);
@@ -120,7 +119,7 @@ impl Node {
     }
 
     fn run(
-        &self, listener: TcpListener, acceptor: server::Acceptor,
+        &self, listener: TcpListener, acceptor: tokio_rustls::TlsAcceptor,
         asked: mpsc::Receiver<members::Asked>, checkpoints: PathBuf,
     ) {
         let service = Service { cluster: Arc::clone(&self.cluster), app: Arc::clone(&self.app) };
@@ -156,10 +155,9 @@ impl Node {
         self.cluster.raft.initialize(members).await.map_err(|e| OpenError::Raft(describe(&e)))
     }
 
-    /// Says who answers generic calls, on the runtime that this is called in; only the first counts.
-    /// Until then callers are told to wait.
+    /// Says who answers generic calls; only the first counts. Until then callers are told to wait.
     pub fn set_app(&self, app: Arc<dyn AppHandler>) {
-        if self.app.set(Arc::new(Away::new(app))).is_err() {
+        if self.app.set(app).is_err() {
             tracing::warn!("the handler of calls was set before");
         }
     }

@@ -39,8 +39,6 @@ pub struct Parts {
     pub api_address: String,
     /// The Raft port.
     pub listener: TcpListener,
-    /// Where the handshakes of that port are made.
-    pub away: tokio::runtime::Handle,
     /// This server's certificate, kept fresh by its owner.
     pub svid: Arc<SvidSource>,
     /// Whom to trust, kept fresh by its owner.

@@ -18,7 +18,6 @@ use mesh_core::name::{Datacenter, ServerName};
 use mesh_net::body::whole;
 use mesh_net::tls::{Expected, Svid, SvidSource, TrustStore, client_config};
 use tokio::net::TcpStream;
-use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsConnector;
@@ -101,14 +100,12 @@ impl CallError {
 #[derive(Debug)]
 pub(crate) struct Peers {
     me: Me,
-    /// Where connections are served, whoever needs one first.
-    home: Handle,
     peers: Mutex<BTreeMap<u64, Arc<Peer>>>,
 }
 
 impl Peers {
     pub(crate) fn new(me: Me) -> Arc<Self> {
-        Arc::new(Self { me, home: Handle::current(), peers: Mutex::default() })
+        Arc::new(Self { me, peers: Mutex::default() })
     }
 
     pub(crate) fn me(&self) -> &Me {
@@ -132,8 +129,8 @@ impl Peers {
     pub(crate) fn another(&self, id: u64, node: &ServerNode) -> Arc<Peer> {
         let (state, _) = watch::channel(State::Down(None));
         let connecting = Mutex::default();
-        let (me, home, node) = (self.me.clone(), self.home.clone(), node.clone());
-        Arc::new(Peer { me, home, id, node, state: Arc::new(state), connecting })
+        let node = node.clone();
+        Arc::new(Peer { me: self.me.clone(), id, node, state: Arc::new(state), connecting })
     }
 
     /// Drops all connections.
@@ -145,7 +142,6 @@ impl Peers {
 /// One peer and the connection to it.
 pub(crate) struct Peer {
     me: Me,
-    home: Handle,
     id: u64,
     node: ServerNode,
     state: Arc<watch::Sender<State>>,
@@ -279,7 +275,7 @@ impl Peer {
             };
             state.send_replace(next);
         };
-        *connecting = Some(AbortOnDropHandle::new(self.home.spawn(attempt)));
+        *connecting = Some(AbortOnDropHandle::new(tokio::spawn(attempt)));
     }
 
     fn drop_connection(&self, bad: &Arc<Connection>) {

@@ -13,14 +13,11 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use mesh_core::identity::CaRole;
 use mesh_net::tls::{ClientAuth, PeerIdentity, Resolver, TlsError, peer_identity, server_config};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::AbortOnDropHandle;
 
 use super::peers::{ALPN, KEEP_ALIVE, KEEP_ALIVE_MAX, Me, WINDOW, describe};
 use super::service::Service;
@@ -29,32 +26,17 @@ use crate::limits::raft::{
     SERVER_HANDSHAKES_EACH_MAX, SERVER_HANDSHAKES_MAX, SERVER_STREAMS_MAX,
 };
 
-/// Shakes hands. Anybody can have it do so, without end: so not on Raft's own thread.
-#[derive(Clone)]
-pub(crate) struct Acceptor(TlsAcceptor, Handle);
-
-impl Acceptor {
-    async fn accept(&self, stream: TcpStream) -> Result<TlsStream<TcpStream>, String> {
-        let accept = timeout(SERVER_HANDSHAKE_MAX, self.0.accept(stream));
-        let accepted = AbortOnDropHandle::new(self.1.spawn(accept)).await;
-        accepted
-            .map_err(|e| describe(&e))?
-            .map_err(|_| format!("no handshake within {SERVER_HANDSHAKE_MAX:?}"))?
-            .map_err(|e| describe(&e))
-    }
-}
-
-/// Who may even finish a handshake here, which is made in the runtime `away`.
-pub(crate) fn acceptor(me: &Me, away: Handle) -> Result<Acceptor, TlsError> {
+/// Who may even finish a handshake here.
+pub(crate) fn acceptor(me: &Me) -> Result<TlsAcceptor, TlsError> {
     let identity = Resolver::One(Arc::clone(&me.identity));
     let roles = ClientAuth::Required(&[CaRole::Server]);
     let config = server_config(identity, Arc::clone(&me.trust), roles, &[ALPN])?;
-    Ok(Acceptor(TlsAcceptor::from(config), away))
+    Ok(TlsAcceptor::from(config))
 }
 
 /// Serves until `stop`; then drops what is open.
 pub(crate) async fn serve(
-    listener: TcpListener, acceptor: Acceptor, service: Arc<Service>, stop: CancellationToken,
+    listener: TcpListener, acceptor: TlsAcceptor, service: Arc<Service>, stop: CancellationToken,
 ) {
     let (room, mut turns) = (Arc::new(Semaphore::new(SERVER_CONNECTIONS_MAX)), Turns::new());
     let mut connections = JoinSet::new();
@@ -116,10 +98,13 @@ impl Turns {
 }
 
 async fn connection(
-    stream: TcpStream, acceptor: &Acceptor, turn: Turn, room: &Semaphore, service: Arc<Service>,
+    stream: TcpStream, acceptor: &TlsAcceptor, turn: Turn, room: &Semaphore, service: Arc<Service>,
 ) -> Result<(), String> {
     stream.set_nodelay(true).map_err(|e| describe(&e))?;
-    let stream = acceptor.accept(stream).await?;
+    let stream = timeout(SERVER_HANDSHAKE_MAX, acceptor.accept(stream))
+        .await
+        .map_err(|_| format!("no handshake within {SERVER_HANDSHAKE_MAX:?}"))?
+        .map_err(|e| describe(&e))?;
     let peer = identify(stream.get_ref().1)?;
     drop(turn);
     let Ok(_place) = room.try_acquire() else {

@@ -24,12 +24,11 @@ use tokio::time::{Instant, timeout};
 use super::backup::decode_backup;
 use super::cluster::Cluster;
 use super::codec::{self, CodecError};
-use super::home::aside;
 use super::machine::LevelUnknown;
 use super::peers::describe;
 use super::types::{Request as Entry, TypeConfig};
 use super::wire::{self, ProposeReply, ReadReply, SnapshotHead};
-use crate::limits::raft::{LONG_BYTES, SERVICE_BODY_MAX};
+use crate::limits::raft::SERVICE_BODY_MAX;
 
 /// Answers calls that are not Raft's own: heartbeats of agents, joining.
 pub trait AppHandler: Send + Sync {
@@ -130,7 +129,7 @@ impl Service {
     /// only fall behind, without a word.
     async fn read_append(&self, body: Body) -> Result<Append, Refusal> {
         let body = collect(body, wire::APPEND_BYTES_MAX).await?;
-        let append: Append = decode(&body).map_err(|source| {
+        let append: Append = codec::decode(&body).map_err(|source| {
             let error = AppendUnreadable(source);
             self.cluster.published.halt(&error);
             bad(describe(&error))
@@ -260,15 +259,11 @@ async fn collect(body: Body, max: usize) -> Result<Bytes, Refusal> {
 
 async fn read<T: DeserializeOwned>(body: Body, max: usize) -> Result<T, Refusal> {
     let body = collect(body, max).await?;
-    decode(&body).map_err(|error| {
+    codec::decode(&body).map_err(|error| {
         let why = describe(&error);
         tracing::error!(why, "a member sent what this release cannot read");
         bad(why)
     })
-}
-
-fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, CodecError> {
-    aside(body.len() > LONG_BYTES, || codec::decode(body))
 }
 
 fn write<T: Serialize>(answer: &T) -> Result<Bytes, Refusal> {

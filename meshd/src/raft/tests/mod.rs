@@ -179,7 +179,6 @@ impl World {
             raft_address: machine.address.to_string(),
             api_address: format!("127.0.0.1:{id}"),
             listener,
-            away: tokio::runtime::Handle::current(),
             svid: self.ca.source(&self.ca.server_id(name(id).as_str())),
             trust: self.ca.trust(),
             clock: Arc::new(mesh_net::clock::now),
