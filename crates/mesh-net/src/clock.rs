@@ -1,9 +1,11 @@
 //! The wall clock, read at the edge only: the pure part takes time as an argument.
 
 use std::cell::Cell;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use mesh_core::time::UnixMillis;
+
+use crate::limits::clock::{KNOWN_FOR, READ_WITHIN};
 
 /// Now. A clock set before 1970 reads as 0.
 pub fn now() -> UnixMillis {
@@ -37,12 +39,10 @@ pub fn of(instant: Instant) -> UnixMillis {
     UnixMillis(ns / 1_000_000)
 }
 
-/// Less than a second.
-const KNOWN_FOR: Duration = Duration::from_millis(100);
-const READ_WITHIN: Duration = Duration::from_micros(100);
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]

@@ -97,6 +97,15 @@ pub(crate) mod recent {
     pub(crate) const LINES_BYTES_MAX: usize = 512 << 10;
 }
 
+pub(crate) mod clock {
+    use std::time::Duration;
+
+    /// How long one reading of the wall clock is reckoned from: less than a second ...
+    pub(crate) const KNOWN_FOR: Duration = Duration::from_millis(100);
+    /// ... and not at all if it took longer than this.
+    pub(crate) const READ_WITHIN: Duration = Duration::from_micros(100);
+}
+
 pub(crate) mod otlp {
     use std::time::Duration;
 
