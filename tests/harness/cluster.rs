@@ -372,7 +372,7 @@ impl Server {
     /// Starts its process.
     pub fn start(&mut self) {
         let mut command = self.host.mesh("meshd");
-        command.arg("--config").arg(self.config());
+        command.arg("--config").arg(self.config()).envs(crate::unit::allocator());
         self.notify = Some(Notify::bind(&self.dir, &mut command));
         self.process = Some(Process::start(command, &self.dir.join("log")));
     }

@@ -23,6 +23,13 @@ use crate::process::Process;
 const RESTART: Duration = Duration::from_millis(300);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
+/// What the servers' unit tells their allocator, as names and values of the environment.
+pub(crate) fn allocator() -> impl Iterator<Item = (&'static str, &'static str)> {
+    let lines = include_str!("../../systemd/meshd.service").lines();
+    let set = lines.filter_map(|line| line.strip_prefix("Environment=")?.split_once('='));
+    set.filter(|(name, _)| name.starts_with("MIMALLOC_"))
+}
+
 /// A running service; all of its processes are killed when it is dropped.
 #[derive(Debug)]
 pub struct Unit {

@@ -245,7 +245,9 @@ fn spawned_tasks_have_owners() {
 fn bounds_stand_in_files_of_limits() {
     let home = |name: &str| {
         let tests = ["testing.rs", "simulation.rs", "/sim.rs", "/samples.rs"];
-        name.ends_with("/limits.rs") || tests.iter().any(|test| name.ends_with(test))
+        name.ends_with("/limits.rs")
+            || name.starts_with("meshd/src/limits/")
+            || tests.iter().any(|test| name.ends_with(test))
     };
     let mut offenders = Vec::new();
     for room in ["crates/mesh-net/src", "meshd/src", "agent/src", "cli/src"] {

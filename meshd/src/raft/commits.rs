@@ -37,11 +37,45 @@ impl Commits {
     }
 }
 
+/// What one follower was told of commits.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Told {
+    Nothing,
+    /// All that there were, up to this entry.
+    All(u64),
+    /// Those up to this entry; later ones were kept back (`coalesce`).
+    Only(u64),
+}
+
+impl Told {
+    /// The next message names `commit`: the entry whose time goes with it. Of several that were kept
+    /// back it is the first, so that their wait is measured too.
+    pub(crate) fn next(&mut self, commit: Option<u64>) -> Option<u64> {
+        let (told, timed) = match (*self, commit) {
+            (Self::Nothing, None) => (Self::Nothing, None),
+            (Self::All(last) | Self::Only(last), None) => (Self::Only(last), None),
+            (Self::Nothing | Self::All(_), Some(now)) => (Self::All(now), Some(now)),
+            (Self::Only(last), Some(now)) => (Self::All(now), Some(now.min(last + 1))),
+        };
+        *self = told;
+        timed
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[test]
+    fn commits_that_were_kept_back_are_timed_by_the_first() {
+        let mut told = Told::Nothing;
+        // a new leader knows of none at first
+        let said = [None, Some(90), Some(95), None, None, Some(99), None, Some(99)];
+        let timed = [None, Some(90), Some(95), None, None, Some(96), None, Some(99)];
+        assert_eq!(said.map(|commit| told.next(commit)), timed);
+    }
 
     #[test]
     fn an_entry_has_the_time_of_the_first_commit_that_took_it_in() {

@@ -1,15 +1,17 @@
-//! Keeps the log short in bytes, as openraft keeps it short in entries: the log's entries are in
-//! memory, and a policy of 1 MiB is an entry like any other.
+//! Keeps the log short, in entries and in bytes: its entries are in memory, and a policy of 1 MiB is an
+//! entry like any other.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio_util::sync::CancellationToken;
 
 use super::checkpoint;
 use super::cluster::Cluster;
+use super::options::Options;
 use super::wal::{Wal, WalState};
 use crate::limits::raft::{CHECKPOINTS_KEPT, COMPACT_EVERY};
 
@@ -35,27 +37,37 @@ struct Steps {
     purge: Option<u64>,
 }
 
-/// A checkpoint every `bytes`, and nothing kept that the older of two checkpoints has: so the log
-/// holds about three times `bytes` at most, and either checkpoint is still of use.
-fn steps(sizes: &Sizes, bytes: usize) -> Steps {
+/// A checkpoint every `bytes`; openraft has one written `every` so many entries. The log is never cut past
+/// the older of two, which is so still of use when the newer turns out corrupt. It holds about three
+/// times `bytes` at most, and else twice `every` entries before the newer, so that a member that was away
+/// briefly catches up by it.
+fn steps(sizes: &Sizes, (every, bytes): (u64, usize)) -> Steps {
     let older = sizes.checkpoints.get(CHECKPOINTS_KEPT - 1).copied();
-    let long = sizes.live >= bytes.saturating_mul(2);
+    let spare = sizes.checkpoints.first().and_then(|at| at.checked_sub(every.saturating_mul(2)));
+    let upto = if sizes.live >= bytes.saturating_mul(2) { older } else { older.min(spare) };
     Steps {
         checkpoint: sizes.since_checkpoint >= bytes,
-        purge: older.filter(|older| long && Some(*older) > sizes.purged),
+        purge: upto.filter(|upto| Some(*upto) > sizes.purged),
     }
 }
 
 /// Looks at the log's size until `stop`; `root` is where checkpoints are.
 pub(crate) async fn run(
-    cluster: Arc<Cluster>, wal: Wal, root: PathBuf, bytes: usize, stop: CancellationToken,
+    cluster: Arc<Cluster>, wal: Wal, root: PathBuf, options: Options, stop: CancellationToken,
 ) {
+    let bounds = (options.checkpoint_every, options.checkpoint_bytes);
+    let mut checkpointed = cluster.published.checkpointed();
     let work = async {
         let mut look = tokio::time::interval(COMPACT_EVERY);
         look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            look.tick().await;
-            if let Err(error) = turn(&cluster, &wal, &root, bytes).await {
+            // Both are cancel safe.
+            let is_new = tokio::select! {
+                biased;
+                Ok(()) = checkpointed.changed() => true,
+                _ = look.tick() => false,
+            };
+            if let Err(error) = turn(&cluster, &wal, &root, bounds, is_new).await {
                 // a log or a Raft that failed is told of where the server ends for it
                 tracing::warn!(%error, "the log's size could not be looked at");
             }
@@ -64,9 +76,13 @@ pub(crate) async fn run(
     stop.run_until_cancelled(work).await;
 }
 
-async fn turn(cluster: &Cluster, wal: &Wal, root: &Path, bytes: usize) -> io::Result<()> {
+/// One look; `is_new` if a checkpoint was just written.
+async fn turn(
+    cluster: &Cluster, wal: &Wal, root: &Path, (every, bytes): (u64, usize), is_new: bool,
+) -> io::Result<()> {
     let WalState { live_bytes: live, purged, .. } = wal.state()?;
-    if live < bytes {
+    cluster.published.is_log_long.store(live >= bytes.saturating_mul(3), Ordering::Relaxed);
+    if live < bytes && !is_new {
         return Ok(());
     }
     let newest = cluster.raft.metrics().borrow_watched().snapshot.map(|id| id.index);
@@ -78,8 +94,9 @@ async fn turn(cluster: &Cluster, wal: &Wal, root: &Path, bytes: usize) -> io::Re
         Ok(Sizes { live, since_checkpoint, purged, checkpoints })
     };
     let sizes = tokio::task::spawn_blocking(measure).await.map_err(io::Error::other)??;
-    let Steps { checkpoint, purge } = steps(&sizes, bytes);
-    if checkpoint {
+    let Steps { checkpoint, purge } = steps(&sizes, (every, bytes));
+    // openraft may not have heard of a new one yet
+    if checkpoint && !is_new {
         // one that is being written already is not begun anew
         cluster.raft.trigger().snapshot().await.map_err(io::Error::other)?;
     }
@@ -109,6 +126,10 @@ mod tests {
             ("two, long", 200, 50, None, &[9, 7], cut(7)),
             ("cut there before", 200, 50, Some(7), &[9, 7], none),
             ("cut past it before", 200, 50, Some(8), &[9, 7], none),
+            ("many entries", 50, 0, None, &[45, 35], cut(25)),
+            ("many, and cut there before", 50, 0, Some(25), &[45, 35], none),
+            ("the newer came late", 50, 0, None, &[92, 59], cut(59)),
+            ("many, and one checkpoint", 50, 0, None, &[92], none),
             ("both", 250, 100, Some(3), &[9, 7], Steps { checkpoint: true, purge: Some(7) }),
         ];
         for (name, live, since_checkpoint, purged, checkpoints, expected) in cases {
@@ -118,7 +139,7 @@ mod tests {
                 purged: *purged,
                 checkpoints: checkpoints.to_vec(),
             };
-            assert_eq!(steps(&sizes, 100), *expected, "{name}");
+            assert_eq!(steps(&sizes, (10, 100)), *expected, "{name}");
         }
     }
 }

@@ -3,6 +3,7 @@
 //! State kind: *ground*. Entries, votes and log ids are encoded here (MessagePack with field names)
 //! and live in [`Wal`].
 
+mod chunks;
 mod recent;
 
 use std::fmt::{Debug, Display};
@@ -24,6 +25,7 @@ use super::TypeConfig;
 use super::commits::Commits;
 use super::wal::{Mark, Wal, WalError};
 use crate::limits::raft::REPLICATE_BYTES;
+use chunks::Chunks;
 use recent::Recent;
 
 /// Raft's log store; also its reader. Clones share the log.
@@ -31,13 +33,14 @@ use recent::Recent;
 pub struct LogStore {
     wal: Wal,
     recent: Arc<Mutex<Recent<EntryOf<TypeConfig>>>>,
+    chunks: Chunks,
     pub(super) commits: Arc<Commits>,
 }
 
 impl LogStore {
     /// A store over an open log.
     pub fn new(wal: Wal) -> Self {
-        Self { wal, recent: Arc::default(), commits: Arc::default() }
+        Self { wal, recent: Arc::default(), chunks: Chunks::default(), commits: Arc::default() }
     }
 
     /// Becomes `Some` once, when the log has failed: the server must end.
@@ -145,8 +148,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = EntryOf<TypeConfig>> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
+        let mut buffer = Vec::with_capacity(ENTRY_SIZE);
         let entries = entries.into_iter().map(|entry| {
-            let (index, body) = (entry.index(), encode(&entry)?);
+            let body = mesh_net::pack::to_buffer(&mut buffer, &entry).map_err(io::Error::other)?;
+            let (index, body) = (entry.index(), self.chunks.keep(body));
             // the leader applies the entry as it is, and its followers what they decode
             debug_assert!(decode_entry(index, &body).is_ok_and(|decoded| decoded == entry));
             self.recent().put(index, &body, entry);
@@ -178,12 +183,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
+/// Most entries fit.
+const ENTRY_SIZE: usize = 1 << 10;
+
 fn encode(value: &impl Serialize) -> io::Result<Bytes> {
-    let mut buffer = Vec::with_capacity(1 << 10);
-    // copied, for it is kept for long
-    mesh_net::pack::to_buffer(&mut buffer, value)
-        .map(Bytes::copy_from_slice)
-        .map_err(io::Error::other)
+    mesh_net::pack::to_vec(value).map(Bytes::from).map_err(io::Error::other)
 }
 
 fn encode_mark(log_id: &LogIdOf<TypeConfig>) -> io::Result<Mark> {

@@ -6,7 +6,7 @@
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::ArcSwap;
@@ -19,6 +19,7 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::watch;
 
+use super::background;
 use super::checkpoint::{self, Checkpoint, CheckpointError};
 use super::fold::{Fold, Hashes};
 use super::peers::describe;
@@ -32,7 +33,9 @@ pub(crate) struct Published {
     trust_modified: watch::Sender<Revision>,
     hashes: Mutex<Hashes>,
     halt: watch::Sender<Option<String>>,
-    checkpoint_bytes: AtomicU64,
+    checkpoint_bytes: watch::Sender<u64>,
+    /// Checkpoints fall behind, and so give way to writes no more.
+    pub(crate) is_log_long: AtomicBool,
 }
 
 /// A state with its place in the log, and its hash.
@@ -83,7 +86,12 @@ impl Published {
 
     /// Bytes of the newest checkpoint; 0 before the first.
     pub(crate) fn checkpoint_bytes(&self) -> u64 {
-        self.checkpoint_bytes.load(Ordering::Relaxed)
+        *self.checkpoint_bytes.borrow()
+    }
+
+    /// The same, told with each checkpoint that is written.
+    pub(crate) fn checkpointed(&self) -> watch::Receiver<u64> {
+        self.checkpoint_bytes.subscribe()
     }
 
     /// The hashes of the states that were in force last, each for the index of its last entry.
@@ -163,7 +171,8 @@ impl Machine {
             trust_modified: watch::Sender::new(state.trust_modified),
             hashes: Mutex::new(hashes),
             halt: watch::Sender::new(None),
-            checkpoint_bytes: AtomicU64::new(0),
+            checkpoint_bytes: watch::Sender::new(0),
+            is_log_long: AtomicBool::new(false),
         });
         let store = Store {
             root,
@@ -304,6 +313,8 @@ impl Store {
     /// Writes `checkpoint` unless a newer one is there; the fold of its whole state. One that is not
     /// `kept`, which came of each change by itself, is not written: the log it stands for would go.
     async fn save(self, checkpoint: Checkpoint, kept: Option<Fold>) -> io::Result<Fold> {
+        // Entries wait for one that is installed, and the log grows while one is built.
+        let is_urgent = kept.is_none() || self.published.is_log_long.load(Ordering::Relaxed);
         let write = move || {
             let whole = Fold::of(&checkpoint.state);
             if kept.is_some_and(|kept| kept != whole) {
@@ -315,11 +326,12 @@ impl Store {
             if current <= checkpoint.meta.last_log_id {
                 checkpoint::write(&self.root, &checkpoint)?;
                 // dropped after the lock: it may be large
-                let _former = self.current().replace(checkpoint);
+                let _former = self.current().replace(checkpoint.clone());
                 self.measure();
             }
             Ok(whole)
         };
+        let write = move || if is_urgent { write() } else { background::run(write) };
         let outcome = tokio::task::spawn_blocking(write).await.map_err(io::Error::other)?;
         outcome.map_err(|error: CheckpointError| {
             tracing::error!(%error, source = ?std::error::Error::source(&error),
@@ -332,7 +344,7 @@ impl Store {
     /// needed.
     fn measure(&self) {
         if let Ok(bytes) = checkpoint::bytes(&self.root) {
-            self.published.checkpoint_bytes.store(bytes, Ordering::Relaxed);
+            self.published.checkpoint_bytes.send_replace(bytes);
         }
     }
 

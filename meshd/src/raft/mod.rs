@@ -7,7 +7,7 @@
 //! carries it elsewhere. `quorum` tells whether the leader has a majority behind it, `cluster` writes
 //! and reads through it, `members` changes who takes part, `compact` keeps
 //! the log short, `recover` goes on with one server where a majority is lost. `wire` says what goes over the Raft port, `server` and `service` answer there,
-//! `peers` and `network` ask.
+//! `peers` and `network` ask; entries go by a `lane`.
 
 mod types;
 
@@ -28,6 +28,8 @@ mod backup;
 
 mod fold;
 
+mod background;
+
 #[cfg(test)]
 #[path = "../../../crates/mesh-core/src/testing.rs"]
 pub(crate) mod testing;
@@ -39,6 +41,8 @@ pub(crate) mod votes;
 mod wire;
 
 mod peers;
+
+mod lane;
 
 mod quorum;
 

@@ -21,9 +21,10 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep_until};
 
 use super::backup::encode_backup;
-use super::coalesce::coalesce;
+use super::coalesce::{Message, coalesce};
 use super::codec;
-use super::commits::Commits;
+use super::commits::{Commits, Told};
+use super::lane::Lane;
 use super::peers::{Peer, Peers};
 use super::quorum::Quorum;
 use super::types::{ServerNode, TypeConfig};
@@ -36,7 +37,7 @@ pub(crate) struct Factory {
     quorum: Arc<Quorum>,
     commits: Arc<Commits>,
     /// How long a message with entries may take. openraft's own figure, one heartbeat, is less than
-    /// a disk may need to sync, or a link for a large entry; heartbeats have a lane of their own.
+    /// a disk may need to sync, or a link for a large entry; heartbeats go another way.
     append_max: Duration,
 }
 
@@ -45,7 +46,11 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
 
     async fn new_client(&mut self, target: u64, node: &ServerNode) -> Network {
         let peer = self.peers.get(target, node);
-        self.network(peer, Some(self.append_max))
+        let lane = Some(Lane::new(Arc::clone(&peer)));
+        // a simulation carries requests, and has no sockets
+        #[cfg(test)]
+        let lane = lane.filter(|_| peer.me().port.is_none());
+        Network { lane, ..self.network(peer, Some(self.append_max)) }
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &ServerNode) -> Network {
@@ -68,7 +73,15 @@ impl Factory {
 
     fn network(&self, peer: Arc<Peer>, append_max: Option<Duration>) -> Network {
         let (quorum, commits) = (Arc::clone(&self.quorum), Arc::clone(&self.commits));
-        Network { peer, quorum, commits, append_max, snapshot_at: None }
+        Network {
+            peer,
+            quorum,
+            commits,
+            append_max,
+            lane: None,
+            told: Told::Nothing,
+            snapshot_at: None,
+        }
     }
 }
 
@@ -78,6 +91,9 @@ pub(crate) struct Network {
     quorum: Arc<Quorum>,
     commits: Arc<Commits>,
     append_max: Option<Duration>,
+    /// For the one that sends entries.
+    lane: Option<Lane>,
+    told: Told,
     /// When it began to send the last snapshot.
     snapshot_at: Option<Instant>,
 }
@@ -120,6 +136,20 @@ impl Network {
     }
 }
 
+impl Message for AppendEntriesRequest<TypeConfig> {
+    fn is_bare(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    fn awaits_commit(&self) -> bool {
+        self.entries.last().is_some_and(|last| Some(last.log_id) > self.leader_commit)
+    }
+
+    fn forget_commit(&mut self) {
+        self.leader_commit = None;
+    }
+}
+
 /// Most entries fit.
 const ENTRY_SIZE: usize = 640;
 
@@ -134,12 +164,20 @@ impl RaftNetworkV2<TypeConfig> for Network {
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let limit = self.append_max.unwrap_or(option.hard_ttl());
         let quorum_ms = self.quorum.age().map(millis);
-        let committed = rpc.leader_commit.and_then(|last| self.commits.at(last.index));
+        let committed = self.told.next(rpc.leader_commit.map(|last| last.index));
+        let committed = committed.and_then(|index| self.commits.at(index));
         let commit_us = committed.and_then(|at| at.elapsed().as_micros().try_into().ok());
         let mut body = Vec::with_capacity((rpc.entries.len() + 1) * ENTRY_SIZE);
         mesh_net::pack::to_buffer(&mut body, &Append { quorum_ms, commit_us, rpc: &rpc })
             .map_err(|e| Unreachable::new(&e))?;
-        Ok(self.send(wire::APPEND, body.into(), limit).await?)
+        let end = Instant::now() + limit;
+        if let Some(lane) = &mut self.lane
+            && let Some(answer) = lane.append(&body, end).await.map_err(|e| Unreachable::new(&e))?
+        {
+            return Ok(answer);
+        }
+        let left = end.saturating_duration_since(Instant::now());
+        Ok(self.send(wire::APPEND, body.into(), left).await?)
     }
 
     fn stream_append<'s, S>(
@@ -148,7 +186,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        let input = Box::pin(coalesce(input, |rpc| rpc.entries.is_empty()));
+        let input = Box::pin(coalesce(input));
         stream_append_sequential(self, input, option)
     }
 
@@ -202,14 +240,21 @@ mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
     use std::future::pending;
+    use std::net::SocketAddr;
     use std::sync::mpsc;
 
     use mesh_net::testing::TestCa;
     use openraft::alias::LeaderIdOf;
     use openraft::vote::{RaftLeaderId, RaftVote};
+    use tokio::io::copy_bidirectional;
+    use tokio::net::{TcpListener, TcpStream};
+    use tokio_util::task::AbortOnDropHandle;
 
     use super::*;
+    use crate::raft::Options;
     use crate::raft::peers::Me;
+    use crate::raft::tests::World;
+    use crate::raft::tests::lanes::stale;
     use crate::raft::types::{SnapshotMeta, Vote};
 
     /// The calls of `s1`.
@@ -238,6 +283,35 @@ mod tests {
     fn down() -> ServerNode {
         let (raft_address, api_address) = ("127.0.0.1:1".to_owned(), String::new());
         ServerNode { name: "s2".parse().unwrap(), raft_address, api_address }
+    }
+
+    /// Whether a message to the one server of `world`, at `address`, goes by a lane.
+    async fn takes_the_lane(world: &World, address: SocketAddr) -> bool {
+        let mut factory = factory();
+        let identity = world.ca.source(&world.ca.server_id("s1"));
+        let me = Me { identity, trust: world.ca.trust(), ..factory.peers.me().clone() };
+        (factory.peers, factory.append_max) = (Peers::new(me), Duration::from_secs(20));
+        let (name, raft_address) = ("s1".parse().unwrap(), address.to_string());
+        let mut network = factory.new_client(1, &ServerNode { name, raft_address, ..down() }).await;
+        let answer = network.append_entries(stale(), RPCOption::new(Duration::ZERO)).await;
+        assert!(matches!(answer, Ok(AppendEntriesResponse::HigherVote(_))), "{answer:?}");
+        network.lane.is_some_and(|lane| lane.is_open())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn entries_go_by_a_lane_and_by_http_while_no_new_connection_can_be_made() {
+        let world = World::new(Options::default()).await;
+        let address = world.machines[&1].address;
+        assert!(takes_the_lane(&world, address).await);
+        let once = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let front = once.local_addr().unwrap();
+        let _relay = AbortOnDropHandle::new(tokio::spawn(async move {
+            let (mut near, _) = once.accept().await?;
+            drop(once);
+            copy_bidirectional(&mut near, &mut TcpStream::connect(address).await?).await
+        }));
+        assert!(!takes_the_lane(&world, front).await);
+        world.end().await;
     }
 
     /// The one thread that could encode a snapshot is taken.

@@ -82,7 +82,7 @@ impl Node {
             #[cfg(test)]
             port: parts.port,
         };
-        let acceptor = server::acceptor(&me)?;
+        let acceptor = server::acceptor(&me, parts.options.protocols())?;
         let raft_error = |e: &(dyn std::error::Error + 'static)| OpenError::Raft(describe(e));
         let config = parts.options.config(&me.trust_domain).map_err(|e| raft_error(&e))?;
         let peers = Peers::new(me);
@@ -132,9 +132,9 @@ impl Node {
         let transfer_max = self.options.timing.transfer_deadline();
         let cluster = Arc::clone(&self.cluster);
         let change = members::run(cluster, asked, transfer_max, self.stop.clone());
-        let (cluster, bytes) = (Arc::clone(&self.cluster), self.options.checkpoint_bytes);
+        let (cluster, options) = (Arc::clone(&self.cluster), self.options.clone());
         let compact =
-            compact::run(cluster, self.wal.clone(), checkpoints, bytes, self.stop.clone());
+            compact::run(cluster, self.wal.clone(), checkpoints, options, self.stop.clone());
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         tasks.spawn(serve);
         tasks.spawn(change);

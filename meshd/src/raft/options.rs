@@ -7,7 +7,7 @@ use mesh_core::command::FEATURE_LEVEL;
 use mesh_core::identity::TrustDomain;
 use openraft::{Config, ConfigError, SnapshotPolicy};
 
-use super::wal;
+use super::{lane, peers, wal};
 
 /// How far servers are from each other.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -59,6 +59,9 @@ pub struct Options {
     /// openraft's default for a leader that restarts, which a simulation must find to be wrong.
     #[cfg(test)]
     pub(crate) leader_restore: bool,
+    /// Has the Raft port be that of a release which knows no lane.
+    #[cfg(test)]
+    pub(crate) without_lane: bool,
 }
 
 impl Default for Options {
@@ -72,11 +75,22 @@ impl Default for Options {
             wal: wal::Options::default(),
             #[cfg(test)]
             leader_restore: false,
+            #[cfg(test)]
+            without_lane: false,
         }
     }
 }
 
 impl Options {
+    /// What is spoken on the Raft port, by ALPN; the first that a caller offers counts.
+    pub(crate) fn protocols(&self) -> &'static [&'static [u8]] {
+        #[cfg(test)]
+        if self.without_lane {
+            return &[peers::ALPN];
+        }
+        &[lane::ALPN, peers::ALPN]
+    }
+
     /// What openraft is told.
     ///
     /// # Errors
@@ -93,10 +107,8 @@ impl Options {
             enable_pre_vote: Some(true),
             quorum_loss_probe_interval: Some(3 * election_timeout_max),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.checkpoint_every),
-            // Twice the distance of two checkpoints, so that the older one is still of use when the
-            // newer turns out corrupt, and so that a briefly absent member catches up by the log.
-            max_in_snapshot_log_to_keep: self.checkpoint_every.saturating_mul(2),
-            purge_batch_size: self.checkpoint_every.clamp(1, 256),
+            // `compact` cuts the log: openraft would do so past the older checkpoint if one came late.
+            max_in_snapshot_log_to_keep: u64::MAX,
             max_payload_entries: 300,
             // for a small one: see `wire::bulk`
             install_snapshot_timeout: 10_000 * factor,

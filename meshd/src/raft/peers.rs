@@ -21,6 +21,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::types::ServerNode;
@@ -172,6 +173,14 @@ impl Peer {
         self.id
     }
 
+    pub(crate) fn me(&self) -> &Me {
+        &self.me
+    }
+
+    pub(crate) fn node(&self) -> &ServerNode {
+        &self.node
+    }
+
     /// Returns once there is a connection, or one attempt to make it has failed. Cancel safe.
     ///
     /// # Errors
@@ -220,14 +229,12 @@ impl Peer {
         match answer {
             Ok((StatusCode::OK, body)) => Ok(body),
             Ok((StatusCode::INTERNAL_SERVER_ERROR, body)) => Err(self.lost(text(&body))),
-            Ok((_, body)) => {
-                Err(CallError::Refused { peer: self.node.name.clone(), why: text(&body) })
-            }
+            Ok((_, body)) => Err(self.refused(&body)),
             Err(why) => Err(self.lost(why)),
         }
     }
 
-    fn late(&self, limit: Duration) -> CallError {
+    pub(crate) fn late(&self, limit: Duration) -> CallError {
         self.lost(format!("none within {limit:?}"))
     }
 
@@ -296,11 +303,15 @@ impl Peer {
             .body(Full::new(body))
     }
 
-    fn unreachable(&self, why: impl ToString) -> CallError {
+    pub(crate) fn unreachable(&self, why: impl ToString) -> CallError {
         CallError::Unreachable { peer: self.node.name.clone(), why: why.to_string() }
     }
 
-    fn lost(&self, why: impl ToString) -> CallError {
+    pub(crate) fn refused(&self, why: &[u8]) -> CallError {
+        CallError::Refused { peer: self.node.name.clone(), why: text(why) }
+    }
+
+    pub(crate) fn lost(&self, why: impl ToString) -> CallError {
         CallError::Lost { peer: self.node.name.clone(), why: why.to_string() }
     }
 }
@@ -322,17 +333,22 @@ async fn exchange(
 }
 
 /// Connects and proves both ends; refuses anybody but the server meant.
-async fn dial(me: &Me, node: &ServerNode) -> Result<Connection, String> {
-    let svid = me.identity.current();
+pub(crate) async fn secure(
+    me: &Me, node: &ServerNode, protocols: &[&[u8]],
+) -> Result<TlsStream<TcpStream>, String> {
     let id = SpiffeId::server(&me.trust_domain, &me.datacenter, &node.name);
     let (identity, trust) = (Arc::clone(&me.identity), Arc::clone(&me.trust));
-    let config = client_config(Some(identity), trust, Expected::Id(id), &[ALPN])
+    let config = client_config(Some(identity), trust, Expected::Id(id), protocols)
         .map_err(|e| describe(&e))?;
     let stream = TcpStream::connect(&node.raft_address).await.map_err(|e| describe(&e))?;
     stream.set_nodelay(true).map_err(|e| describe(&e))?;
     let name = rustls_pki_types::ServerName::try_from(TLS_NAME).map_err(|e| describe(&e))?;
-    let stream =
-        TlsConnector::from(config).connect(name, stream).await.map_err(|e| describe(&e))?;
+    TlsConnector::from(config).connect(name, stream).await.map_err(|e| describe(&e))
+}
+
+async fn dial(me: &Me, node: &ServerNode) -> Result<Connection, String> {
+    let svid = me.identity.current();
+    let stream = secure(me, node, &[ALPN]).await?;
     if stream.get_ref().1.alpn_protocol() != Some(ALPN) {
         return Err("it does not speak HTTP/2".to_owned());
     }
@@ -363,7 +379,8 @@ pub(crate) fn describe(error: &(dyn std::error::Error + 'static)) -> String {
     mesh_net::tls::describe(error)
 }
 
-fn text(body: &[u8]) -> String {
+/// A peer's words, as far as they are kept.
+pub(crate) fn text(body: &[u8]) -> String {
     String::from_utf8_lossy(&body[..body.len().min(PEERS_TEXT_MAX)]).into_owned()
 }
 

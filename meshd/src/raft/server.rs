@@ -19,7 +19,8 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
-use super::peers::{ALPN, KEEP_ALIVE, KEEP_ALIVE_MAX, Me, WINDOW, describe};
+use super::lane;
+use super::peers::{KEEP_ALIVE, KEEP_ALIVE_MAX, Me, WINDOW, describe};
 use super::service::Service;
 use crate::limits::raft::{
     HEADER_BYTES_MAX, SERVER_ACCEPT_PAUSE, SERVER_CONNECTIONS_MAX, SERVER_HANDSHAKE_MAX,
@@ -27,10 +28,10 @@ use crate::limits::raft::{
 };
 
 /// Who may even finish a handshake here.
-pub(crate) fn acceptor(me: &Me) -> Result<TlsAcceptor, TlsError> {
+pub(crate) fn acceptor(me: &Me, protocols: &[&[u8]]) -> Result<TlsAcceptor, TlsError> {
     let identity = Resolver::One(Arc::clone(&me.identity));
     let roles = ClientAuth::Required(&[CaRole::Server]);
-    let config = server_config(identity, Arc::clone(&me.trust), roles, &[ALPN])?;
+    let config = server_config(identity, Arc::clone(&me.trust), roles, protocols)?;
     Ok(TlsAcceptor::from(config))
 }
 
@@ -111,6 +112,11 @@ async fn connection(
         tracing::warn!(max = SERVER_CONNECTIONS_MAX, "the Raft port has too many connections");
         return Ok(());
     };
+    let (tcp, tls) = stream.get_ref();
+    if tls.alpn_protocol() == Some(lane::ALPN) {
+        lane::keep_alive(tcp).map_err(|e| describe(&e))?;
+        return lane::serve(stream, &peer, &service).await.map_err(|e| describe(&e));
+    }
     let answer = service_fn(move |request: Request<Incoming>| {
         let (service, peer) = (Arc::clone(&service), Arc::clone(&peer));
         let request = request.map(BodyExt::boxed_unsync);

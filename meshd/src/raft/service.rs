@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use futures_util::future::BoxFuture;
-use http::{HeaderMap, Method, Request, Response, StatusCode, request};
+use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use http_body_util::combinators::UnsyncBoxBody;
 use mesh_core::identity::SpiffeId;
@@ -27,7 +27,7 @@ use super::codec::{self, CodecError};
 use super::machine::LevelUnknown;
 use super::peers::describe;
 use super::types::{Request as Entry, TypeConfig};
-use super::wire::{self, ProposeReply, ReadReply, SnapshotHead};
+use super::wire::{self, Caller, ProposeReply, ReadReply, SnapshotHead};
 use crate::limits::raft::SERVICE_BODY_MAX;
 
 /// Answers calls that are not Raft's own: heartbeats of agents, joining.
@@ -50,7 +50,6 @@ pub(crate) struct Service {
 pub(crate) type Body = UnsyncBoxBody<Bytes, hyper::Error>;
 
 type Append = wire::Append<AppendEntriesRequest<TypeConfig>>;
-type RaftError = openraft::errors::RaftError<TypeConfig>;
 
 /// The leader's entries are of another release.
 #[derive(Debug, thiserror::Error)]
@@ -61,7 +60,7 @@ type RaftError = openraft::errors::RaftError<TypeConfig>;
 struct AppendUnreadable(#[source] CodecError);
 
 /// Why a request is not answered: before anything was done, or perhaps after.
-enum Refusal {
+pub(crate) enum Refusal {
     Not(StatusCode, String),
     Failed(String),
 }
@@ -85,12 +84,12 @@ impl Service {
         if head.method != Method::POST {
             return Err(Refusal::Not(StatusCode::METHOD_NOT_ALLOWED, "expected POST".to_owned()));
         }
-        let from = self.admit(peer, &head)?;
+        let is_raft = head.uri.path().starts_with(wire::RAFT);
+        let from = self.admit(peer, &caller(&head.headers)?, is_raft)?;
         let raft = &self.cluster.raft;
         match head.uri.path() {
             wire::APPEND => {
-                let append = self.read_append(body).await?;
-                write(&self.append(append).await.map_err(failed)?)
+                write(&self.append(&collect(body, wire::APPEND_BYTES_MAX).await?).await?)
             }
             wire::VOTE => {
                 let rpc = read(body, wire::META_BYTES_MAX).await?;
@@ -127,9 +126,8 @@ impl Service {
 
     /// What the leader appends. An entry that this release cannot read ends the server: it could
     /// only fall behind, without a word.
-    async fn read_append(&self, body: Body) -> Result<Append, Refusal> {
-        let body = collect(body, wire::APPEND_BYTES_MAX).await?;
-        let append: Append = codec::decode(&body).map_err(|source| {
+    fn read_append(&self, message: &[u8]) -> Result<Append, Refusal> {
+        let append: Append = codec::decode(message).map_err(|source| {
             let error = AppendUnreadable(source);
             self.cluster.published.halt(&error);
             bad(describe(&error))
@@ -147,14 +145,18 @@ impl Service {
         Ok(append)
     }
 
-    async fn append(&self, append: Append) -> Result<AppendEntriesResponse<TypeConfig>, RaftError> {
-        let wire::Append { quorum_ms, commit_us, rpc } = append;
+    /// Answers an encoded [`wire::Append`] of somebody who was admitted. Cancel safe: it may be
+    /// appended all the same.
+    pub(crate) async fn append(
+        &self, message: &[u8],
+    ) -> Result<AppendEntriesResponse<TypeConfig>, Refusal> {
+        let wire::Append { quorum_ms, commit_us, rpc } = self.read_append(message)?;
         let (at, leader) = (Instant::now(), *rpc.vote.leader_id().node_id());
         let committed = commit_us.and_then(|age| at.checked_sub(Duration::from_micros(age)));
         if let Some((last, committed)) = rpc.leader_commit.zip(committed) {
             self.cluster.commits.note(last.index, committed);
         }
-        let answer = self.cluster.raft.append_entries(rpc).await?;
+        let answer = self.cluster.raft.append_entries(rpc).await.map_err(failed)?;
         let followed = !matches!(answer, AppendEntriesResponse::HigherVote(_));
         if let Some(age) = quorum_ms.filter(|_| followed) {
             self.cluster.quorum.hear(leader, at, Duration::from_millis(age));
@@ -189,22 +191,22 @@ impl Service {
 
     /// The caller's name, if it is a server of this cluster that means us.
     ///
-    /// Checked at each request, because connections outlive membership.
-    fn admit(&self, peer: &PeerIdentity, head: &request::Parts) -> Result<ServerName, Refusal> {
-        let (me, headers) = (self.cluster.peers.me(), &head.headers);
+    /// Checked at each request, because connections outlive membership. `is_raft` if it asks for what
+    /// Raft itself does.
+    pub(crate) fn admit(
+        &self, peer: &PeerIdentity, caller: &Caller, is_raft: bool,
+    ) -> Result<ServerName, Refusal> {
+        let (me, &Caller { ref cluster, to, from }) = (self.cluster.peers.me(), caller);
         let refuse = |why: String| Refusal::Not(StatusCode::FORBIDDEN, why);
         if me.is_cut() {
             return Err(refuse("cut off by a test".to_owned()));
         }
-        let cluster = header(headers, wire::CLUSTER)?;
         if cluster != me.trust_domain.as_str() {
             return Err(refuse(format!("cluster is {}, found {cluster:?}", me.trust_domain)));
         }
-        let to = header(headers, wire::TO)?;
-        if to != me.id.to_string() {
+        if to != me.id {
             return Err(refuse(format!("this is server {} with id {}, not {to}", me.name, me.id)));
         }
-        let from: u64 = header(headers, wire::FROM)?.parse().map_err(|_| bad("bad sender id"))?;
         if mesh_net::clock::now() > peer.not_after {
             return Err(refuse("certificate has expired".to_owned()));
         }
@@ -220,7 +222,7 @@ impl Service {
         if peer.id != SpiffeId::server(&me.trust_domain, &me.datacenter, name) {
             return Err(refuse(format!("{} is of another datacenter", peer.id)));
         }
-        let newcomer = head.uri.path().starts_with(wire::RAFT) && self.is_newer_than_us(from);
+        let newcomer = is_raft && self.is_newer_than_us(from);
         if !newcomer && !self.is_known(name, from) {
             return Err(refuse(format!("server {name} with id {from} is no member")));
         }
@@ -268,6 +270,12 @@ async fn read<T: DeserializeOwned>(body: Body, max: usize) -> Result<T, Refusal>
 
 fn write<T: Serialize>(answer: &T) -> Result<Bytes, Refusal> {
     codec::encode(answer).map(Bytes::from).map_err(failed)
+}
+
+fn caller(headers: &HeaderMap) -> Result<Caller, Refusal> {
+    let id = |name| header(headers, name)?.parse().map_err(|_| bad(format!("{name} is no id")));
+    let cluster = header(headers, wire::CLUSTER)?.to_owned();
+    Ok(Caller { cluster, to: id(wire::TO)?, from: id(wire::FROM)? })
 }
 
 fn header<'a>(headers: &'a HeaderMap, name: &str) -> Result<&'a str, Refusal> {

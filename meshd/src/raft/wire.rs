@@ -1,7 +1,8 @@
 //! What servers say to each other on the Raft port: routes, bounds and messages.
 //!
 //! Every request is a POST with a MessagePack body, and names the cluster (`mesh-cluster`, the
-//! trust domain), the Raft id it is meant for (`mesh-to`) and the sender's (`mesh-from`).
+//! trust domain), the Raft id it is meant for (`mesh-to`) and the sender's (`mesh-from`). Entries go
+//! without HTTP where both ends can (`lane`).
 
 use std::time::Duration;
 
@@ -32,6 +33,15 @@ pub(crate) const READ_INDEX: &str = "/app/read_index";
 pub(crate) const MEMBERS: &str = "/app/members";
 /// Followed by the name of what is called.
 pub(crate) const CALL: &str = "/app/call/";
+
+/// Who a caller says that it is, and whom it means: those three headers, or a lane's first frame.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Caller {
+    pub(crate) cluster: String,
+    pub(crate) to: u64,
+    pub(crate) from: u64,
+}
 
 /// Entries of the leader, or its heartbeat.
 #[derive(Debug, Serialize, Deserialize)]

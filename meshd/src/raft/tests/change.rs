@@ -10,7 +10,7 @@ async fn a_latecomer_catches_up_by_a_snapshot() {
         world.nodes[&1].propose(admin(), numbered(number)).await.unwrap();
     }
     let leader = world.leader().await;
-    until("the log is purged", || world.nodes[&leader].metrics().purged > Some(30)).await;
+    write_past(&world.nodes[&leader], 30, 120).await;
     world.join(3).await;
     let latecomer = &world.nodes[&3];
     until("it has it all", || (0..120).all(|number| holds(latecomer, number))).await;

@@ -53,7 +53,7 @@ async fn a_corrupt_checkpoint_is_made_up_for_by_an_older_one_and_the_log() {
     for number in 0..110 {
         world.nodes[&1].propose(admin(), numbered(number)).await.unwrap();
     }
-    until("the log is purged", || world.nodes[&1].metrics().purged > Some(20)).await;
+    write_past(&world.nodes[&1], 20, 110).await;
     let before = world.nodes[&1].state();
     world.halt(1).await;
     let root = world.machines[&1].dir.path().join("raft/checkpoints");

@@ -12,7 +12,9 @@ use super::*;
 use crate::limits::raft::SERVER_CONNECTIONS_MAX;
 
 /// A caller that claims to be what it likes, with a certificate of `id`.
-fn caller(world: &World, id: &SpiffeId, change: impl FnOnce(&mut Me, &mut u64)) -> Arc<Peer> {
+pub(super) fn caller(
+    world: &World, id: &SpiffeId, change: impl FnOnce(&mut Me, &mut u64),
+) -> Arc<Peer> {
     let mut me = Me {
         id: 1,
         name: name(1),

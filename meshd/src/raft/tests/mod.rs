@@ -13,6 +13,8 @@ mod disk;
 
 mod edge;
 
+pub(crate) mod lanes;
+
 mod levels;
 
 mod nemesis;
@@ -90,6 +92,18 @@ pub(crate) async fn until(what: &str, done: impl Fn() -> bool) {
     let end = Instant::now() + Duration::from_secs(10);
     while !done() {
         assert!(Instant::now() < end, "not within 10 s: {what}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// Writes from `number` on until the log of `node` is cut past `index`: that takes two checkpoints
+/// after it, and one that comes late stands for all that were due meanwhile.
+pub(crate) async fn write_past(node: &Node, index: u64, mut number: usize) {
+    let end = Instant::now() + Duration::from_secs(60);
+    while node.metrics().purged <= Some(index) {
+        assert!(Instant::now() < end, "the log is not cut: {:?}", node.metrics());
+        node.propose(admin(), numbered(number)).await.unwrap();
+        number += 1;
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

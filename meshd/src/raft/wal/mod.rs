@@ -318,6 +318,9 @@ impl Wal {
     /// [`WalError::Stalled`] after [`Options::stall_max`].
     pub async fn room(&self) -> Result<(), WalError> {
         let Options { queue_bytes, stall_max, .. } = self.shared().options;
+        if *self.shared().queued.borrow() <= queue_bytes {
+            return Ok(());
+        }
         let mut queued = self.shared().queued.subscribe();
         let enough = queued.wait_for(|queued| *queued <= queue_bytes);
         match tokio::time::timeout(stall_max, enough).await {
