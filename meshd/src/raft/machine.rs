@@ -34,6 +34,9 @@ pub(crate) struct Published {
     hashes: Mutex<Hashes>,
     halt: watch::Sender<Option<String>>,
     checkpoint_bytes: watch::Sender<u64>,
+    /// Held while a checkpoint is written, so that a build and an install do not cross; true once the
+    /// node has stopped.
+    writing: Mutex<bool>,
     /// Checkpoints fall behind, and so give way to writes no more.
     pub(crate) is_log_long: AtomicBool,
 }
@@ -92,6 +95,11 @@ impl Published {
     /// The same, told with each checkpoint that is written.
     pub(crate) fn checkpointed(&self) -> watch::Receiver<u64> {
         self.checkpoint_bytes.subscribe()
+    }
+
+    /// Blocks while a checkpoint is being written; none is built after. For a Raft that has stopped.
+    pub(crate) fn close(&self) {
+        *self.writing.lock().unwrap_or_else(PoisonError::into_inner) = true;
     }
 
     /// The hashes of the states that were in force last, each for the index of its last entry.
@@ -172,11 +180,11 @@ impl Machine {
             hashes: Mutex::new(hashes),
             halt: watch::Sender::new(None),
             checkpoint_bytes: watch::Sender::new(0),
+            writing: Mutex::new(false),
             is_log_long: AtomicBool::new(false),
         });
         let store = Store {
             root,
-            writing: Arc::default(),
             current: Arc::new(Mutex::new(current)),
             published: Arc::clone(&published),
         };
@@ -302,8 +310,6 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 #[derive(Clone, Debug)]
 struct Store {
     root: PathBuf,
-    /// Held while one is written, so that a build and an install do not cross.
-    writing: Arc<Mutex<()>>,
     /// Never held for long: entries are applied by the task that reads it.
     current: Arc<Mutex<Option<Checkpoint>>>,
     published: Arc<Published>,
@@ -321,7 +327,10 @@ impl Store {
                 self.published.halt(&CheckpointError::Parted);
                 return Err(CheckpointError::Parted);
             }
-            let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+            let stopped = self.published.writing.lock().unwrap_or_else(PoisonError::into_inner);
+            if *stopped && kept.is_some() {
+                return Ok(whole);
+            }
             let current = self.current().as_ref().and_then(|now| now.meta.last_log_id);
             if current <= checkpoint.meta.last_log_id {
                 checkpoint::write(&self.root, &checkpoint)?;

@@ -466,8 +466,13 @@ impl Node {
             tasks.shutdown().await;
         }
         self.cluster.peers.close();
-        let wal = self.wal.clone();
-        let closed = tokio::task::spawn_blocking(move || wal.close()).await;
+        let (wal, published) = (self.wal.clone(), Arc::clone(&self.cluster.published));
+        // whoever takes the log next finds nobody at the checkpoints
+        let close = move || {
+            published.close();
+            wal.close()
+        };
+        let closed = tokio::task::spawn_blocking(close).await;
         closed.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
     }
 }
