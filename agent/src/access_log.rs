@@ -17,23 +17,21 @@ mod writer;
 
 use std::sync::Arc;
 
+use entry::Keeps;
+pub(crate) use entry::{Ended, Sizes, Tell};
+pub(crate) use format::put_short;
+pub use format::{Format, Part};
 use mesh_core::filter::Filter;
 use mesh_core::name::NodeName;
 use mesh_net::clock;
-
-pub use format::{Format, Part};
 pub use metrics::AccessMetrics;
-pub use settings::{Sink, Target};
-
-pub(crate) use entry::{Ended, Sizes, Tell};
-pub(crate) use format::put_short;
+use metrics::Counts;
+use queue::Queue;
 pub(crate) use settings::{KEYS, read};
+pub use settings::{Sink, Target};
 pub(crate) use writer::{Writer, run};
 
 use crate::rate::Rate;
-use entry::Keeps;
-use metrics::Counts;
-use queue::Queue;
 
 /// Where calls are told to whoever wants a line of them. Nothing here waits.
 #[derive(Debug)]

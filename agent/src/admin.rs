@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, StatusCode, header};
@@ -19,11 +20,16 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::apps::Apps;
-use crate::limits::admin::{ACCEPT_PAUSE, CONNECTION, CONNECTIONS_MAX, HEAD, HEAD_BYTES_MAX};
 use crate::live::Live;
 use crate::metrics::ControlMetrics;
 use crate::proxy::Exemplars;
 use crate::status::Board;
+
+const CONNECTIONS_MAX: usize = 64;
+const CONNECTION: Duration = Duration::from_secs(300);
+const HEAD: Duration = Duration::from_secs(10);
+const HEAD_BYTES_MAX: usize = 32 << 10;
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// What requests are answered from, and questions of people elsewhere.
 pub(crate) struct Admin {

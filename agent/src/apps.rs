@@ -13,10 +13,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use mesh_core::name::InstanceId;
 use mesh_net::metrics::{EOF, Format, register_process};
+use parse::Page;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, text};
 use prometheus_client::metrics::MetricType;
@@ -27,8 +29,18 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::host::HostState;
-use crate::limits::apps::{APPS_MAX, FETCH, FRESH, PAUSE};
-use parse::Page;
+
+/// Applications of one host whose metrics are shown.
+const APPS_MAX: usize = 32;
+
+/// How long one may take to answer.
+const FETCH: Duration = Duration::from_secs(10);
+
+/// One is not asked more often, however often pages are read.
+const PAUSE: Duration = Duration::from_millis(900);
+
+/// What one said longer ago is not shown.
+const FRESH: Duration = Duration::from_secs(120);
 
 /// What the applications of this host said last.
 #[derive(Debug)]

@@ -10,20 +10,25 @@ use std::time::Duration;
 
 use mesh_core::intercept;
 use mesh_core::name::{NodeName, ZoneName};
-
-use mesh_net::settings::{self, Key, Kind, Table};
-use mesh_net::token::JOIN_TOKEN_FILE;
-
 pub use mesh_net::otlp::Collector;
+use mesh_net::settings::{self, Key, Kind, Table};
 pub use mesh_net::settings::{Settings, SettingsError as ConfigError, Wrong};
 pub use mesh_net::telemetry::LogFormat;
+use mesh_net::token::JOIN_TOKEN_FILE;
 
 use crate::access_log;
 pub use crate::access_log::Sink;
-use crate::limits::handover::HANDOVER_MAX;
-use crate::limits::proxy::WORKERS_MAX;
-use crate::limits::trace::COLLECTOR_WITHIN;
 pub use crate::proxy::LocalCallers;
+
+/// For one batch, unless set otherwise.
+const COLLECTOR_WITHIN: Duration = Duration::from_secs(10);
+
+/// How long what is open may last on in the old process. It renews no certificates, and those
+/// that it holds are good for 12 hours at least.
+const HANDOVER_MAX: Duration = Duration::from_secs(6 * 3600);
+
+/// Threads that carry calls.
+const WORKERS_MAX: usize = 64;
 
 /// What the agent goes by, fixed for the life of the process.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,17 +9,20 @@ mod plain;
 mod table;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use mesh_core::flow::{FlowKey, Flows, Sums, fold};
 use mesh_core::limits::FLOWS_PER_REPORT_MAX;
+pub(crate) use outbox::Outbox;
+pub(crate) use plain::PlainCalls;
+pub(crate) use table::{Call, Table, Weight};
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
 use crate::Clock;
-use crate::limits::flows::REPORT_EVERY;
-pub(crate) use outbox::Outbox;
-pub(crate) use plain::PlainCalls;
-pub(crate) use table::{Call, Table, Weight};
+
+/// How often what was called is summed up: what is lost at most when the process is killed.
+const REPORT_EVERY: Duration = Duration::from_secs(5);
 
 /// Sums up what `collect` gives until `shutdown`, and once more after that: by then the proxy has
 /// stopped.

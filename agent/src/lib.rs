@@ -9,7 +9,6 @@
 #![forbid(unsafe_code)]
 
 pub mod config;
-mod limits;
 
 pub mod args;
 

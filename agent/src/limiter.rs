@@ -19,8 +19,10 @@ use mesh_core::share::{Demand, WHOLE};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_core::stream::{Demands1, Shares1};
 
-use crate::limits::limiter::REPORT_WAIT_NS;
 use crate::traffic::limit::{Buckets, Empty, Pace};
+
+/// After this a report that is not answered is made anew, in nanoseconds.
+const REPORT_WAIT_NS: u64 = 2_000_000_000;
 
 /// What is counted, by limit.
 #[derive(Debug)]

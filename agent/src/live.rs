@@ -8,16 +8,17 @@ mod options;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::limits::live::WANTED_MAX;
 use arc_swap::ArcSwap;
 use mesh_core::inspect::Inspector;
 use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::resource::{EndpointState, EndpointsDelta, Resource, ResourceKey, ServiceEndpoints};
 use mesh_core::revision::Revision;
 use mesh_core::snapshot::{HostedInstance, ProxySnapshot};
+pub(crate) use options::Options;
 use tokio::sync::watch;
 
-pub(crate) use options::Options;
+/// How many services may be asked for by first use.
+pub(crate) const WANTED_MAX: usize = 1024;
 
 /// The instances of this host, as the proxy sees them.
 pub type Hosted = BTreeMap<InstanceId, Arc<HostedInstance>>;

@@ -13,6 +13,8 @@ use mesh_net::listeners::Listeners;
 use mesh_net::open_files;
 use mesh_net::tls::{Svid, SvidSource, TrustStore};
 use prometheus_client::registry::Registry;
+use running::{Process, Running};
+use start::{first_address, first_snapshot, lock, take_over};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -36,8 +38,6 @@ use crate::proxy::{MakePage, Named, ProxyDeps, ProxyLimits, ProxyMetrics, Redire
 use crate::status::Board;
 use crate::trace::Tracer;
 use crate::{Clock, generation};
-use running::{Process, Running};
-use start::{first_address, first_snapshot, lock, take_over};
 
 /// What an agent is given by whoever runs it.
 pub struct Deps {

@@ -1,9 +1,8 @@
 //! What is known of a call: as the proxy has it at hand, and as it waits to be written.
 
-use std::fmt;
-use std::mem;
 use std::net::SocketAddr;
 use std::time::Duration;
+use std::{fmt, mem};
 
 use mesh_core::access::Reason;
 use mesh_core::attribute::{Attribute, Call, Value, caller, class, instance};

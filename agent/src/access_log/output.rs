@@ -2,12 +2,11 @@
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Seek, Write};
-use std::mem;
 use std::num::NonZeroU64;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::PathBuf;
-use std::thread;
 use std::time::Instant;
+use std::{mem, thread};
 
 use rustix::fs::{Advice, OFlags, fadvise};
 use tokio::io::AsyncWriteExt;

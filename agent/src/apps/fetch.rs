@@ -9,7 +9,9 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
-use crate::limits::apps::{HEAD_BYTES_MAX, PAGE_BYTES_MAX};
+/// Bytes of one's page.
+const PAGE_BYTES_MAX: usize = 2 << 20;
+const HEAD_BYTES_MAX: usize = 64 << 10;
 
 /// The page at `path`. The caller bounds the time.
 ///

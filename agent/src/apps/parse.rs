@@ -7,7 +7,14 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use crate::limits::apps::{LABELS_MAX, NAME_BYTES_MAX, SERIES_MAX};
+/// Series of one.
+const SERIES_MAX: usize = 10_000;
+
+/// Labels of one series.
+const LABELS_MAX: usize = 32;
+
+/// Bytes of the name of a metric or a label.
+const NAME_BYTES_MAX: usize = 256;
 
 /// The metrics of one application.
 #[derive(Debug, Default)]

@@ -13,9 +13,11 @@ use std::time::Instant;
 
 use mesh_core::unit::UnitPath;
 
-use crate::limits::callers::{
-    CGROUPS_KNOWN_MAX, ELSEWHERE_MAX, MOUNTINFO_LEN_MAX, UNIT_DIRECTORIES_MAX, WALK_COST_MIN,
-};
+const UNIT_DIRECTORIES_MAX: usize = 4_096;
+const CGROUPS_KNOWN_MAX: usize = 16_384;
+const ELSEWHERE_MAX: usize = 4_096;
+const WALK_COST_MIN: u32 = 16;
+const MOUNTINFO_LEN_MAX: u64 = 4 << 20;
 
 /// Where a cgroup is, as far as the index can tell.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -12,7 +12,8 @@ use rustix::net::sockopt::socket_cookie;
 use rustix::net::{getpeername, getsockname};
 
 use super::matching::UnknownReason;
-use crate::limits::callers::KERNEL_SOCKETS_MAX;
+
+const KERNEL_SOCKETS_MAX: usize = 64;
 
 /// Netlink sockets, about one a worker: a question holds one for some microseconds.
 #[derive(Debug)]

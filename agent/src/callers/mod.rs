@@ -17,13 +17,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
-
+use cgroups::{Found, Index};
+use kernel::Kernel;
 pub use matching::{Caller, CallerRule, KernelAnswer, Place, Uid, UnknownReason, resolve};
 pub use sockets::{Sockets, SocketsError};
 pub use users::{GETENT_TIMEOUT, UserError, uid_of};
-
-use cgroups::{Found, Index};
-use kernel::Kernel;
 
 /// Tells the services of this host apart by their connections; one for all workers.
 ///

@@ -9,7 +9,12 @@ use mesh_core::api::{HostSockets, OwnedSocket};
 use mesh_sys::sock_diag::{Diag, DiagError, TcpState};
 
 use super::{Callers, CallersError};
-use crate::limits::callers::{CGROUPS_SEEN_MAX, SOCKETS_TOLD_MAX};
+
+/// Cgroups whose unit is looked up for who looks at all sockets.
+const CGROUPS_SEEN_MAX: usize = 20_000;
+
+/// Listeners, or connections, that he is told of.
+const SOCKETS_TOLD_MAX: usize = 10_000;
 
 /// Looks at the host's sockets, again and again.
 #[derive(Debug)]

@@ -4,12 +4,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 
-pub use crate::limits::callers::GETENT_TIMEOUT;
-use crate::limits::callers::{GETENT_LEN_MAX, PASSWD_LEN_MAX, USERS_NAME_LEN_MAX};
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 use tokio::time::timeout;
+
+pub use crate::limits::callers::GETENT_TIMEOUT;
+
+const USERS_NAME_LEN_MAX: usize = 255;
+const PASSWD_LEN_MAX: u64 = 16 << 20;
+const GETENT_LEN_MAX: u64 = 64 << 10;
 
 /// Why a user name has no uid.
 #[derive(Debug, thiserror::Error)]

@@ -3,6 +3,7 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use mesh_core::api::AddressRequest;
 use mesh_core::name::ZoneName;
@@ -12,7 +13,12 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::config::Config;
-use crate::limits::control::{ADDRESS_BYTES_MAX, FIND_WITHIN};
+
+/// How long registration waits for names.
+const FIND_WITHIN: Duration = Duration::from_secs(2);
+
+/// Bytes of an address as text.
+const ADDRESS_BYTES_MAX: u64 = 64;
 
 /// Where other agents dial this one, as servers are told.
 #[derive(Clone, Debug)]

@@ -18,8 +18,16 @@ use tokio::time::{Instant, timeout};
 
 use crate::admin::Admin;
 use crate::callers::Sockets;
-use crate::limits::answers::{GRACE, PARTS_WAIT, TAP_EVERY};
 use crate::proxy::Viewer;
+
+/// Parts of answers that wait to be sent: what else is to be said goes between them.
+const PARTS_WAIT: usize = 4;
+
+/// How often it is told which calls ended, for who looks at them.
+const TAP_EVERY: Duration = Duration::from_millis(100);
+
+/// How much longer than somebody waits for it an answer may take.
+const GRACE: Duration = Duration::from_secs(1);
 
 /// What questions are answered from.
 pub(crate) struct Answers {

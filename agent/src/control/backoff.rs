@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mesh_core::limits::RECONNECT_MS_MAX;
 
-use crate::limits::control::BACKOFF_LEAST_MS;
+const BACKOFF_LEAST_MS: u64 = 500;
 
 /// The wait before attempt `attempt` (from 1) to reconnect.
 ///

@@ -4,6 +4,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use mesh_core::snapshot::{HostIdentity, ProxySnapshot};
 use mesh_net::telemetry::Chain;
@@ -12,8 +13,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use crate::limits::control::{CACHE_BYTES_MAX, WRITE_PAUSE};
 use crate::live::{Live, Options};
+
+const CACHE_BYTES_MAX: u64 = 256 << 20;
+const WRITE_PAUSE: Duration = Duration::from_secs(1);
 
 /// So much the allocator maps apart (`mmap_threshold` in the unit), and gives back whole. A buffer that grew
 /// would stay at the end of its thread's heap, which is not trimmed at rest.
@@ -221,9 +224,8 @@ fn note(snapshot: Option<&ProxySnapshot>, bad: &[String]) -> String {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
-    use std::time::Duration;
-
     use std::collections::BTreeSet;
+    use std::time::Duration;
 
     use mesh_core::resource::ResourceKey;
     use mesh_core::revision::Revision;

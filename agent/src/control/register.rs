@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use mesh_core::api::{AddressRequest, SyncRequest};
 use mesh_core::catalog::{Health, InstanceSpec};
@@ -18,8 +19,13 @@ use super::address::Place;
 use super::{Clients, backoff};
 use crate::health::Report;
 use crate::host::{Declared, HostState};
-use crate::limits::control::{REGISTER_RECHECK, RETRY_REFUSED};
 use crate::status::Board;
+
+/// Time between comparisons when nothing changes.
+const REGISTER_RECHECK: Duration = Duration::from_secs(300);
+
+/// What servers refuse is tried again after this: an operator may have changed what the node may host.
+const RETRY_REFUSED: Duration = Duration::from_secs(15);
 
 /// Instances as registered, or as they should be.
 pub type Specs = BTreeMap<InstanceId, InstanceSpec>;

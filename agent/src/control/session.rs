@@ -3,10 +3,13 @@
 
 use mesh_core::ask::Ask1;
 use mesh_core::flow::FlowsTaken1;
+use mesh_core::limits::SUBSCRIPTIONS_MAX;
 use mesh_core::stream::{Batch1, Drained1, Left1, Redirect1, ServerHello1, Shares1, ToAgent};
 
-use crate::limits::control::RESOURCES_MAX;
 use crate::live::MeshBatch;
+
+/// Three for each service, and the bundle.
+const RESOURCES_MAX: u32 = 3 * SUBSCRIPTIONS_MAX as u32 + 1;
 
 /// Puts a server's messages together.
 #[derive(Debug, Default)]

@@ -13,6 +13,7 @@ use mesh_core::revision::Revision;
 use mesh_core::stream::{Ack1, AgentHello1, Leave1, Nack1, Redirect1, ServerHello1, ToServer};
 use mesh_net::client::{ClientError, StreamReceiver, StreamSender};
 use mesh_net::telemetry::Chain;
+pub(crate) use report::Reports;
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior, timeout};
 use tokio_util::sync::CancellationToken;
@@ -25,14 +26,20 @@ use crate::flows::Outbox;
 use crate::host::HostState;
 use crate::identity::Identities;
 use crate::limiter::Limiter;
-use crate::limits::control::{
-    HEARTBEAT_LEAST, HEARTBEAT_MOST, LEAVE_MAX, STREAM_GREETING, STREAM_OPEN, STREAM_SEND,
-};
-use crate::limits::limiter::REPORT_EVERY;
 use crate::live::{Live, MeshBatch, Refused};
 use crate::metrics::{ControlMetrics, OutcomeLabels};
 use crate::status::Board;
-pub(crate) use report::Reports;
+
+/// How often servers are told of calls that limits over the mesh count.
+const REPORT_EVERY: Duration = Duration::from_millis(500);
+const STREAM_OPEN: Duration = Duration::from_secs(15);
+const STREAM_GREETING: Duration = Duration::from_secs(10);
+const STREAM_SEND: Duration = Duration::from_secs(10);
+
+/// How long an agent that stops waits until its callers know.
+const LEAVE_MAX: Duration = Duration::from_secs(2);
+const HEARTBEAT_LEAST: Duration = Duration::from_millis(100);
+const HEARTBEAT_MOST: Duration = Duration::from_secs(60);
 
 /// What the stream works with.
 pub(crate) struct Streamer {

@@ -23,22 +23,21 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use desk::{Desk, Zone};
+use forward::Forwarder;
 use futures_util::future::OptionFuture;
+use limits::{FIRST_USE, FIRST_USES_MAX, RESOLV_CONF_INTERVAL};
 use mesh_net::listeners::Listeners;
+pub(crate) use names::Names;
+use resolv_conf::UpstreamWatcher;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
-
-pub(crate) use names::Names;
 
 use crate::host::HostState;
 use crate::live::Live;
 use crate::metrics::ControlMetrics;
 use crate::proxy::NameStates;
 use crate::status::Board;
-use desk::{Desk, Zone};
-use forward::Forwarder;
-use limits::{FIRST_USE, FIRST_USES_MAX, RESOLV_CONF_INTERVAL};
-use resolv_conf::UpstreamWatcher;
 
 /// What DNS is given.
 pub(crate) struct Dns {

@@ -21,16 +21,15 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use http::StatusCode;
-use tokio::io::{AsyncRead, AsyncWrite};
-
-use crate::message::{Body, Fields, Request, Response};
-
 pub use body::{BodyError, Fate, RecvBody, Uploading};
 pub(crate) use framing::declared_length;
+use http::StatusCode;
 pub(crate) use limits::{HEAD_BYTES_MAX, HEAD_BYTES_MIN, UPGRADE_BODY_MAX};
 pub use sniff::{Spoken, sniff};
+use tokio::io::{AsyncRead, AsyncWrite};
 pub(crate) use upstream::{PoolKey, Upstream};
+
+use crate::message::{Body, Fields, Request, Response};
 
 /// What answers the requests of one connection.
 pub trait Service: Send + Sync {

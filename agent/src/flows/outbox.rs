@@ -10,19 +10,28 @@
 mod mark;
 
 use std::collections::{BTreeSet, VecDeque};
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{fs, io};
 
+use mark::{Fate, Mark};
 use mesh_core::flow::{FlowKey, FlowReport1, Flows, FlowsTaken1, Gap, Sums, fold};
 use mesh_core::limits::{FLOW_GAPS_MAX, FLOWS_PER_REPORT_MAX};
 use mesh_core::time::UnixMillis;
 use mesh_net::{files, pack};
 use tokio::sync::Notify;
 
-use crate::limits::flows::{KEPT_FLOWS_MAX, KEPT_MAX, REPORT_BYTES_MAX, SENT_MAX};
-use mark::{Fate, Mark};
+/// Reports that wait for servers: one a minute while there are none, so six hours.
+const KEPT_MAX: usize = 360;
+
+/// Flows in all of them, of some hundred bytes each.
+const KEPT_FLOWS_MAX: usize = 50_000;
+
+/// Reports that are sent and not answered: fewer than a server lets wait.
+const SENT_MAX: usize = 16;
+
+/// Bytes of a report's file.
+const REPORT_BYTES_MAX: u64 = 4 << 20;
 
 /// See the module.
 #[derive(Debug)]

@@ -8,7 +8,9 @@ use mesh_core::flow::{Class, FlowKey, Flows, OTHER, Sums, Verdict, Wire, fold};
 use mesh_core::limits::FLOWS_PER_REPORT_MAX;
 
 use crate::host::{HostState, PlainCall, PlainReport};
-use crate::limits::flows::PLAIN_SOURCES_MAX;
+
+/// Addresses of one report that are named: anybody can send a SYN from many.
+const PLAIN_SOURCES_MAX: usize = 16;
 
 /// What was told and is in no report of flows yet. State kind: *ephemeral*.
 #[derive(Debug, Default)]

@@ -13,7 +13,11 @@ use hashbrown::{DefaultHashBuilder, HashTable};
 use mesh_core::flow::{Class, FlowKey, Flows, Latency, OTHER, Sums, Verdict, Wire, fold};
 use mesh_core::limits::{FLOW_PATH_BYTES_MAX, FLOWS_PER_REPORT_MAX};
 
-use crate::limits::flows::{KNOWN_MAX, METHOD_BYTES_MAX};
+/// Flows that one worker has at hand; beyond it the rarest are summed up.
+const KNOWN_MAX: usize = 2_048;
+
+/// Longer methods are no method.
+const METHOD_BYTES_MAX: usize = 32;
 
 /// One call, as flows see it.
 pub(crate) struct Call<'a> {

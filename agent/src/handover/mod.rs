@@ -19,13 +19,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+pub use launch::{Role, launch, pass_on, role};
 use mesh_core::name::ServiceName;
 use mesh_net::listeners::Listeners;
-use tokio::sync::Notify;
-
-pub use launch::{Role, launch, pass_on, role};
 pub use predecessor::Predecessor;
 pub(crate) use successor::{Over, Successor};
+use tokio::sync::Notify;
 
 /// Starts another process of the agent with this end of the wire.
 pub type Launch = Arc<dyn Fn(OwnedFd) -> BoxFuture<'static, io::Result<()>> + Send + Sync>;

@@ -13,7 +13,18 @@ use tokio::time::timeout;
 
 use super::HandoverError;
 use super::wire::{Message, Wire, refused};
-use crate::limits::handover::{CALLS_WITHIN, LEAD_WITHIN, SOCKETS_MAX, TAKE_WITHIN};
+
+/// Listening sockets that are taken over.
+const SOCKETS_MAX: usize = 16_384;
+
+/// How long the new one waits for the data directory: the old one ends what it is writing.
+const TAKE_WITHIN: Duration = Duration::from_secs(30);
+
+/// ... and then to be the main process.
+const LEAD_WITHIN: Duration = Duration::from_secs(10);
+
+/// For the old process to say how many calls it still carries.
+const CALLS_WITHIN: Duration = Duration::from_secs(1);
 
 /// The process that this one takes over from.
 #[derive(Debug)]

@@ -12,9 +12,21 @@ use tokio::time::timeout;
 
 use super::wire::{Message, Wire};
 use super::{Carried, Handover, HandoverError};
-use crate::limits::handover::{
-    ENDED_WITHIN, ENDS_WITHIN, LAUNCHED_WITHIN, PREPARED_WITHIN, SERVING_WITHIN,
-};
+
+/// For the binary to start another process and end.
+const LAUNCHED_WITHIN: Duration = Duration::from_secs(10);
+
+/// For the new process to read what it needs.
+const PREPARED_WITHIN: Duration = Duration::from_secs(30);
+
+/// For the new one to serve, once nobody else writes.
+const SERVING_WITHIN: Duration = Duration::from_secs(15);
+
+/// For a process that said why it cannot take over ...
+const ENDS_WITHIN: Duration = Duration::from_secs(1);
+
+/// ... and for one that was killed.
+const ENDED_WITHIN: Duration = Duration::from_secs(5);
 
 /// The process that is to take over from this one.
 #[derive(Debug)]

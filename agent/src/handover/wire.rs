@@ -13,7 +13,11 @@ use serde::{Deserialize, Serialize};
 use tokio::io::Interest;
 use tokio::net::UnixDatagram;
 
-use crate::limits::handover::{MESSAGE_BYTES_MAX, WHY_CHARS_MAX};
+/// Of what two processes say to each other.
+const MESSAGE_BYTES_MAX: usize = 16 << 10;
+
+/// A character takes up to 6 bytes there, and some up to 12.
+const WHY_CHARS_MAX: usize = 1_000;
 
 /// In the order in which they are said, if all goes well.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

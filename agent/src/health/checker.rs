@@ -20,7 +20,12 @@ use super::state::{CheckState, Try, clip};
 use super::store::Said;
 use super::{Report, Word, folded};
 use crate::host::{Declared, HostState};
-use crate::limits::health::{AHEAD_MS_MAX, TRIES_MAX};
+
+/// A word on a `ttl` check may come from so far ahead, by a clock that was set back since.
+const AHEAD_MS_MAX: u64 = 60_000;
+
+/// Tries under way at once.
+const TRIES_MAX: usize = 64;
 
 /// What is known and running for each instance.
 pub(super) struct Checker {

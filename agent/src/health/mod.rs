@@ -12,23 +12,26 @@ mod store;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
+use checker::{Checker, named};
 use mesh_core::catalog::CheckStatus;
 use mesh_core::command::HealthChange;
 use mesh_core::hostfile::CheckFile;
 use mesh_core::name::InstanceId;
+pub use probe::{EXEC_REFUSED, Exec};
+pub use state::{CheckState, Try, fold};
+pub use store::HealthStore;
+use store::Said;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-pub use probe::{EXEC_REFUSED, Exec};
-pub use state::{CheckState, Try, fold};
-pub use store::HealthStore;
-
 use crate::host::{Declared, HostState};
-use crate::limits::health::{OUTCOMES_MAX, SAVE_EVERY};
-use checker::{Checker, named};
-use store::Said;
+
+/// Outcomes waiting to be taken.
+const OUTCOMES_MAX: usize = 256;
+const SAVE_EVERY: Duration = Duration::from_secs(2);
 
 /// The health of every instance of this host.
 pub type Report = BTreeMap<InstanceId, HealthChange>;

@@ -17,6 +17,8 @@ use tokio::time::timeout;
 use super::state::Try;
 use crate::host::Declared;
 
+const BODY_BYTES_MAX: usize = 64 << 10;
+
 /// What a check may do besides opening connections to its instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exec {

@@ -11,7 +11,18 @@ use tokio::time::sleep;
 use super::probe::{Target, probe};
 use super::state::{Try, wait_before};
 use crate::control::backoff::random_permille;
-use crate::limits::health::{START_PAUSE, START_PAUSE_MAX, START_TRIES_MAX, UNIT_EVERY};
+
+/// How often it is looked whether a unit runs: one that stopped is out of service within a second.
+const UNIT_EVERY: Duration = Duration::from_millis(250);
+
+/// How often a unit that has just started is tried until it answers: for half a minute or so ...
+const START_TRIES_MAX: u32 = 64;
+
+/// ... at once, and then after pauses that are longer by this each time ...
+const START_PAUSE: Duration = Duration::from_millis(50);
+
+/// ... up to this.
+const START_PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// How a try of a check ended.
 pub(super) struct Outcome {

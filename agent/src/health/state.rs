@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use crate::limits::health::FIRST_WITHIN_MS;
 use mesh_core::catalog::{CheckStatus, Health};
 use mesh_core::hostfile::CheckFile;
 use mesh_core::limits::CHECK_OUTPUT_BYTES_MAX;
+
+const FIRST_WITHIN_MS: u64 = 1_000;
 
 /// What is known of one check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -12,7 +12,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::Report;
-use crate::limits::health::FILE_BYTES_MAX;
+
+const FILE_BYTES_MAX: u64 = 32 << 20;
 
 /// When somebody said last how instances are, by the names of their `ttl` checks.
 pub(super) type Said = BTreeMap<InstanceId, BTreeMap<String, UnixMillis>>;

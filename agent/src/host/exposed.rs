@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use mesh_core::intercept::Plaintext;
 use mesh_core::stream::ExposedPort;
@@ -11,7 +12,13 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::HostState;
-use super::limits::{EVERY_EXPOSED, EXPOSED_EVERY, EXPOSED_TRY};
+
+/// Applications see each look as a connection that says nothing, so there are few.
+const EXPOSED_EVERY: Duration = Duration::from_secs(60);
+const EVERY_EXPOSED: Duration = Duration::from_secs(5);
+
+/// The address is this host's own: it answers or refuses at once.
+const EXPOSED_TRY: Duration = Duration::from_millis(250);
 
 /// What is already known of a host's ports, and what must be tried.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

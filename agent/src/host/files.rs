@@ -15,10 +15,12 @@ use mesh_net::telemetry::Chain;
 use tokio::sync::oneshot;
 
 use super::kept::Kept;
-use super::limits::{FILES_MAX, PROBLEMS_MAX};
 use super::out::OutStore;
 use super::{Declared, HostCommand, HostState, Problem};
 use crate::health::Exec;
+
+const FILES_MAX: usize = 1024;
+const PROBLEMS_MAX: usize = 100;
 
 /// Reads the host's files, and remembers what was good in each.
 #[derive(Debug)]

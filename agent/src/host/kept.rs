@@ -2,9 +2,8 @@
 //! broken does not take its instances for removed.
 
 use std::ffi::OsStr;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use mesh_core::hostfile::{self, InstanceFile};
 use mesh_core::limits::POLICY_FILE_BYTES_MAX;

@@ -16,13 +16,25 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::limits::{LOOK_AGAIN, LOOK_SOON, MISSING_MAX, USERS_AT_ONCE};
 use super::peer::primary_group;
 use super::{Declared, HostState, Problem};
 use crate::callers::{CallerRule, Callers, Uid, UserError, uid_of};
 use crate::health::Report;
 use crate::live::{Hosted, Live};
 use crate::status::{Board, InstanceLine};
+
+/// How often users are looked up ...
+const LOOK_AGAIN: Duration = Duration::from_secs(60);
+
+/// ... and while one of them is not found.
+const LOOK_SOON: Duration = Duration::from_secs(5);
+
+/// How long a user whom the name services do not know keeps the number. They say the same of one that
+/// was deleted and while their directory is down.
+const MISSING_MAX: Duration = Duration::from_secs(3600);
+
+/// Users that are looked up at once: each may take a process.
+const USERS_AT_ONCE: usize = 16;
 
 /// What the local part works with.
 pub(crate) struct Local {

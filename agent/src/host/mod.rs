@@ -4,7 +4,6 @@
 
 mod files;
 mod kept;
-mod limits;
 pub(crate) mod local;
 mod out;
 mod peer;
@@ -17,25 +16,27 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
+pub use files::Loader;
 use mesh_core::catalog::Out;
 use mesh_core::hostfile::InstanceFile;
 use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::resource::ResourceKey;
 use mesh_core::snapshot::ProxySnapshot;
-use serde::{Deserialize, Serialize};
-use tokio::sync::{mpsc, oneshot, watch};
-use tokio_util::sync::CancellationToken;
-
-pub use files::Loader;
 pub use out::Change;
 pub(crate) use peer::primary_group;
+use serde::{Deserialize, Serialize};
 pub use socket::{Answer, PlainCall, PlainReport, Request, SocketError, bind};
 pub(crate) use socket::{Service, serve};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio_util::sync::CancellationToken;
+use watcher::Watcher;
 
 use crate::health::Exec;
-use limits::{DEBOUNCE, RESCAN};
-use watcher::Watcher;
+
+const RESCAN: Duration = Duration::from_secs(30);
+const DEBOUNCE: Duration = Duration::from_millis(100);
 
 /// Everything this host declares.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

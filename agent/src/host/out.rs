@@ -18,7 +18,9 @@ use mesh_net::{files, pack};
 use serde::{Deserialize, Serialize};
 
 use super::HostState;
-use super::limits::OUT_BYTES_MAX;
+
+/// Bytes of the file that says who is out of service.
+const OUT_BYTES_MAX: u64 = 4 << 20;
 
 /// What becomes of an instance.
 #[derive(Clone, Debug, PartialEq, Eq)]

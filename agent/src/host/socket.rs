@@ -8,6 +8,7 @@ use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::os::unix::net::UnixListener as StdListener;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use mesh_core::api::ProxyView;
 use mesh_core::name::{InstanceId, ServiceName};
@@ -22,9 +23,6 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::limits::{
-    LINE_BYTES_MAX, SOCKET_ACCEPT_PAUSE, SOCKET_ANSWER, SOCKET_CONNECTIONS_MAX, SOCKET_IDLE,
-};
 use super::peer::{self, Owner, Peer};
 use super::{Change, HostCommand, HostState, Problem};
 use crate::control::Drains;
@@ -33,6 +31,12 @@ use crate::handover::{Carried, Handover, HandoverError};
 use crate::health::Word;
 use crate::identity::Shown;
 use crate::status::Board;
+
+const SOCKET_CONNECTIONS_MAX: usize = 32;
+const LINE_BYTES_MAX: u64 = 4 << 20;
+const SOCKET_IDLE: Duration = Duration::from_secs(60);
+const SOCKET_ANSWER: Duration = Duration::from_secs(10);
+const SOCKET_ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// What the command line asks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

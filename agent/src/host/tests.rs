@@ -1,9 +1,8 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
-use std::time::Duration;
-
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::time::Duration;
 
 use mesh_core::hostfile;
 use mesh_core::time::UnixMillis;

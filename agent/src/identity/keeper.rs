@@ -21,11 +21,16 @@ use super::standing::{Standing, Standings};
 use super::store::KeptSvid;
 use super::{Enrolled, Identities, IdentityStore, StoreError, leaf, naming, renew_at};
 use crate::Clock;
-use crate::control::Clients;
-use crate::control::backoff;
+use crate::control::{Clients, backoff};
 use crate::host::HostState;
-use crate::limits::identity::{FOREIGN_MS_MAX, UNUSED_GRACE_MS, WAIT_LEAST, WAIT_MOST};
 use crate::status::Board;
+
+const UNUSED_GRACE_MS: u64 = 10 * 60 * 1000;
+
+/// Over how long hosts spread the renewal of certificates that no anchor vouches for any more.
+const FOREIGN_MS_MAX: u64 = 5_000;
+const WAIT_LEAST: Duration = Duration::from_millis(50);
+const WAIT_MOST: Duration = Duration::from_secs(30);
 
 /// What the keeper works with.
 pub(crate) struct Keeper {

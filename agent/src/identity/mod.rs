@@ -13,21 +13,20 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use arc_swap::ArcSwap;
+pub use enrol::{EnrolError, Join, credential, load_or_enrol};
+pub(crate) use keeper::{Keeper, restore, run};
 use mesh_core::identity::SpiffeId;
 use mesh_core::name::ServiceName;
 use mesh_core::time::UnixMillis;
 use mesh_net::pem;
 use mesh_net::telemetry::Chain;
 use mesh_net::tls::{Svid, SvidSource, TlsError, TrustStore};
-use serde::Serialize;
-
-use crate::status::Life;
-
-pub use enrol::{EnrolError, Join, credential, load_or_enrol};
-pub(crate) use keeper::{Keeper, restore, run};
 pub use renew::{Inverted, renew_at};
+use serde::Serialize;
 pub(crate) use store::private_dir;
 pub use store::{Enrolled, IdentityStore, StoreError};
+
+use crate::status::Life;
 
 /// The identities of this host, each in a cell that renewal swaps.
 ///

@@ -1,15 +1,15 @@
 //! Keys and certificates on disk: checksummed, synced, readable by the agent alone.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use crate::limits::identity::FILE_BYTES_MAX;
 use mesh_core::name::ServiceName;
 use mesh_core::snapshot::HostIdentity;
 use mesh_net::files::{self, FileError};
 use mesh_net::pack::{self, PackError};
 use serde::{Deserialize, Serialize};
+
+const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Keeps the host's identities in `keys` and `identity` of the data directory.
 #[derive(Clone, Debug)]

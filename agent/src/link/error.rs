@@ -1,7 +1,6 @@
 //! What can end a stream or a link, and the code that tells the peer.
 
-use std::fmt;
-use std::io;
+use std::{fmt, io};
 
 /// A reason as carried by RESET and GOAWAY; codes this version does not name are kept as they came.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]

@@ -14,14 +14,13 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::{fmt, io, mem};
 
+pub use handshake::{Shaken, accept, connect};
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::rustls;
 use tokio_util::io::poll_read_buf;
 
 use self::record::{Opened, Records};
 use super::limits::{BATCH_SIZE, SLOW_BATCH_SIZE, TLS_BUFFER_SIZE};
-
-pub use handshake::{Shaken, accept, connect};
 
 /// An established session on `IO`. After an error of reading it gives that error for good.
 pub struct Session<IO> {

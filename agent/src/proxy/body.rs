@@ -8,6 +8,8 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use mesh_core::resource::Bandwidth;
+use replay::Reading;
+pub(super) use replay::Replay;
 
 use super::connections::Registered;
 use super::endpoints::{InFlight, Times};
@@ -22,9 +24,6 @@ use super::tcp::{Ended, Lasting, Moved};
 use crate::edge::{self, RecvBody};
 use crate::link::{Code, LinkBody, LinkError};
 use crate::message::{Body, Fields, Part};
-
-use replay::Reading;
-pub(super) use replay::Replay;
 
 /// A body on its way through the proxy, with what ends when it does. `None` is no body, and nothing that
 /// ends.

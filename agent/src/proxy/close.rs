@@ -4,8 +4,13 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
+
+/// How long local clients of HTTP/1.1 that ask nothing keep their connection while an agent
+/// stops. Who asks within it is told to come back; who sends just as it is closed has lost a call.
+pub(crate) const PARTING: Duration = Duration::from_millis(400);
 
 /// Said once, heard by one task at a time. Clones share it.
 #[derive(Clone, Debug, Default)]

@@ -4,6 +4,7 @@
 use std::ptr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use hashbrown::HashMap;
 use http::Method;
@@ -23,9 +24,14 @@ use super::close::Close;
 use super::peer::Peer;
 use super::refusal::Refusal;
 use crate::edge::http1::protocols;
-use crate::limits::proxy::{APP_PRUNE_EVERY, GROUP_IDLE};
 use crate::live::InForce;
 use crate::message::{Fields, Target};
+
+/// How often idle connections to applications are looked through.
+const APP_PRUNE_EVERY: Duration = Duration::from_secs(4);
+
+/// After this without a call to a service, what was made to choose among its endpoints goes.
+const GROUP_IDLE: Duration = Duration::from_secs(600);
 
 /// What is open.
 #[derive(Debug)]

@@ -1,10 +1,19 @@
 //! How a proxy ends: what is under way is done first, for as long as it may take.
 
+use std::time::Duration;
+
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
 use super::{ProxyHandle, worker};
-use crate::limits::proxy::{CLOSING, ENDING_LOOK, PARTING};
+use crate::proxy::close::PARTING;
+
+/// How long an agent that returns has its port closed at the end of its drain. Shorter than who
+/// calls it from elsewhere waits for a connection.
+pub(crate) const CLOSING: Duration = Duration::from_millis(800);
+
+/// How often it is looked whether nothing is under way any more.
+const ENDING_LOOK: Duration = Duration::from_millis(50);
 
 impl ProxyHandle {
     /// Waits until the shutdown token is cancelled, what is in flight is done, or the drain's time

@@ -10,20 +10,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+pub(super) use group::Tables;
+use group::{Asked, Group};
 use hashbrown::{Equivalent, HashMap};
+use load::Load;
+pub(super) use load::{InFlight, Times};
 use mesh_core::name::{InstanceId, NodeName, ServiceName, SubsetName, ZoneName};
 use mesh_core::resource::{Balance, Endpoint, ServiceEndpoints, ServiceRoutes};
 use mesh_core::snapshot::ProxySnapshot;
 
 use super::guard::GuardMetrics;
-use crate::limits::proxy::LATER_MAX;
 use crate::traffic::balance::{GOLDEN, locality, split_mix, unit};
 
-use group::{Asked, Group};
-use load::Load;
-
-pub(super) use group::Tables;
-pub(super) use load::{InFlight, Times};
+/// How long an endpoint is left alone at most because it asked to be.
+const LATER_MAX: Duration = Duration::from_secs(60);
 
 /// Which instance: unique in the mesh.
 type Key = (ServiceName, NodeName, InstanceId);

@@ -13,8 +13,13 @@ use mesh_core::time::UnixMillis;
 use prometheus_client::encoding::prometheus_protobuf::prometheus_data_model as messages;
 use prost::Message as _;
 
-use crate::limits::proxy::{EXEMPLARS_MAX, EXEMPLARS_PAUSE_MS};
 use crate::trace::text;
+
+/// Lines of the page of metrics that name a trace.
+const EXEMPLARS_MAX: usize = 4_096;
+
+/// Time between two for calls of one kind.
+const EXEMPLARS_PAUSE_MS: u64 = 100;
 
 /// See the module.
 #[derive(Debug, Default)]

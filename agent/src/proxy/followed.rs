@@ -14,17 +14,21 @@ use mesh_net::clock;
 use smol_str::SmolStr;
 use tokio::time::Instant;
 
-use super::Proxy;
 use super::body::{BodyError, ProxyBody};
-use super::grpc;
 use super::marks::Marks;
 use super::observe::Side;
 use super::refusal::Refusal;
 use super::tap::cut;
+use super::{Proxy, grpc};
 use crate::edge::declared_length;
-use crate::limits::proxy::{LONG_ANSWER, SHORT_ANSWER_BYTES};
 use crate::message::{Fields, Part, Response};
 use crate::trace::{Context, Extent, Retried, Span, SpanId, text};
+
+/// The rest of an answer that takes longer is no slow one: it is a stream.
+const LONG_ANSWER: Duration = Duration::from_secs(60);
+
+/// Bytes of an answer from which on it is looked at how long it takes.
+const SHORT_ANSWER_BYTES: u64 = 64 << 10;
 
 /// A call whose answer begins, as its side knows it. Texts are made of it only if somebody is told.
 #[derive(Debug)]

@@ -6,6 +6,7 @@ mod ending;
 use std::fmt::Write as _;
 use std::time::Duration;
 
+pub(super) use ending::{Ending, GrpcMetrics};
 use http::{Method, StatusCode};
 use tokio::time::Instant;
 
@@ -13,8 +14,6 @@ use super::body::ProxyBody;
 use super::refusal::Refusal;
 use crate::message::{Fields, Request, Response, name};
 use crate::traffic::retry::Outcome;
-
-pub(super) use ending::{Ending, GrpcMetrics};
 
 /// Whether the request is a gRPC call: `application/grpc`, or that with a suffix or parameters.
 pub(super) fn is_call(fields: &Fields) -> bool {

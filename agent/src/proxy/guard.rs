@@ -11,29 +11,30 @@ mod places;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use endpoint::Watched;
+pub(super) use endpoint::{Attempt, Rest};
 use hashbrown::{Equivalent, HashMap};
+pub(super) use keeper::keep;
 use mesh_core::api::{CircuitState, SeenCircuit};
 use mesh_core::name::{InstanceId, NodeName, ServiceName};
 use mesh_core::resource::{Endpoint, Outlier, ServiceRoutes};
+pub(super) use metrics::GuardMetrics;
+use places::Places;
+pub(super) use places::{NoPlace, Place};
 use tokio::sync::Notify;
 
 use super::Proxy;
 use super::endpoints::{Choice, Ejected};
 use super::outside::Names;
-use endpoint::Watched;
-pub(super) use endpoint::{Attempt, Rest};
-pub(super) use keeper::keep;
-pub(super) use metrics::GuardMetrics;
-use places::Places;
-pub(super) use places::{NoPlace, Place};
-
-use crate::limits::proxy::GUARD_LOOK;
 use crate::traffic::breaker::{Breaker, State};
 use crate::traffic::budget::Budget;
 use crate::traffic::concurrency::{Limit, Sample};
 use crate::traffic::outlier::Fault;
+
+/// How often the counts of guarded services are looked at ...
+pub(crate) const GUARD_LOOK: Duration = Duration::from_millis(100);
 
 /// The guarded services of this host.
 #[derive(Debug)]

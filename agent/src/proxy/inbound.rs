@@ -23,13 +23,24 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+pub(super) use exchange::admit;
+pub(super) use hands::Hands;
+use hands::Job;
+pub(super) use limits::Standing;
 use mesh_core::access::{AccessRequest, Decision, decide};
 use mesh_core::inspect::Forward;
 use mesh_core::name::ServiceName;
 use mesh_core::resource::{Protocol, ProxyOptions, ServiceAccess};
+pub use own::MakePage;
+pub(super) use place::{Place, place};
+use port::life;
+pub(super) use port::{acceptor, serve};
+use stream::TAKEN_IDLE;
+pub(super) use stream::Taken;
 use tokio::time::{Instant, timeout};
+use told::{Rest, Told, Traced};
+pub(super) use upgrade::show_to_policy;
 
-use super::Proxy;
 use super::admit::{Canonical, mismatch, speaks};
 use super::binding::authenticates_connection;
 use super::body::ProxyBody;
@@ -38,28 +49,15 @@ use super::flow::Weighed;
 use super::outside::Wire;
 use super::peer::{Peer, Way};
 use super::refusal::Refusal;
-use super::{grpc, headers};
+use super::{Proxy, grpc, headers};
 use crate::edge::http1::{self, Sent};
 use crate::edge::{
     HEAD_BYTES_MIN, Interim, PoolKey, RecvBody, Reject, Uploading, Upstream, declared_length, http2,
 };
 use crate::flows::Weight;
-use crate::limits::proxy::TAKEN_IDLE;
 use crate::link::{Open, Responder, Target};
 use crate::live::InForce;
 use crate::message::{Body, Request, Response, name};
-
-pub(super) use exchange::admit;
-pub(super) use hands::Hands;
-use hands::Job;
-pub(super) use limits::Standing;
-pub use own::MakePage;
-pub(super) use place::{Place, place};
-use port::life;
-pub(super) use port::{acceptor, serve};
-pub(super) use stream::Taken;
-use told::{Rest, Told, Traced};
-pub(super) use upgrade::show_to_policy;
 
 /// What errors call the local application.
 const APPLICATION: &str = "the application";

@@ -5,6 +5,7 @@ use std::collections::btree_map::Entry;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
+use std::time::Duration;
 
 use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::snapshot::ProxySnapshot;
@@ -16,7 +17,9 @@ use tokio_util::sync::CancellationToken;
 use super::connections::Check;
 use super::worker::{self, Share};
 use super::{Proxy, outbound};
-use crate::limits::proxy::REBIND_PAUSE;
+
+/// After this a port that could not be bound is tried again.
+pub(crate) const REBIND_PAUSE: Duration = Duration::from_secs(5);
 
 /// An explicit port: which instance it serves, and whom it calls.
 #[derive(Clone, Debug, PartialEq, Eq)]

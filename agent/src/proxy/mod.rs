@@ -40,19 +40,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::name::ZoneName;
-use mesh_core::snapshot::ProxySnapshot;
-use mesh_net::listeners::{Listeners, Listening};
-use tokio::runtime::Handle;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
-
 pub use exemplars::Exemplars;
 pub use inbound::MakePage;
 pub use listener::ListenerState;
+use mesh_core::name::ZoneName;
+use mesh_core::snapshot::ProxySnapshot;
+use mesh_net::listeners::{Listeners, Listening};
 pub use names::{NameState, NameStates, Named};
 pub use observe::ProxyMetrics;
 pub use pool::LinkLimits;
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 pub use view::Viewer;
 
 use crate::access_log::AccessLog;

@@ -15,25 +15,35 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener};
 use std::sync::Arc;
+use std::time::Duration;
 
 use mesh_core::intercept::SSH_PORT;
 use mesh_core::name::ServiceName;
 use mesh_core::resource::{ServiceEndpoints, ServiceRoutes};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_net::listeners::{Listeners, Listening};
+pub(super) use rule::sign;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-pub(super) use rule::sign;
-
 use super::connections::Check;
 use super::worker::{self, Share};
 use super::{Proxy, outbound};
-use crate::limits::proxy::{
-    NAMED_LISTENERS_MAX, NAMED_PORTS_MAX, NAMED_SETTLE, OTHERS_FIRST, REBIND_PAUSE,
-};
+use crate::proxy::listener::REBIND_PAUSE;
+
+/// Listeners at services' own addresses, each with a file and a task.
+const NAMED_LISTENERS_MAX: usize = 2_000;
+
+/// How long changes are let come together before they are looked through for those.
+const NAMED_SETTLE: Duration = Duration::from_millis(100);
+
+/// How long after its start an agent leaves ports free there that others were found on before.
+const OTHERS_FIRST: Duration = Duration::from_secs(300);
+
+/// Ports of one service there.
+const NAMED_PORTS_MAX: usize = 16;
 
 /// Which services are called by name on this host, and what is not to be taken for that.
 #[derive(Clone, Debug)]

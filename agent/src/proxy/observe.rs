@@ -8,6 +8,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(super) use held::Held;
+use known::CallRef;
+pub(super) use known::Known;
 use mesh_core::access::{Decision, Reason};
 use mesh_core::flow::{Class, Verdict, Wire, template};
 use prometheus_client::encoding::EncodeLabelSet;
@@ -16,6 +19,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
+pub(super) use series::{Bounded, Labels, OTHER};
 use tokio::time::Instant;
 
 use super::exemplars::{BUCKETS, Exemplars};
@@ -28,11 +32,6 @@ use super::refusal::Refusal;
 use crate::access_log::{Ended, Sizes, Tell};
 use crate::flows::Weight;
 use crate::trace::{Context, TraceId};
-
-pub(super) use held::Held;
-use known::CallRef;
-pub(super) use known::Known;
-pub(super) use series::{Bounded, Labels, OTHER};
 
 /// Which end of a call counts it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

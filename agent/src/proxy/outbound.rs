@@ -26,11 +26,14 @@ use std::net::TcpListener;
 use std::pin::Pin;
 use std::sync::Arc;
 
+pub(super) use fault::Gate;
 use mesh_core::identity::SpiffeId;
 use mesh_core::name::ServiceName;
 use mesh_core::resource::{ProxyOptions, Resilience, ServiceRoutes};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_net::tls::SvidSource;
+pub(super) use mirror::Copying;
+pub(super) use stream::{Carried, Switched};
 use tokio::net::TcpStream;
 
 use super::binding::Binding;
@@ -44,10 +47,6 @@ use super::{LocalCallers, Proxy, tcp};
 use crate::callers::Caller;
 use crate::edge::{Interim, NoInterim, RecvBody, Reject, Service, Spoken, http1, http2, sniff};
 use crate::message::{Request, Response};
-
-pub(super) use fault::Gate;
-pub(super) use mirror::Copying;
-pub(super) use stream::{Carried, Switched};
 
 /// Who calls, with the certificate to show.
 #[derive(Clone, Debug)]

@@ -17,6 +17,9 @@ use mesh_core::name::ServiceName;
 use mesh_core::path;
 use mesh_core::resource::{Outside, OutsideHost, OutsideTls, Protocol, ServiceEndpoints};
 use mesh_core::snapshot::ProxySnapshot;
+use names::Known;
+pub(super) use names::Names;
+pub(super) use tls::Authorities;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
@@ -31,9 +34,6 @@ use super::refusal::Refusal;
 use crate::edge::http1::{SendError, Sent};
 use crate::edge::{PoolKey, Transport, http1, http2};
 use crate::message::{Fields, Request, name};
-use names::Known;
-pub(super) use names::Names;
-pub(super) use tls::Authorities;
 
 /// A connection to an application of this host, or to a host outside.
 #[derive(Debug)]

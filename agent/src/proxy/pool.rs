@@ -18,10 +18,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use choose::LINKS_PER_KEY_MAX;
 use mesh_core::identity::SpiffeId;
 use mesh_core::time::UnixMillis;
 use mesh_net::tls::SvidSource;
+pub(super) use metrics::LinkMetrics;
 use rustix::net::sockopt;
+pub(super) use slots::Host;
 use tokio::net::TcpStream;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
@@ -33,14 +36,28 @@ use self::slots::{Found, Slot};
 use self::wait::found_or_made;
 use super::Proxy;
 use super::refusal::Refusal;
-use crate::limits::proxy::{
-    CLIENT_ASKED, CLIENT_ASKED_EVERY, CLIENT_SILENCE, LINK_AGE_MAX, LINK_IDLE, LINKS_MAX,
-    LINKS_PER_KEY_MAX, UNACKNOWLEDGED_MAX,
-};
 use crate::link::{LinkClient, LinkServer, Role};
 
-pub(super) use metrics::LinkMetrics;
-pub(super) use slots::Host;
+/// How long what was sent to another agent may stay unacknowledged.
+pub(crate) const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);
+
+/// After how long a silence a client that is no agent is asked whether it is still there, ...
+const CLIENT_SILENCE: Duration = Duration::from_secs(60);
+
+/// ... how often again, ...
+const CLIENT_ASKED_EVERY: Duration = Duration::from_secs(10);
+
+/// ... and how often at all.
+const CLIENT_ASKED: u32 = 6;
+
+/// Links kept at most, by all workers together; beyond it idle ones are closed.
+const LINKS_MAX: usize = 4_096;
+
+/// A link takes new calls for no longer.
+const LINK_AGE_MAX: Duration = Duration::from_secs(6 * 3600);
+
+/// A link that nobody used for this long is closed.
+const LINK_IDLE: Duration = Duration::from_secs(600);
 
 /// A connection speaks for exactly one source and one destination.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -5,15 +5,21 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::time::Duration;
 
 use mesh_sys::process;
 use rustix::process::{Resource, getrlimit};
 use tokio::time::{Instant, sleep};
 
 use super::Proxy;
-use crate::limits::proxy::{ACCEPT_PAUSE, SHED_LOOK};
 use crate::traffic::rest::{Clocks, Rest};
 use crate::traffic::shed::{Shed, Takes, Use};
+
+/// After accept failed for want of descriptors or memory.
+pub(crate) const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// How often, at most, it is looked how much memory and how many descriptors the process uses.
+const SHED_LOOK: Duration = Duration::from_millis(100);
 
 /// What the host's proxy takes now, for all workers.
 #[derive(Debug, Default)]

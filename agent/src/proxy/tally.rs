@@ -3,8 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use crate::limits::proxy::MIRRORS_MAX;
 use crate::traffic::even::{Draw, even};
+
+/// Copies of calls on their way at one worker.
+const MIRRORS_MAX: usize = 128;
 
 /// Whose turn it is, and how many copies are on their way.
 #[derive(Debug, Default)]

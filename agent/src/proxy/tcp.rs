@@ -15,14 +15,15 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
+pub(super) use self::way::End;
 use self::way::Way;
 use super::close::Close;
 use crate::access_log::Sizes;
 use crate::edge::Transport;
 use crate::flows::Weight;
-use crate::limits::proxy::LAST_WORDS;
 
-pub(super) use self::way::End;
+/// For what came on a connection before its other end broke off to be taken.
+const LAST_WORDS: Duration = Duration::from_secs(5);
 
 /// Bytes in each direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -3,6 +3,9 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+/// How often refused handshakes are logged.
+pub(crate) const REFUSAL_SAID_EVERY: Duration = Duration::from_secs(60);
+
 const WINDOW: Duration = Duration::from_secs(10);
 const LINES_PER_WINDOW: u32 = 20;
 

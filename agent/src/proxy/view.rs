@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::endpoints::balance_of;
 use super::tap::Taps;
 use super::{NameStates, Proxy, ProxyHandle};
-use crate::limits::traffic::SAVED_RETRIES_MAX;
+use crate::traffic::budget::SAVED_RETRIES_MAX;
 
 /// Looks at a running proxy.
 #[derive(Clone, Debug)]

@@ -17,7 +17,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::Proxy;
-use crate::limits::proxy::{ACCEPT_PAUSE, REFUSAL_SAID_EVERY};
+use crate::proxy::shed::ACCEPT_PAUSE;
+use crate::proxy::throttle::REFUSAL_SAID_EVERY;
 
 /// The thread of one worker.
 #[derive(Debug)]

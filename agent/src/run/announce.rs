@@ -1,13 +1,18 @@
 //! Tells the service manager how the agent fares.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use crate::limits::handover::SETTLED_WITHIN;
-use crate::limits::run::{ANNOUNCE_EVERY, READY_WITHIN};
 use crate::status::Board;
+
+const READY_WITHIN: Duration = Duration::from_secs(60);
+const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
+
+/// How long it waits at most for certificates and ports that it may never get ...
+pub(crate) const SETTLED_WITHIN: Duration = Duration::from_secs(5);
 
 /// Tells the service manager once the agent serves; and also if that takes long, for then it lives
 /// without servers, which a restart would not mend.

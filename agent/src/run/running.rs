@@ -5,6 +5,7 @@ use std::fs::File;
 use std::mem;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use mesh_core::name::ServiceName;
 use mesh_net::listeners::Listeners;
@@ -26,13 +27,17 @@ use crate::error::RunError;
 use crate::handover::{Carried, Handover, HandoverError, Over, Predecessor, Successor};
 use crate::health::{self, HealthStore};
 use crate::host::local::Recognised;
-use crate::limits::handover::{SETTLED_WITHIN, UNCLAIMED};
-use crate::limits::proxy::CLOSING;
-use crate::limits::run::STATUS_EVERY;
 use crate::metrics::ControlMetrics;
+use crate::proxy::ending::CLOSING;
 use crate::proxy::{self, ListenerState, MakePage, NameState, ProxyHandle, ProxyMetrics};
+use crate::run::announce::SETTLED_WITHIN;
 use crate::status::{Board, ListenerLine, NameLine};
 use crate::trace::Tracer;
+
+const STATUS_EVERY: Duration = Duration::from_secs(1);
+
+/// How long sockets of the process before are kept that nobody has asked for yet.
+const UNCLAIMED: Duration = Duration::from_secs(10);
 
 /// What an agent knows of its process.
 pub(super) struct Process<'a> {

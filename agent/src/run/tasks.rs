@@ -5,6 +5,7 @@ use std::net::TcpListener as StdTcp;
 use std::os::unix::net::UnixListener as StdUnix;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use mesh_core::snapshot::ProxySnapshot;
@@ -33,11 +34,18 @@ use crate::health::{self, HealthStore, Sources, Word};
 use crate::host::local::{self, Local, Recognised};
 use crate::host::{self, HostCommand, Loader, exposed};
 use crate::identity::{self, Keeper};
-use crate::limits::health::WORDS_MAX;
-use crate::limits::run::{COMMANDS_MAX, STOP_WITHIN, TURN_WITHIN};
 use crate::metrics::ControlMetrics;
 use crate::proxy::{ProxyHandle, Viewer};
 use crate::trace::Outgoing;
+
+const COMMANDS_MAX: usize = 16;
+const STOP_WITHIN: Duration = Duration::from_secs(5);
+
+/// A worker that takes no task for so long stands still.
+const TURN_WITHIN: Duration = Duration::from_secs(10);
+
+/// Words of `mesh service pass` waiting to be taken.
+const WORDS_MAX: usize = 64;
 
 /// Tasks that end together.
 #[derive(Default)]

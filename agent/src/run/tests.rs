@@ -4,15 +4,15 @@ mod asked;
 mod handover;
 mod server;
 mod stalled;
-use std::time::Duration;
-
 use std::fs;
 use std::path::PathBuf;
 use std::sync::MutexGuard;
+use std::time::Duration;
 
 use mesh_core::catalog::Health;
 use mesh_net::testing::TestCa;
 use mesh_net::token::{JoinToken, TokenKind};
+use server::{FORBIDDEN, REVISION, Seen, Server};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -20,7 +20,6 @@ use super::*;
 use crate::control::register;
 use crate::host;
 use crate::status::Status;
-use server::{FORBIDDEN, REVISION, Seen, Server};
 
 /// A host's disk, which outlives the agent's processes.
 struct Host {

@@ -4,9 +4,12 @@ use std::fmt;
 use std::num::{NonZeroU64, NonZeroU128};
 
 use super::Ids;
-use crate::limits::trace::{MEMBER_CHARS_MAX, MEMBERS_MAX};
 use crate::message::{Fields, name};
 use crate::traffic::balance::split_mix;
+
+/// Members of a `tracestate`, and characters of a member's key and value, as the standard has them.
+const MEMBERS_MAX: usize = 32;
+const MEMBER_CHARS_MAX: usize = 256;
 
 /// Which calls belong together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -9,7 +9,14 @@ use hashbrown::{DefaultHashBuilder, HashTable};
 use mesh_core::ask::SlowCall;
 use tokio::time::Instant;
 
-use crate::limits::trace::{PAIRS_MAX, SLOW_KEPT_MAX, SLOWEST_MAX};
+/// Slowest calls that are kept of each caller, service and minute ...
+const SLOWEST_MAX: usize = 3;
+
+/// ... for so many pairs in each worker's minute ...
+const PAIRS_MAX: usize = 512;
+
+/// ... and of all minutes together, of some 400 bytes each.
+const SLOW_KEPT_MAX: usize = 4_096;
 
 /// Those of one worker in this minute; what was before, all workers share. State kind: *ephemeral*.
 #[derive(Debug)]

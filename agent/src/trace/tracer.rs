@@ -14,8 +14,13 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{Context, Ids, Span, SpanId, encode};
-use crate::limits::trace::{ASKED_PER_SECOND_MAX, WAITING_MAX};
 use crate::rate::Rate;
+
+/// Hops a second that are recorded because their caller has the trace recorded.
+const ASKED_PER_SECOND_MAX: u32 = 500;
+
+/// Spans that wait to be sent, of some 1,500 bytes each.
+const WAITING_MAX: usize = 4_096;
 
 /// Shared by all workers. State kind: *ephemeral*.
 #[derive(Debug)]

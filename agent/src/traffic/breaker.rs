@@ -5,7 +5,8 @@
 
 use mesh_core::resource::Circuit;
 
-use crate::limits::traffic::BREAKER_WINDOW_MS;
+/// Over which time the failures of a service are counted together.
+const BREAKER_WINDOW_MS: u64 = 10_000;
 
 /// What is known of a service as a whole. *Ephemeral.*
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -5,7 +5,9 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::retry::Price;
-use crate::limits::traffic::SAVED_RETRIES_MAX;
+
+/// Retries of a service that may be saved up for a storm.
+pub(crate) const SAVED_RETRIES_MAX: u32 = 10;
 
 /// What is left to be spent on retries, in hundredths of one. All workers share it.
 #[derive(Debug)]

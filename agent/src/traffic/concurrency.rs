@@ -5,7 +5,9 @@
 //! somewhere, and it shrinks by as much. What is usual is measured now and then with half of the
 //! limit, as Envoy's gradient controller does, for under full load a queue looks usual in the end.
 
-use crate::limits::traffic::{ADAPTIVE_LEAST, ADAPTIVE_MOST};
+/// Requests at once that an adaptive limit never goes below, and above.
+const ADAPTIVE_LEAST: u32 = 4;
+const ADAPTIVE_MOST: u32 = 10_000;
 
 /// The limit, and what it was learned from. *Ephemeral.*
 #[derive(Clone, Copy, Debug, PartialEq)]

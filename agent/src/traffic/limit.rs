@@ -5,7 +5,14 @@
 
 use hashbrown::HashMap;
 
-use crate::limits::traffic::{KEYS_PER_LIMIT_MAX, SWEEP_EVERY_NS, WAIT_MAX_S};
+/// Keys that one limit counts apart; further ones are counted together.
+const KEYS_PER_LIMIT_MAX: usize = 16_384;
+
+/// How often it is looked which of so many need not be kept any more, in nanoseconds.
+const SWEEP_EVERY_NS: u64 = 1_000_000_000;
+
+/// The longest time that who is over a limit is told to wait, in seconds.
+pub(crate) const WAIT_MAX_S: f64 = 3600.0;
 
 /// How fast buckets fill, and how much they hold.
 #[derive(Clone, Copy, Debug, PartialEq)]

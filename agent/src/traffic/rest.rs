@@ -2,7 +2,13 @@
 
 use std::time::Duration;
 
-use crate::limits::traffic::{REST_AFTER, REST_BUSY_PART, TRIM_APART, TRIM_PART};
+/// A process is at rest once it has run less than this part of the time, for so long.
+const REST_BUSY_PART: u32 = 40;
+const REST_AFTER: Duration = Duration::from_millis(300);
+
+/// Then it gives free memory back: no more often than this, and for this part of the time at most.
+const TRIM_APART: Duration = Duration::from_secs(2);
+const TRIM_PART: u32 = 1_000;
 
 /// The clocks of the process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

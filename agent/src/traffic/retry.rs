@@ -3,7 +3,9 @@
 use mesh_core::resource::{Retry, RetryOn};
 
 use super::balance::split_mix;
-use crate::limits::proxy::TRIES;
+
+/// Endpoints tried for one call or connection, when the ones before surely saw nothing of it.
+pub(crate) const TRIES: u32 = 3;
 
 /// What came of one try.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,7 +5,14 @@
 //! what as many needed before, as many can use again. The bound follows those who are there, so it
 //! falls at night, and rises again with those who come by day.
 
-use crate::limits::traffic::{SHED_ACCEPT_PERMILLE, SHED_CALLS_PERMILLE, SHED_CONNECTIONS_LEAST};
+/// At this share of its memory or descriptors an agent accepts no more connections ...
+const SHED_ACCEPT_PERMILLE: u64 = 850;
+
+/// ... and at this one no calls ...
+const SHED_CALLS_PERMILLE: u64 = 920;
+
+/// ... but so many connections are always served.
+const SHED_CONNECTIONS_LEAST: usize = 16;
 
 /// What the process uses of something that is limited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,7 +10,11 @@ use tokio::sync::watch;
 use crate::health::Report;
 use crate::host::HostState;
 use crate::identity::Identities;
-use crate::limits::control::{INSTANCES_PER_MESSAGE, REPORT_WARNINGS_MAX, WARNING_CHARS_MAX};
+
+/// 128 instances of 16 checks of 256 bytes are half a megabyte.
+const INSTANCES_PER_MESSAGE: usize = 128;
+const REPORT_WARNINGS_MAX: usize = 20;
+const WARNING_CHARS_MAX: usize = 300;
 
 /// Where reports come from, and what the server of this stream has been told.
 pub(crate) struct Reports {

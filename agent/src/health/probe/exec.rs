@@ -13,7 +13,12 @@ use tokio::time::timeout;
 
 use crate::callers::uid_of;
 use crate::host::primary_group;
-use crate::limits::health::{EXEC_REAP, EXEC_REST, OUTPUT_BYTES_MAX};
+
+const OUTPUT_BYTES_MAX: usize = 4096;
+const EXEC_REAP: Duration = Duration::from_secs(1);
+
+/// How long the rest of what a command said is read once it has ended.
+const EXEC_REST: Duration = Duration::from_millis(250);
 
 /// Runs `words` (command and arguments) for at most `limit`, as `user` if there is one; exit code 0 is
 /// good.

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 
 use crate::edge::RecvBody;
 use crate::edge::http2::Client;
-use crate::limits::health::BODY_BYTES_MAX;
+use crate::health::probe::BODY_BYTES_MAX;
 use crate::message::{Body, Fields, Part, Request, Target, name};
 
 /// Asks the application at `address` how `service` is; empty means the whole. The caller bounds the

@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 
-use crate::limits::health::{BODY_BYTES_MAX, HEAD_BYTES_MAX};
 use bytes::Bytes;
 use http::{Request, StatusCode, header};
 use http_body_util::{BodyExt, Empty, Limited};
@@ -10,6 +9,10 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
+
+use crate::health::probe::BODY_BYTES_MAX;
+
+const HEAD_BYTES_MAX: usize = 64 << 10;
 
 /// Gets `path` at `address`; 2xx is good. The caller bounds the time.
 ///

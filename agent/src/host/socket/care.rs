@@ -1,14 +1,18 @@
 //! What is asked about how instances are: a word on them, and taking them out of service.
 
+use std::time::Duration;
+
 use mesh_core::name::InstanceId;
 use serde::Serialize;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::super::limits::DRAINED_WAIT;
 use super::super::{Change, HostCommand};
 use super::Service;
 use crate::health::{Try, Word};
+
+/// How long one question whether callers know of a drain waits for its answer.
+const DRAINED_WAIT: Duration = Duration::from_secs(4);
 
 /// The answer to [`Request::ServiceDrained`](super::Request::ServiceDrained).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

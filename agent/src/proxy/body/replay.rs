@@ -6,8 +6,11 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 
 use super::{BodyError, ProxyBody};
-use crate::limits::proxy::{REPLAY_COPIED, REPLAY_PART_MIN};
 use crate::message::{Body, Part};
+
+/// Parts of a kept body up to this are copied, and count as this at least.
+const REPLAY_COPIED: usize = 1 << 10;
+const REPLAY_PART_MIN: usize = 64;
 
 /// Keeps what was read of a body, up to a bound, so that it can be read again from its beginning.
 #[derive(Debug)]

@@ -8,11 +8,14 @@ use prometheus_client::metrics::counter::Counter;
 
 use super::super::grpc;
 use super::super::guard::{Place, Rest};
-use crate::limits::proxy::REFUSING;
 use crate::message::Part;
 use crate::traffic::balance::choice::Cost;
 use crate::traffic::balance::ewma::{Ewma, FAILURE_NS};
 use crate::traffic::retry::Outcome;
+
+/// How long an endpoint that took no call counts as refusing. Short: one that restarted may not be
+/// asked for a while, and must be there for the calls of the next one that does.
+const REFUSING: Duration = Duration::from_secs(1);
 
 /// Not seen yet; may not be used; may be used.
 const NEW: u8 = 0;

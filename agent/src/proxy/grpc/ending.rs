@@ -11,8 +11,8 @@ use prometheus_client::registry::Registry;
 use super::super::body::BodyError;
 use super::super::observe::{Bounded, Held, Labels, OTHER, Side};
 use super::{CANCELLED, UNAVAILABLE, UNKNOWN, is_answer, name_of, status_in};
-use crate::limits::proxy::KNOWN_CALLS_MAX;
 use crate::message::{Body, Part, Response};
+use crate::proxy::observe::known::KNOWN_CALLS_MAX;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct Call {

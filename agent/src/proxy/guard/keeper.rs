@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
+use std::time::Duration;
 
 use mesh_core::name::ServiceName;
 use mesh_core::resource::{Circuit, Endpoint, Outlier};
@@ -10,9 +11,12 @@ use tokio::time::sleep;
 
 use super::super::Proxy;
 use super::{Guard, Guards, KeyRef, Learned};
-use crate::limits::proxy::{GUARD_LOOK, GUARD_PAUSE};
+use crate::proxy::guard::GUARD_LOOK;
 use crate::traffic::breaker::State;
 use crate::traffic::outlier::{Standing, step};
+
+/// ... and how soon after something was seen that may change what holds.
+const GUARD_PAUSE: Duration = Duration::from_millis(2);
 
 /// Keeps what is said of services as it is seen, until the worker ends.
 pub(in crate::proxy) async fn keep(proxy: Arc<Proxy>) {

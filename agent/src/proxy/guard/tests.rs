@@ -3,8 +3,9 @@
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
-use mesh_core::resource::{Circuit, Protocol, Resilience};
-use mesh_core::resource::{EndpointState, ServiceEndpoints, ServiceRoutes};
+use mesh_core::resource::{
+    Circuit, EndpointState, Protocol, Resilience, ServiceEndpoints, ServiceRoutes,
+};
 use mesh_core::revision::Revision;
 use mesh_core::snapshot::ProxySnapshot;
 use tokio::time::{Instant, timeout};

@@ -8,12 +8,11 @@ use http::StatusCode;
 use mesh_core::name::ServiceName;
 use tokio::time::timeout;
 
-use super::super::Proxy;
 use super::super::admit::{Canonical, check_request_line};
 use super::super::body::ProxyBody;
-use super::super::headers;
 use super::super::peer::Peer;
 use super::super::refusal::Refusal;
+use super::super::{Proxy, headers};
 use super::{APPLICATION, Answer, Arrival};
 use crate::edge::http1::Upgrade;
 use crate::edge::{Interim, UPGRADE_BODY_MAX, declared_length};

@@ -9,8 +9,10 @@ use mesh_core::name::ServiceName;
 
 use super::super::Proxy;
 use super::Peer;
-use crate::limits::proxy::HANDS_MAX;
 use crate::link::Incoming;
+
+/// Tasks of a worker that wait for a stream to serve; beyond it they end.
+const HANDS_MAX: usize = 1_024;
 
 /// A stream to serve.
 #[derive(Debug)]

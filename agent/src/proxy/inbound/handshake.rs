@@ -3,10 +3,10 @@
 //! The port is open to whoever reaches the host, so what ends here is told to the other side by an
 //! alert, counted by reason, and logged seldom: a scanner fills neither the log nor memory.
 
-use std::fmt;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+use std::{fmt, io};
 
 use mesh_net::tls::{self, PeerIdentity};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -19,11 +19,14 @@ use tokio_rustls::{StartHandshake, TlsAcceptor};
 
 use super::super::Proxy;
 use super::hello::{BadHello, HelloReader, USER_CANCELED, alert};
-use crate::limits::proxy::{
-    HELLO_READ_SIZE, REFUSAL_LINGER, REFUSAL_LINGER_BYTES_MAX, REFUSAL_SAID_EVERY,
-};
 use crate::link::tls::Session;
 use crate::link::{self, ReadAhead};
+use crate::proxy::inbound::hello::HELLO_READ_SIZE;
+use crate::proxy::throttle::REFUSAL_SAID_EVERY;
+
+/// How long a handshake that was refused lingers, lest the alert be lost, and for how many bytes.
+const REFUSAL_LINGER: Duration = Duration::from_secs(1);
+const REFUSAL_LINGER_BYTES_MAX: usize = 64 << 10;
 
 /// Why a handshake ended: the label of a metric, so there are few.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

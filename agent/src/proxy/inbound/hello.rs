@@ -7,7 +7,13 @@ use tokio_rustls::rustls;
 use tokio_rustls::rustls::server::{Accepted, Acceptor};
 
 use super::handshake::Why;
-use crate::limits::proxy::HELLO_BYTES_MAX;
+
+/// Bytes of a ClientHello with its records: a post-quantum one has 2 KiB, in records of one byte
+/// 12.
+pub(crate) const HELLO_BYTES_MAX: usize = 16 << 10;
+
+/// Bytes of it that are read at once.
+pub(crate) const HELLO_READ_SIZE: usize = 2 << 10;
 
 /// Reads a hello from whatever parts it comes in.
 pub(super) struct HelloReader {
@@ -81,7 +87,7 @@ impl crate::fuzzing::Fuzzing {
         bytes: &[u8], step: usize,
     ) -> Result<Option<crate::fuzzing::Hello>, Vec<u8>> {
         let mut reader = HelloReader::new();
-        for part in bytes.chunks(step.clamp(1, crate::limits::proxy::HELLO_READ_SIZE)) {
+        for part in bytes.chunks(step.clamp(1, HELLO_READ_SIZE)) {
             if let Some(accepted) = reader.take(part).map_err(|bad| bad.alert)? {
                 let hello = accepted.client_hello();
                 return Ok(Some(crate::fuzzing::Hello {

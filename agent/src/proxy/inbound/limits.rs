@@ -15,9 +15,8 @@ use super::super::connections::Asked;
 use super::super::peer::Peer;
 use super::super::refusal::{Over, Refusal};
 use crate::limiter::Counts;
-use crate::limits::traffic::WAIT_MAX_S;
 use crate::message::Fields;
-use crate::traffic::limit::Empty;
+use crate::traffic::limit::{Empty, WAIT_MAX_S};
 
 /// What a caller is told of the limit that it is closest to.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -19,9 +19,11 @@ use super::super::refusal::Refusal;
 use super::super::{Proxy, pool};
 use super::{Peer, plain};
 use crate::edge::{RecvBody, Reject, Service};
-use crate::limits::proxy::PAGES_AT_ONCE;
 use crate::link::ReadAhead;
 use crate::message::{Request, Response, name};
+
+/// Pages of metrics that are made at once for readers from other hosts.
+const PAGES_AT_ONCE: usize = 2;
 
 /// Makes the agent's page of metrics, in the form that a reader accepts.
 #[derive(Clone)]

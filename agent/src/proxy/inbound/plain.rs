@@ -12,21 +12,20 @@ use tokio::time::sleep;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 
-use super::super::Proxy;
 use super::super::admit::{Admitted, Canonical, admit};
 use super::super::binding::Binding;
 use super::super::body::ProxyBody;
 use super::super::connections::{Check, Registered};
 use super::super::observe::{Record, Side};
 use super::super::refusal::Refusal;
-use super::super::{grpc, headers, tcp};
+use super::super::{Proxy, grpc, headers, tcp};
 use super::{Answer, Arrival, Peer, Taken, life};
 use crate::edge::{
     Interim, NoInterim, RecvBody, Reject, Service, Spoken, Transport, http1, http2, sniff,
 };
-use crate::limits::proxy::PARTING;
 use crate::link::{self, ReadAhead};
 use crate::message::{Body, Request, Response, Target, name};
+use crate::proxy::close::PARTING;
 
 impl Transport for TlsStream<ReadAhead<TcpStream>> {
     fn abort(&self) {

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use mesh_core::access::Reason;
 use mesh_core::flow::{self, Verdict};
@@ -10,21 +11,23 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use super::super::Proxy;
 use super::super::connections::{Check, Registered};
 use super::super::flow::{Answered, Flow};
 use super::super::observe::{OpenGuard, Record, Side};
 use super::super::outside::Wire;
 use super::super::refusal::Refusal;
-use super::super::tcp;
+use super::super::{Proxy, tcp};
 use super::place::{Place, place};
 use super::{APPLICATION, Peer, proxy_protocol};
 use crate::edge::Transport;
 use crate::edge::http1::{self, Raw, SendError};
 use crate::flows::Weight;
-use crate::limits::proxy::TAKEN_IDLE;
 use crate::link::{Code, Incoming, LinkBody, LinkStream, Responder, ResponseHead, Target};
 use crate::message::Response;
+
+/// How long nothing may move on a connection at the callee's side: no policy lets its caller's agent
+/// wait longer, and that one ends it in time.
+pub(crate) const TAKEN_IDLE: Duration = Duration::from_secs(25 * 3600);
 
 /// A connection of bytes that was allowed, with the application at its other end.
 #[derive(Debug)]

@@ -2,11 +2,13 @@
 //! (`names` in intercept.toml). This process may not ask the packet filter, so it tries.
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::time::Duration;
 
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::limits::proxy::RULE_LOOK;
+/// How long it may take to see whether the packet filter brings calls by name here.
+const RULE_LOOK: Duration = Duration::from_secs(1);
 
 /// The last address for names, which is no service's.
 const NOBODYS: Ipv4Addr = Ipv4Addr::new(127, 127, 255, 254);

@@ -13,7 +13,9 @@ use prometheus_client::metrics::histogram::Histogram;
 use super::super::flow::Flow;
 use super::{Call, Pair, ProxyMetrics, Side, label_of};
 use crate::flows::{Table, Weight};
-use crate::limits::proxy::KNOWN_CALLS_MAX;
+
+/// Counters that a worker has at hand; beyond it they are looked up anew.
+pub(crate) const KNOWN_CALLS_MAX: usize = 4_096;
 
 /// What one worker counted of its calls.
 #[derive(Debug, Default)]

@@ -9,7 +9,9 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::family::Family;
 
 use super::{Call, Denial, Pair};
-use crate::limits::proxy::SERIES_MAX;
+
+/// Series of one family of metrics; docs/metrics.md names it.
+const SERIES_MAX: usize = 10_000;
 
 /// Stands for callers and rules that have no series of their own.
 pub(in crate::proxy) const OTHER: &str = "other";

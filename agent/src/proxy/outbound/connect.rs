@@ -19,12 +19,12 @@ use super::super::refusal::Refusal;
 use super::sticky::Session;
 use super::tries::refused;
 use super::{Carried, Source, called, fallback, of_route};
-use crate::limits::outside::UNREACHED;
-use crate::limits::proxy::{FIRST_USES, TRIES};
 use crate::link::{Code, LinkClient, LinkError, LinkStream, Target, TcpOpen};
 use crate::message::Fields;
+use crate::proxy::outbound::exchange::FIRST_USES;
+use crate::proxy::outbound::send::UNREACHED;
 use crate::traffic::even::Draw;
-use crate::traffic::retry::{self, Outcome};
+use crate::traffic::retry::{self, Outcome, TRIES};
 
 /// A connection that was made.
 pub(super) struct Connected {

@@ -34,13 +34,15 @@ use super::{Local, Source, Targets, called, fallback, name_of, of_route, tunnel}
 use crate::access_log::{Tell, put_short};
 use crate::edge::http1::offered_protocols;
 use crate::edge::{Interim, RecvBody, Reject};
-use crate::limits::proxy::FIRST_USES;
 use crate::link::{RequestHead, Target};
 use crate::live::Options;
 use crate::message::{Body, Request, Response, name};
 use crate::trace::Context;
 use crate::traffic::balance::split_mix;
 use crate::traffic::even::Draw;
+
+/// Times that the way is found anew because a route leads to a service not known yet.
+pub(crate) const FIRST_USES: usize = 3;
 
 /// What is asked, as it goes on.
 #[derive(Debug)]

@@ -2,6 +2,7 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use mesh_core::name::ServiceName;
@@ -11,18 +12,30 @@ use tokio::time::{Instant, timeout};
 
 use super::super::body::ProxyBody;
 use super::super::endpoints::Choice;
-use super::super::headers;
+use super::super::refusal::Refusal;
 use super::super::tally::Place;
-use super::super::{Proxy, refusal::Refusal};
+use super::super::{Proxy, headers};
 use super::Source;
 use super::exchange::Plan;
 use super::send::Limit;
 use super::tries::{Call, Client, refused};
-use crate::limits::proxy::{
-    MIRROR_AFTER, MIRROR_ANSWER, MIRROR_BODY, MIRROR_BODY_BYTES_MAX, MIRROR_PARTS_MAX,
-};
 use crate::link::RequestHead;
 use crate::message::{Body, Part};
+
+/// Bytes of a request that is copied; a longer one is not.
+const MIRROR_BODY_BYTES_MAX: usize = 64 << 10;
+
+/// Parts of it that wait to be copied.
+const MIRROR_PARTS_MAX: usize = 64;
+
+/// How long a copy waits for the answer to the call itself to begin.
+const MIRROR_AFTER: Duration = Duration::from_millis(10);
+
+/// How long it may take to arrive; what lasts longer is not copied.
+const MIRROR_BODY: Duration = Duration::from_secs(10);
+
+/// How long the answer to a copy is read once it began; then it is cut off.
+const MIRROR_ANSWER: Duration = Duration::from_secs(60);
 
 /// Copies what passes of a body, as long as the copy keeps up and within its bound.
 #[derive(Debug)]

@@ -8,6 +8,7 @@ use std::net::{Ipv6Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
+use addresses::Addresses;
 use mesh_core::intercept::{self, Net, Ports};
 use mesh_net::listeners::{Listeners, Listening};
 use mesh_sys::original_dst::original_dst;
@@ -25,8 +26,15 @@ use super::{Serving, opened, serve_target};
 use crate::access_log::{Ended, Sizes, Tell};
 use crate::callers::Caller;
 use crate::edge::Transport;
-use crate::limits::redirected::{PASSED_CONNECT, PASSED_IDLE, PASSED_MAX};
-use addresses::Addresses;
+
+/// Connections carried at once to addresses where no service of the mesh is.
+const PASSED_MAX: usize = 4_096;
+
+/// For one of them to be made.
+const PASSED_CONNECT: Duration = Duration::from_secs(15);
+
+/// After this without a byte it ends: long, for its ends know nothing of an agent between them.
+const PASSED_IDLE: Duration = Duration::from_secs(24 * 3600);
 
 /// What stands for the callee, in logs and metrics, of a connection that leaves the mesh as it is. No
 /// service can have this name.

@@ -21,11 +21,15 @@ use super::upload::{Continuing, Late, PAUSED_TOO_LONG, Upload, in_time};
 use super::{Carried, Switched, downgrade};
 use crate::edge::http1::Upgrade;
 use crate::edge::{Interim, Reject};
-use crate::limits::outside::UNREACHED;
-use crate::limits::proxy::STALE_LINKS_MAX;
 use crate::link::{BodySink, LinkBody, LinkError, LinkStream, RequestHead, ResponseHead};
 use crate::message::{self, Body, Part, Request, Response, name};
 use crate::traffic::retry::Outcome;
+
+/// How long an address that cannot be reached is left alone, if there are others.
+pub(crate) const UNREACHED: Duration = Duration::from_secs(10);
+
+/// So many links may be retired in turn just before a call would use them.
+const STALE_LINKS_MAX: usize = 4;
 
 /// How long a try may take.
 #[derive(Clone, Copy, Debug)]

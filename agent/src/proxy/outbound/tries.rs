@@ -10,26 +10,29 @@ use mesh_core::name::ServiceName;
 use mesh_core::resource::{Endpoint, Hedge, Outside, Resilience, Retry, ServiceEndpoints};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::super::Proxy;
 use super::super::binding::Bound;
 use super::super::body::{ProxyBody, Replay};
 use super::super::endpoints::Choice;
 use super::super::grpc::{self, Pushback};
 use super::super::guard::{Attempt, Guard, NoPlace, Place};
-use super::super::headers;
 use super::super::marks::Marks;
 use super::super::refusal::Refusal;
 use super::super::tcp::{Lasting, Moved};
+use super::super::{Proxy, headers};
 use super::Source;
 use super::exchange::{Plan, Upstream};
 use super::send::{Failed, Limit, outcome_of};
 use super::spent::Tries;
 use crate::edge::{Interim, NoInterim};
-use crate::limits::outside::KEPT_BYTES_MAX;
-use crate::limits::proxy::SHORT_REQUEST_BYTES;
 use crate::link::RequestHead;
 use crate::message::{Body, Response};
 use crate::traffic::retry::{self, Outcome};
+
+/// How much of a request is kept while it is looked for one that can, in bytes.
+const KEPT_BYTES_MAX: usize = 64 << 10;
+
+/// Bytes of a request from which on its callers' patience begins with its end.
+const SHORT_REQUEST_BYTES: u64 = 64 << 10;
 
 /// The first attempt of a gRPC call keeps its client's timeout unless it was delayed this long.
 const NOTABLE_DELAY: Duration = Duration::from_millis(20);

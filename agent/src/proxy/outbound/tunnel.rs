@@ -9,13 +9,12 @@ use std::sync::Arc;
 use http::StatusCode;
 use mesh_core::name::ServiceName;
 
-use super::super::Proxy;
-use super::super::admit;
 use super::super::admit::mismatch;
 use super::super::body::ProxyBody;
 use super::super::marks::Marks;
 use super::super::refusal::Refusal;
 use super::super::tcp::Lasting;
+use super::super::{Proxy, admit};
 use super::connect::{self, Connected};
 use super::exchange::by_host;
 use super::fault::befall_connection;

@@ -7,7 +7,7 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use hashbrown::HashMap;
@@ -18,9 +18,21 @@ use mesh_core::snapshot::ProxySnapshot;
 use tokio::sync::{Mutex as Gate, OwnedMutexGuard, Semaphore};
 use tokio::time::timeout;
 
-use crate::limits::outside::{
-    ADDRESSES_MAX, LOOK_UP_AGAIN, LOOK_UP_EVERY, LOOK_UP_SOON, LOOK_UP_WITHIN, LOOK_UPS_MAX,
-};
+/// How long what a name leads to is believed.
+const LOOK_UP_EVERY: Duration = Duration::from_secs(30);
+const LOOK_UP_WITHIN: Duration = Duration::from_secs(2);
+
+/// How long a call waits for somebody else's look-up if it is known where the name led last.
+const LOOK_UP_SOON: Duration = Duration::from_millis(200);
+
+/// How soon it is looked up again after that failed.
+const LOOK_UP_AGAIN: Duration = Duration::from_secs(1);
+
+/// Addresses of one name.
+const ADDRESSES_MAX: usize = 32;
+
+/// Names that are looked up at once: each takes a thread.
+const LOOK_UPS_MAX: usize = 32;
 
 /// Where the services outside are that this host calls. *Ephemeral*, shared by all workers.
 #[derive(Debug, Default)]

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
 use mesh_core::resource::{OutsideHost, OutsideTls, Protocol};
@@ -15,7 +15,11 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-use crate::limits::outside::{AUTHORITIES_BYTES_MAX, AUTHORITIES_EVERY};
+/// Bytes of a file of CA certificates.
+const AUTHORITIES_BYTES_MAX: u64 = 4 << 20;
+
+/// How often such a file is read anew.
+const AUTHORITIES_EVERY: Duration = Duration::from_secs(300);
 
 /// Whom outside to believe, by the files that say so; read anew now and then.
 #[derive(Debug)]

@@ -1,7 +1,9 @@
 //! Which of the links of one key a call takes, and when another is worth its handshake. Pure.
 
-use crate::limits::proxy::LINKS_PER_KEY_MAX;
 use crate::link::Load;
+
+/// Links of one source, destination and agent at one worker.
+pub(crate) const LINKS_PER_KEY_MAX: usize = 2;
 
 /// What a call does, given the links of its key; the number is a link's place among them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,13 +13,15 @@ use super::life::{Life, Stage};
 use super::metrics::{Made, Retired};
 use super::slots::{Host, Kept, Slot};
 use super::{LinkKey, prepare};
-use crate::limits::proxy::LINK_EXTRA_IDLE;
 use crate::link::tls::Session;
 use crate::link::{self, Role};
 use crate::proxy::Proxy;
 use crate::proxy::connections::Check;
 use crate::proxy::peer::{Verified, Way};
 use crate::proxy::refusal::Refusal;
+
+/// A second one, which was made while the first was crowded.
+const LINK_EXTRA_IDLE: Duration = Duration::from_secs(30);
 
 /// A link to be made.
 #[derive(Clone, Copy)]

@@ -5,8 +5,17 @@ use std::time::Duration;
 
 use mesh_core::time::UnixMillis;
 
-use crate::limits::proxy::{LINK_LEAD_MAX, LINK_LOOK, LINK_MARGIN_MAX};
 use crate::link::Role;
+
+/// A link takes no new calls this long before its certificates end, or a fifth of what they
+/// last when it is made.
+const LINK_MARGIN_MAX: Duration = Duration::from_secs(600);
+
+/// Its successor is made this long before that, or an eighth of the time until then.
+const LINK_LEAD_MAX: Duration = Duration::from_secs(60);
+
+/// How often a link is looked at when nothing is due.
+const LINK_LOOK: Duration = Duration::from_secs(60);
 
 /// The life of one link. It ends with its first certificate and not before, so that what is in
 /// flight may finish; only what is new goes elsewhere in time.

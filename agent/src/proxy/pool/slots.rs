@@ -15,11 +15,26 @@ use tokio::time::{Instant, timeout};
 use super::LinkKey;
 use super::choose::{Choice, Crowded, choose};
 use super::metrics::{LinkMetrics, Retired};
-use crate::limits::proxy::{
-    BORROWED_MAX, BORROWED_WITHIN, LINKS_EVICTED, LINKS_PER_KEY_MAX, PLACE_LOOK, WARM_RETRY,
-    WARM_RETRY_MAX,
-};
 use crate::link::{LinkClient, Load};
+use crate::proxy::pool::choose::LINKS_PER_KEY_MAX;
+
+/// Of which this part at once, lest all be made anew.
+const LINKS_EVICTED: usize = 16;
+
+/// How often a call that waits for a place looks for links that have come to rest.
+const PLACE_LOOK: Duration = Duration::from_millis(50);
+
+/// Calls that take another worker's link before an own one is made ...
+const BORROWED_MAX: u32 = 8;
+
+/// ... if they come within this.
+const BORROWED_WITHIN: Duration = Duration::from_secs(30);
+
+/// After one failed it is tried again, twice as late each time ...
+pub(crate) const WARM_RETRY: Duration = Duration::from_secs(1);
+
+/// ... up to this.
+pub(crate) const WARM_RETRY_MAX: Duration = Duration::from_secs(60);
 
 /// All links of the host, in one table per worker.
 #[derive(Debug)]

@@ -21,10 +21,20 @@ use tokio::sync::Semaphore;
 use super::LinkKey;
 use super::metrics::Made;
 use super::slots::Present;
-use crate::limits::proxy::{
-    WARM_AT_ONCE, WARM_MAX, WARM_PAUSE, WARM_RETRY, WARM_RETRY_MAX, WARM_SPREAD,
-};
 use crate::proxy::Proxy;
+use crate::proxy::pool::slots::{WARM_RETRY, WARM_RETRY_MAX};
+
+/// Links made before a call needs them, beside those that are there.
+const WARM_MAX: usize = 256;
+
+/// Of which so many at a time ...
+const WARM_AT_ONCE: usize = 4;
+
+/// ... each begun this long after the one before, or up to twice that.
+const WARM_PAUSE: Duration = Duration::from_millis(10);
+
+/// After a change they begin within this, so that not all agents do at once.
+const WARM_SPREAD: Duration = Duration::from_millis(500);
 
 /// A local identity, a service that it may call, and the agents that host that.
 #[derive(Clone, Debug)]

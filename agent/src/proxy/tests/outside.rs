@@ -16,7 +16,7 @@ use tokio_rustls::rustls::ServerConfig;
 use super::http2_calls;
 use super::limits::limit;
 use super::world::{Client, World, access, service, swap};
-use crate::limits::live::WANTED_MAX;
+use crate::live::WANTED_MAX;
 
 /// Takes connections by TLS as `api.example.com`, on which one of `protocols` is spoken.
 fn acceptor(ca: &TestCa, protocols: &[&[u8]]) -> TlsAcceptor {

@@ -22,7 +22,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use super::world::{World, hosted, service, swap};
-use crate::limits::proxy::UNACKNOWLEDGED_MAX;
+use crate::proxy::pool::UNACKNOWLEDGED_MAX;
 use crate::traffic::shed::Takes;
 
 /// A connection to n2's `name` that shows a certificate of `who`.

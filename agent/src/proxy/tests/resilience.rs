@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use apps::{App, Does};
 use mesh_core::policy::Field;
 use mesh_core::resource::{
     Balancer, Circuit, Endpoint, Fallback, Hedge, Outlier, Protocol, Resilience, Respond, Retry,
@@ -19,9 +20,8 @@ use tokio::task::JoinSet;
 
 use super::outside::outside;
 use super::world::*;
-use crate::limits::proxy::GUARD_LOOK;
+use crate::proxy::guard::GUARD_LOOK;
 use crate::traffic::shed::Takes;
-use apps::{App, Does};
 
 /// Puts `apps` behind orders, each as an instance, and has callers go by `policy`.
 fn put(world: &World, apps: &[&App], policy: &Resilience) {

@@ -19,7 +19,7 @@ use tokio_rustls::rustls::{AlertDescription, ClientConfig, ClientConnection, Err
 use self::hello::{Hello, record, ssl2, ssl3};
 use super::recorder::Recorder;
 use super::world::{World, hosted, service, swap};
-use crate::limits::proxy::HELLO_BYTES_MAX;
+use crate::proxy::inbound::hello::HELLO_BYTES_MAX;
 
 /// What is promised, and what a busy machine is given beyond that.
 const WITHIN: Duration = Duration::from_secs(5);

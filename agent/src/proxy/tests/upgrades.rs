@@ -8,13 +8,13 @@ mod lasting;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use app::{Apps, HEAD_END};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::outside::outside;
 use super::world::World;
-use app::{Apps, HEAD_END};
 
 /// What asks for a WebSocket, and how the answer begins that gives it.
 const ASK: &str = "Host: orders\r\nConnection: keep-alive, Upgrade\r\nUpgrade: WebSocket\r\n\

@@ -7,7 +7,7 @@
 
 use super::split_mix;
 use super::table::{Placed, Table};
-use crate::limits::balance::MEMBERS_MAX;
+use crate::traffic::balance::MEMBERS_MAX;
 
 /// Slots of a table, of two bytes each. A prime, so that every step comes to all of them.
 pub const SLOTS: usize = 65_537;

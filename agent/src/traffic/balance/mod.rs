@@ -8,6 +8,9 @@ pub mod ring;
 pub mod slow_start;
 pub mod table;
 
+/// Endpoints whom keys can belong to; they never do to any beyond.
+const MEMBERS_MAX: usize = u16::MAX as usize;
+
 /// The next number of the SplitMix64 sequence of `state` (Steele, Lea, Flood 2014).
 pub fn split_mix(state: u64) -> u64 {
     let mut z = state.wrapping_add(GOLDEN);

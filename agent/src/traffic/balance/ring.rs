@@ -6,7 +6,10 @@
 
 use super::split_mix;
 use super::table::{Placed, Table};
-use crate::limits::balance::{MEMBERS_MAX, POINTS_MAX};
+use crate::traffic::balance::MEMBERS_MAX;
+
+/// Points of one ring, of ten bytes each; beyond it each endpoint has fewer, and one at least.
+const POINTS_MAX: u64 = 65_536;
 
 /// Points on the ring of a member that has the usual weight; or of the heaviest, if all have less.
 const POINTS: u64 = 160;

@@ -36,7 +36,7 @@ pub(super) mod tests {
     use super::super::{hash, maglev, ring, split_mix};
     use super::*;
 
-    pub(in super::super) fn members(names: std::ops::Range<u32>) -> Vec<Placed> {
+    pub(crate) fn members(names: std::ops::Range<u32>) -> Vec<Placed> {
         let named = |n: u32| Placed { hash: hash([format!("n-{n}").as_bytes()]), weight: 100 };
         names.map(named).collect()
     }

@@ -6,8 +6,7 @@ use super::super::answer::Ending;
 use super::super::conn::State;
 use super::super::head::Parsing;
 use super::*;
-use crate::edge::limits::PIPELINED_MAX;
-use crate::edge::limits::{CHUNK_LINE_MAX, HEAD_BYTES_MAX, HEADERS_MAX, READ_SIZE};
+use crate::edge::limits::{CHUNK_LINE_MAX, HEAD_BYTES_MAX, HEADERS_MAX, PIPELINED_MAX, READ_SIZE};
 
 #[tokio::test]
 async fn b_limits_heads_and_bodies_are_bounded() {

@@ -8,7 +8,7 @@ use super::{DRAINED, Going, Greeting, Over, Role, State};
 
 impl State {
     /// Ends the connection for what the other side did.
-    pub(in super::super) fn fail(&mut self, code: Code, why: &'static str) {
+    pub(crate) fn fail(&mut self, code: Code, why: &'static str) {
         tracing::debug!(why, "connection ended for what came on it");
         let last = if self.role == Role::Server { self.last } else { 0 };
         self.out.put(|out| frame::put_goaway(out, last, code, why));
@@ -19,7 +19,7 @@ impl State {
     }
 
     /// The other side left, or takes nothing any more.
-    pub(in super::super) fn left(&mut self) {
+    pub(crate) fn left(&mut self) {
         self.end(if self.is_resting() { Over::Left } else { Over::Gone }, Gone::Closed);
         self.out = Output::default();
     }
@@ -41,7 +41,7 @@ impl State {
     }
 
     /// Tells a client to open no more streams; those on their way are still taken.
-    pub(in super::super) fn announce(&mut self) {
+    pub(crate) fn announce(&mut self) {
         if self.going == Going::No && self.greeting == Greeting::Done {
             self.going = Going::Announced;
             self.out.put(|out| {
@@ -54,7 +54,7 @@ impl State {
     }
 
     /// From now on no more streams are taken.
-    pub(in super::super) fn go(&mut self) {
+    pub(crate) fn go(&mut self) {
         if !matches!(self.going, Going::After(_)) {
             let last = if self.role == Role::Server { self.last } else { 0 };
             self.going = Going::After(last);
@@ -65,7 +65,7 @@ impl State {
     }
 
     /// Whether the connection is to end once nothing is under way.
-    pub(in super::super) fn is_going(&self) -> bool {
+    pub(crate) fn is_going(&self) -> bool {
         matches!(self.going, Going::After(_) | Going::Told)
     }
 

@@ -207,7 +207,7 @@ impl State {
     }
 
     /// The next part of a stream's body.
-    pub(in super::super) fn poll_body(
+    pub(crate) fn poll_body(
         &mut self, id: u32, cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Part, BodyError>>> {
         let Some(stream) = self.streams.get_mut(&id) else {
@@ -243,7 +243,7 @@ impl State {
     }
 
     /// What is wrong with a stream's body, if something is.
-    pub(in super::super) fn malformed(&self, id: u32) -> Option<&'static str> {
+    pub(crate) fn malformed(&self, id: u32) -> Option<&'static str> {
         match self.streams.get(&id)?.gone? {
             Gone::Malformed(why) => Some(why),
             Gone::Reset(_) | Gone::Unseen | Gone::Closed => None,
@@ -251,7 +251,7 @@ impl State {
     }
 
     /// Nobody reads a stream's body any more.
-    pub(in super::super) fn unwanted(&mut self, id: u32) {
+    pub(crate) fn unwanted(&mut self, id: u32) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.incoming.wanted = false;
             stream.incoming.discard();

@@ -21,7 +21,7 @@ type Answered = (Box<Response<()>>, bool);
 
 impl State {
     /// Opens a stream with a request whose head is `block`; its number.
-    pub(in super::super) fn open(&mut self, block: &[u8], end: bool, bodiless: bool) -> u32 {
+    pub(crate) fn open(&mut self, block: &[u8], end: bool, bodiless: bool) -> u32 {
         let id = if self.last == 0 { 1 } else { self.last + 2 };
         self.last = id;
         let window = i64::from(self.peer_window);
@@ -42,9 +42,7 @@ impl State {
     ///
     /// # Errors
     /// The stream is gone.
-    pub(in super::super) fn respond(
-        &mut self, id: u32, head: &Response<()>, end: bool,
-    ) -> Result<(), Gone> {
+    pub(crate) fn respond(&mut self, id: u32, head: &Response<()>, end: bool) -> Result<(), Gone> {
         let fields = |out: &mut BytesMut| head::put_response(out, head.status, &head.fields);
         self.put_fields(id, end, fields)?;
         if let Some(stream) = self.streams.get_mut(&id) {
@@ -55,7 +53,7 @@ impl State {
     }
 
     /// Puts an interim response, unless the final one was put or the client is behind with reading.
-    pub(in super::super) fn inform(&mut self, id: u32, status: StatusCode, fields: &Fields) {
+    pub(crate) fn inform(&mut self, id: u32, status: StatusCode, fields: &Fields) {
         let is_behind = self.out.len() > OWED_MAX;
         if is_behind || self.streams.get(&id).is_none_or(|stream| stream.answered) {
             return;
@@ -69,7 +67,7 @@ impl State {
     ///
     /// # Errors
     /// The stream is gone.
-    pub(in super::super) fn trailers(&mut self, id: u32, fields: &Fields) -> Result<(), Gone> {
+    pub(crate) fn trailers(&mut self, id: u32, fields: &Fields) -> Result<(), Gone> {
         self.put_fields(id, true, |out| head::put_fields(out, fields))
     }
 
@@ -92,7 +90,7 @@ impl State {
     }
 
     /// Puts `data` into frames as there is room; ready once all of it, and the `end`, was put.
-    pub(in super::super) fn poll_send(
+    pub(crate) fn poll_send(
         &mut self, id: u32, data: &mut Bytes, end: bool, cx: &Context<'_>,
     ) -> Poll<Result<(), Gone>> {
         loop {
@@ -145,7 +143,7 @@ impl State {
     }
 
     /// Wakes those who wait for room, in their order, as many as get a share of it.
-    pub(in super::super) fn grant(&mut self) -> bool {
+    pub(crate) fn grant(&mut self) -> bool {
         let mut granted = false;
         let room = WINDOW_GATHERED_MAX.saturating_sub(self.out.len());
         for _ in 0..room.div_ceil(SHARE) {
@@ -200,7 +198,7 @@ impl State {
     }
 
     /// Ends a stream before its time and tells the other side.
-    pub(in super::super) fn reset(&mut self, id: u32, code: Code, gone: Gone) {
+    pub(crate) fn reset(&mut self, id: u32, code: Code, gone: Gone) {
         self.out.put(|out| frame::put_reset(out, id, code));
         let Some(stream) = self.streams.get_mut(&id) else { return self.remember(id, true) };
         if stream.gone.is_none() {
@@ -210,14 +208,14 @@ impl State {
     }
 
     /// Gives a request up that broke off, unless its stream ended before.
-    pub(in super::super) fn cancel(&mut self, id: u32) {
+    pub(crate) fn cancel(&mut self, id: u32) {
         if self.alive(id).is_ok() {
             self.reset(id, Code::Cancel, Gone::Reset(Code::Cancel));
         }
     }
 
     /// Whoever answered a stream, or asked on it, is done with it: what was not ended is reset.
-    pub(in super::super) fn finish(&mut self, id: u32, code: Code) {
+    pub(crate) fn finish(&mut self, id: u32, code: Code) {
         let Some(stream) = self.streams.get(&id) else { return };
         let incoming = &stream.incoming;
         // all that was declared came, and its end is on its way: some clients take a reset for a
@@ -234,13 +232,13 @@ impl State {
     }
 
     /// Waits for a stream to end before its time.
-    pub(in super::super) fn watch(&mut self, id: u32, cx: &Context<'_>) -> Result<(), Gone> {
+    pub(crate) fn watch(&mut self, id: u32, cx: &Context<'_>) -> Result<(), Gone> {
         self.alive(id).map(|stream| keep(&mut stream.sender, cx))
     }
 
     /// Takes the head of the answer on a stream, and says whether it is all of the answer. The interim
     /// responses before it are moved to `interim`.
-    pub(in super::super) fn poll_head(
+    pub(crate) fn poll_head(
         &mut self, id: u32, interim: &mut Vec<Response<()>>, cx: &Context<'_>,
     ) -> Poll<Result<Answered, Gone>> {
         let taken = self.streams.get_mut(&id).and_then(|stream| {
@@ -258,7 +256,7 @@ impl State {
     }
 
     /// Ends streams that wait for too long for the other side to make room.
-    pub(in super::super) fn end_stalled(&mut self, now: Instant) {
+    pub(crate) fn end_stalled(&mut self, now: Instant) {
         let late = |stream: &Stream| {
             // where the connection has no room another stream may be to blame
             let is_slow = stream.given >= WINDOW_GIVEN_LEAST || stream.window > 0;

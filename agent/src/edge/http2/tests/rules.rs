@@ -1,11 +1,11 @@
 //! What RFC 9113 forbids, byte by byte: the verdict is the RFC's, the end comes within a second.
 
+use Code::{Compression, FlowControl, FrameSize, Protocol, StreamClosed};
+
 use super::super::error::Code;
 use super::raw::{Client, Seen, block, data_of, frame_of, head_of, request};
 use super::*;
 use crate::edge::limits::{CONNECTION_WINDOW, STREAMS_MAX};
-
-use Code::{Compression, FlowControl, FrameSize, Protocol, StreamClosed};
 
 #[tokio::test]
 async fn requests_are_answered_side_by_side() {

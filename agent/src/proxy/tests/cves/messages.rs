@@ -1,9 +1,10 @@
 //! What was read as one request by a proxy, and as another by who came after it.
 
+use mesh_core::policy::Source;
+
 use super::super::super::LocalCallers;
 use super::super::paths::Witness;
 use super::{fields, text};
-use mesh_core::policy::Source;
 
 /// A POST with these fields and all that follows them.
 fn post(fields: &str, rest: &str) -> Vec<u8> {
