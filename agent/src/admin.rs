@@ -1,5 +1,7 @@
 //! The admin listener: readiness, metrics, config and status, for this host only.
 
+pub(crate) mod socket;
+
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,10 +21,10 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::apps::Apps;
-use crate::live::Live;
+use crate::app_metrics::Apps;
+use mesh_proxy::state::config_store::Live;
 use crate::metrics::ControlMetrics;
-use crate::proxy::Exemplars;
+use mesh_proxy::Exemplars;
 use crate::status::Board;
 
 const CONNECTIONS_MAX: usize = 64;
@@ -187,7 +189,7 @@ mod tests {
     use mesh_core::time::UnixMillis;
 
     use super::*;
-    use crate::live::tests::empty;
+    use mesh_proxy::state::config_store::tests::empty;
 
     fn admin() -> Admin {
         let mut registry = Registry::default();

@@ -16,9 +16,9 @@ pub use mesh_net::settings::{Settings, SettingsError as ConfigError, Wrong};
 pub use mesh_net::telemetry::LogFormat;
 use mesh_net::token::JOIN_TOKEN_FILE;
 
-use crate::access_log;
-pub use crate::access_log::Sink;
-pub use crate::proxy::LocalCallers;
+use mesh_telemetry::access_log;
+pub use mesh_telemetry::access_log::Sink;
+pub use mesh_proxy::LocalCallers;
 
 /// For one batch, unless set otherwise.
 const COLLECTOR_WITHIN: Duration = Duration::from_secs(10);

@@ -8,11 +8,11 @@ use mesh_net::client::ClientError;
 use mesh_net::tasks::TaskError;
 use mesh_net::tls::TlsError;
 
-use crate::callers::CallersError;
-use crate::handover::HandoverError;
-use crate::host::SocketError;
+use mesh_proxy::attest::CallersError;
+use crate::hot_restart::HandoverError;
+use crate::registry::SocketError;
 use crate::identity::{EnrolError, StoreError};
-use crate::proxy::ProxyError;
+use mesh_proxy::ProxyError;
 
 /// Why an agent did not start, or stopped by itself.
 #[derive(Debug, thiserror::Error)]

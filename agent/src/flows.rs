@@ -5,8 +5,7 @@
 //! *ephemeral*, but what was counted up to the last report survives the process.
 
 mod outbox;
-mod plain;
-mod table;
+mod plaintext;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,8 +13,8 @@ use std::time::Duration;
 use mesh_core::flow::{FlowKey, Flows, Sums, fold};
 use mesh_core::limits::FLOWS_PER_REPORT_MAX;
 pub(crate) use outbox::Outbox;
-pub(crate) use plain::PlainCalls;
-pub(crate) use table::{Call, Table, Weight};
+pub(crate) use plaintext::PlainCalls;
+pub(crate) use mesh_telemetry::flow_table::{Call, Table, Weight};
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 

@@ -8,6 +8,9 @@
 //! [`link`] to carry calls to other agents; [`message`] is what all three pass on.
 #![forbid(unsafe_code)]
 
+mod reconcile;
+pub mod backoff;
+mod api_clients;
 pub mod config;
 
 pub mod args;
@@ -18,9 +21,9 @@ pub mod error;
 
 mod generation;
 
-pub mod handover;
+pub mod hot_restart;
 
-pub mod host;
+pub mod registry;
 
 pub mod health;
 
@@ -30,36 +33,25 @@ pub mod control;
 
 mod dns;
 
-pub mod live;
 
-mod limiter;
 
 mod flows;
 
-mod rate;
 
-pub mod access_log;
 
-mod trace;
 
-pub mod proxy;
 
-pub mod edge;
 
-pub mod message;
 
-pub mod traffic;
 
-pub mod callers;
 
-pub mod link;
 
 pub mod status;
 
 pub mod metrics;
 
 pub mod admin;
-mod apps;
+mod app_metrics;
 
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]

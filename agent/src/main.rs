@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use mesh_agent::args::{self, ArgsError};
 use mesh_agent::config::Config;
-use mesh_agent::handover::{self, Handover, Predecessor, Role};
+use mesh_agent::hot_restart;
+use mesh_agent::hot_restart::{Handover, Predecessor, Role};
 use mesh_agent::{Deps, RunError};
 use mesh_net::listeners::Listeners;
 use mesh_net::telemetry::{self, Chain};
@@ -15,8 +16,8 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 fn main() -> ExitCode {
-    let (listeners, predecessor) = match handover::role() {
-        Role::Launcher => return handover::pass_on(),
+    let (listeners, predecessor) = match hot_restart::role() {
+        Role::Launcher => return hot_restart::pass_on(),
         Role::Agent => (Listeners::of_service(), None),
         Role::Successor => match Predecessor::on_stdin() {
             Ok(predecessor) => (Listeners::of_successor(), Some(predecessor)),
@@ -26,7 +27,7 @@ fn main() -> ExitCode {
             }
         },
     };
-    let launch = handover::launch();
+    let launch = hot_restart::launch();
     let refuse = |why: &(dyn std::error::Error + 'static)| {
         eprintln!("mesh-agent: {}", Chain(why));
         if let Some(predecessor) = &predecessor {

@@ -1,6 +1,6 @@
 //! Puts an agent together, runs it, and takes it apart again, or has another process take over.
 
-mod announce;
+mod sd_notify;
 mod running;
 mod start;
 mod tasks;
@@ -18,8 +18,8 @@ use start::{first_address, first_snapshot, lock, take_over};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::access_log::AccessLog;
-use crate::callers::Callers;
+use mesh_telemetry::access_log::AccessLog;
+use mesh_proxy::attest::Callers;
 use crate::config::{Config, InterceptOthers};
 use crate::control::cache::Cache;
 use crate::control::stream::Leaving;
@@ -27,16 +27,16 @@ use crate::control::{Clients, Drains};
 use crate::dns::Names;
 use crate::error::RunError;
 use crate::flows::{Outbox, PlainCalls};
-use crate::handover::{Handover, Predecessor};
+use crate::hot_restart::{Handover, Predecessor};
 use crate::health::Report;
-use crate::host::HostState;
-use crate::host::local::Local;
+use crate::registry::HostState;
+use crate::reconcile::Local;
 use crate::identity::{self, Enrolled, Identities, IdentityStore, Join, load_or_enrol};
-use crate::limiter::Limiter;
-use crate::live::Live;
-use crate::proxy::{MakePage, Named, ProxyDeps, ProxyLimits, ProxyMetrics, Redirected};
+use mesh_proxy::state::rate_limiter::Limiter;
+use mesh_proxy::state::config_store::Live;
+use mesh_proxy::{MakePage, Named, ProxyDeps, ProxyLimits, ProxyMetrics, Redirected};
 use crate::status::Board;
-use crate::trace::Tracer;
+use mesh_telemetry::trace::Tracer;
 use crate::{Clock, generation};
 
 /// What an agent is given by whoever runs it.

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use crate::live::{Live, Options};
+use mesh_proxy::state::config_store::{Live, Options};
 
 const CACHE_BYTES_MAX: u64 = 256 << 20;
 const WRITE_PAUSE: Duration = Duration::from_secs(1);
@@ -231,8 +231,8 @@ mod tests {
     use mesh_core::revision::Revision;
 
     use super::*;
-    use crate::live::MeshBatch;
-    use crate::live::tests::{empty, endpoints};
+    use mesh_proxy::state::config_store::MeshBatch;
+    use mesh_proxy::state::config_store::tests::{empty, endpoints};
 
     fn at(index: u64) -> ProxySnapshot {
         let revision = Revision::new(1, index);

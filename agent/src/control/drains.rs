@@ -6,7 +6,7 @@ use mesh_core::name::InstanceId;
 use mesh_core::stream::{Drain1, Drained1};
 use tokio::sync::watch;
 
-use crate::host::HostState;
+use crate::registry::HostState;
 
 /// Questions whether all callers know, and their answers. Clones share them.
 #[derive(Clone, Debug)]
@@ -72,7 +72,7 @@ mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
     use super::*;
-    use crate::host::tests::host;
+    use crate::registry::tests::host;
 
     #[tokio::test]
     async fn an_answer_is_one_to_all_questions_before_it() {

@@ -15,10 +15,11 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::address::Place;
-use super::{Clients, backoff};
+use super::advertise::Place;
+use super::Clients;
+use crate::backoff;
 use crate::health::Report;
-use crate::host::{Declared, HostState};
+use crate::registry::{Declared, HostState};
 use crate::status::Board;
 
 /// Time between comparisons when nothing changes.

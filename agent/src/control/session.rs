@@ -6,7 +6,7 @@ use mesh_core::flow::FlowsTaken1;
 use mesh_core::limits::SUBSCRIPTIONS_MAX;
 use mesh_core::stream::{Batch1, Drained1, Left1, Redirect1, ServerHello1, Shares1, ToAgent};
 
-use crate::live::MeshBatch;
+use mesh_proxy::state::config_store::MeshBatch;
 
 /// Three for each service, and the bundle.
 const RESOURCES_MAX: u32 = 3 * SUBSCRIPTIONS_MAX as u32 + 1;
@@ -143,7 +143,7 @@ mod tests {
     use mesh_core::stream::{Goodbye1, Servers1};
 
     use super::*;
-    use crate::live::tests::endpoints;
+    use mesh_proxy::state::config_store::tests::endpoints;
 
     fn hello() -> ToAgent {
         ToAgent::Hello(ServerHello1 {

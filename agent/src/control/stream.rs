@@ -18,15 +18,16 @@ use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::answers::{Answering, Answers};
+use super::queries::{Answering, Answers};
 use super::session::{Event, ProtocolError, Session};
-use super::{Clients, Drains, backoff, wants};
+use super::{Clients, Drains, subscriptions};
+use crate::backoff;
 use crate::Clock;
 use crate::flows::Outbox;
-use crate::host::HostState;
+use crate::registry::HostState;
 use crate::identity::Identities;
-use crate::limiter::Limiter;
-use crate::live::{Live, MeshBatch, Refused};
+use mesh_proxy::state::rate_limiter::Limiter;
+use mesh_proxy::state::config_store::{Live, MeshBatch, Refused};
 use crate::metrics::{ControlMetrics, OutcomeLabels};
 use crate::status::Board;
 
@@ -301,14 +302,14 @@ impl Streamer {
 
     fn wanted(&self) -> BTreeSet<ResourceKey> {
         let declared = self.host.borrow().wanted();
-        wants::wanted(&declared, &self.live.wanted(), &self.live.load())
+        subscriptions::wanted(&declared, &self.live.wanted(), &self.live.load())
     }
 
     /// Tells the server what is wanted now, if it does not know.
     async fn subscribe(&mut self, open: &mut Open) -> Result<(), Ended> {
         self.host.mark_unchanged();
         let wanted = self.wanted();
-        if let Some(change) = wants::change(&open.told, &wanted) {
+        if let Some(change) = subscriptions::change(&open.told, &wanted) {
             open.send(ToServer::Subscribe(change)).await?;
             open.told = wanted;
         }

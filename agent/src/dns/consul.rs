@@ -10,7 +10,7 @@ use mesh_core::snapshot::ProxySnapshot;
 use super::limits::INSTANCES_MAX;
 use super::mesh::soa;
 use super::message::{Code, Data, Query, Record, Reply, kind};
-use crate::traffic::balance::split_mix;
+use mesh_traffic::balance::split_mix;
 
 /// What a question of Consul's zone is about.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::limits::{FILE_BYTES_MAX, LOOKED_UP_MAX};
-use crate::host::HostState;
+use crate::registry::HostState;
 
 /// The services that are called by name. Ephemeral, but for what is kept of it on disk.
 #[derive(Debug)]

@@ -14,11 +14,11 @@ use mesh_core::snapshot::{HostIdentity, ProxySnapshot};
 use mesh_core::trust::Bundle;
 use tokio::sync::{Semaphore, watch};
 
-use super::desk::{Desk, Zone};
+use super::handler::{Desk, Zone};
 use super::limits::FIRST_USES_MAX;
 use super::names::Names;
-use crate::live::Live;
-use crate::proxy::{NameState, NameStates};
+use mesh_proxy::state::config_store::Live;
+use mesh_proxy::{NameState, NameStates};
 
 /// Nothing is waited for: `orders` is listened for, `db` is not, and `ghost` is nobody.
 pub(super) fn desk() -> Desk {

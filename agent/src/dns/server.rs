@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::desk::{Desk, Zone};
+use super::handler::{Desk, Zone};
 use super::limits::{
     CONNECTIONS_MAX, FAILED_PAUSE, QUERY_BYTES_MAX, REBIND_PAUSE, REST, WAITING_MAX,
 };

@@ -12,10 +12,10 @@ use mesh_core::name::ServiceName;
 use reader::Message;
 use tokio::sync::watch;
 
-use super::desk::{Desk, Zone};
+use super::handler::{Desk, Zone};
 use super::message::{Transport, kind};
 use super::sample;
-use crate::proxy::{NameState, NameStates};
+use mesh_proxy::{NameState, NameStates};
 
 /// A question for `name`, as `dig` sends it: with EDNS(0) if `size` is given.
 fn question(name: &str, kind: u16, size: Option<u16>) -> Vec<u8> {

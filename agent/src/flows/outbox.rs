@@ -7,14 +7,14 @@
 //! While one process takes over from another, both count, and each sends its own reports. What the old
 //! one leaves at its end, the new one sends.
 
-mod mark;
+mod watermark;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{fs, io};
 
-use mark::{Fate, Mark};
+use watermark::{Fate, Mark};
 use mesh_core::flow::{FlowKey, FlowReport1, Flows, FlowsTaken1, Gap, Sums, fold};
 use mesh_core::limits::{FLOW_GAPS_MAX, FLOWS_PER_REPORT_MAX};
 use mesh_core::time::UnixMillis;
@@ -116,7 +116,7 @@ impl Outbox {
         let others = std::mem::take(&mut self.lock().others);
         let (mut counting, mut gaps, mut left) = (BTreeSet::new(), Vec::new(), Vec::new());
         for process in others {
-            match mark::fate(&self.dir, process) {
+            match watermark::fate(&self.dir, process) {
                 Fate::Counts => {
                     counting.insert(process);
                     continue;
@@ -125,7 +125,7 @@ impl Outbox {
                 Fate::Killed(from) => gaps.push(Gap { from, to: now.max(from) }),
             }
             left.extend(left_by(process, &self.dir));
-            mark::forget(&self.dir, process);
+            watermark::forget(&self.dir, process);
             let _ = fs::remove_file(beside(&self.dir, process));
         }
         let mut kept = self.lock();

@@ -19,7 +19,7 @@ use super::schedule::{Begin, Outcome, Schedule};
 use super::state::{CheckState, Try, clip};
 use super::store::Said;
 use super::{Report, Word, folded};
-use crate::host::{Declared, HostState};
+use crate::registry::{Declared, HostState};
 
 /// A word on a `ttl` check may come from so far ahead, by a clock that was set back since.
 const AHEAD_MS_MAX: u64 = 60_000;

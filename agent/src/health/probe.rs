@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::state::Try;
-use crate::host::Declared;
+use crate::registry::Declared;
 
 const BODY_BYTES_MAX: usize = 64 << 10;
 

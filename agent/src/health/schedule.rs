@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::probe::{Target, probe};
 use super::state::{Try, wait_before};
-use crate::control::backoff::random_permille;
+use crate::backoff::random_permille;
 
 /// How often it is looked whether a unit runs: one that stopped is out of service within a second.
 const UNIT_EVERY: Duration = Duration::from_millis(250);

@@ -16,7 +16,7 @@ use mesh_net::tls::Svid;
 use mesh_net::token::{InvalidToken, JoinToken, Secret, TOKEN_BYTES_MAX, TokenKind};
 
 use super::{Enrolled, IdentityStore, LeafError, StoreError, leaf};
-use crate::control::backoff;
+use crate::backoff;
 
 /// What an enrolment asks for.
 #[derive(Clone, Copy, Debug)]

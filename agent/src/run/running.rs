@@ -18,21 +18,21 @@ use tokio_util::sync::CancellationToken;
 
 use super::tasks::{self, Doors, Face, Files, Group};
 use super::{Cells, Parts};
-use crate::access_log::{AccessLog, AccessMetrics};
+use mesh_telemetry::access_log::{AccessLog, AccessMetrics};
 use crate::admin::Admin;
-use crate::apps::Apps;
+use crate::app_metrics::Apps;
 use crate::control::Answers;
-use crate::control::address::Place;
+use crate::control::advertise::Place;
 use crate::error::RunError;
-use crate::handover::{Carried, Handover, HandoverError, Over, Predecessor, Successor};
+use crate::hot_restart::{Carried, Handover, HandoverError, Over, Predecessor, Successor};
 use crate::health::{self, HealthStore};
-use crate::host::local::Recognised;
+use crate::reconcile::Recognised;
 use crate::metrics::ControlMetrics;
-use crate::proxy::ending::CLOSING;
-use crate::proxy::{self, ListenerState, MakePage, NameState, ProxyHandle, ProxyMetrics};
-use crate::run::announce::SETTLED_WITHIN;
+use mesh_proxy::runtime::drain::CLOSING;
+use mesh_proxy::{ListenerState, MakePage, NameState, ProxyHandle, ProxyMetrics};
+use crate::run::sd_notify::SETTLED_WITHIN;
 use crate::status::{Board, ListenerLine, NameLine};
-use crate::trace::Tracer;
+use mesh_telemetry::trace::Tracer;
 
 const STATUS_EVERY: Duration = Duration::from_secs(1);
 
@@ -123,7 +123,7 @@ impl Running {
         let shown = admin.clone();
         let page = MakePage::new(move |accept| shown.page(accept));
         let deps = parts.proxy(seen, page, stop_proxy.clone(), listeners.clone());
-        let proxy = proxy::start(deps).await?;
+        let proxy = mesh_proxy::start(deps).await?;
         parts.board.update(|status| status.listening = true);
 
         let place = Place::new(&parts.config, address, proxy.inbound().port());

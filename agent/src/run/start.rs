@@ -11,9 +11,9 @@ use mesh_net::listeners::Listeners;
 use mesh_net::tls::roots_from_pem;
 
 use crate::config::Config;
-use crate::control::address::Finder;
+use crate::control::advertise::Finder;
 use crate::error::RunError;
-use crate::handover::Predecessor;
+use crate::hot_restart::Predecessor;
 use crate::identity::{self, EnrolError, Enrolled, IdentityStore};
 
 /// The config of a host that has just joined: whom to trust, and nothing else.

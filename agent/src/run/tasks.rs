@@ -15,28 +15,32 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::announce::announce;
+use super::sd_notify::announce;
 use super::{Cells, Parts};
-use crate::access_log::{self, Writer};
+use mesh_telemetry::access_log;
+use mesh_telemetry::access_log::Writer;
 use crate::admin::{self, Admin};
-use crate::apps::{self, Apps};
+use crate::app_metrics;
+use crate::app_metrics::Apps;
 use crate::config::Config;
 use crate::control::Answers;
-use crate::control::address::Place;
+use crate::control::advertise::Place;
 use crate::control::cache::{self, Cache};
 use crate::control::register::{self, Registrar};
 use crate::control::stream::{self, Reports, Streamer};
 use crate::dns::{self, Dns};
 use crate::error::RunError;
 use crate::flows;
-use crate::handover::{Carried, Handover};
+use crate::hot_restart::{Carried, Handover};
 use crate::health::{self, HealthStore, Sources, Word};
-use crate::host::local::{self, Local, Recognised};
-use crate::host::{self, HostCommand, Loader, exposed};
+use crate::reconcile;
+use crate::reconcile::{Local, Recognised};
+use crate::registry;
+use crate::registry::{HostCommand, Loader, exposed};
 use crate::identity::{self, Keeper};
 use crate::metrics::ControlMetrics;
-use crate::proxy::{ProxyHandle, Viewer};
-use crate::trace::Outgoing;
+use mesh_proxy::{ProxyHandle, Viewer};
+use mesh_telemetry::trace::Outgoing;
 
 const COMMANDS_MAX: usize = 16;
 const STOP_WITHIN: Duration = Duration::from_secs(5);
@@ -88,7 +92,7 @@ pub(super) struct Doors {
 impl Doors {
     pub(super) fn open(config: &Config, listeners: &Listeners) -> Result<Self, RunError> {
         let socket =
-            config.socket.as_deref().map(|path| host::bind(path, listeners)).transpose()?;
+            config.socket.as_deref().map(|path| registry::bind(path, listeners)).transpose()?;
         let admin =
             |address| listeners.tcp(address).map_err(|source| RunError::Admin { address, source });
         Ok(Self { socket, admin: config.admin.map(admin).transpose()? })
@@ -175,7 +179,7 @@ impl Parts {
             let node = self.config.node.clone();
             group.spawn("spans", |stop| spans.run(node, stop));
         }
-        group.spawn("local", |stop| local::run(local, recognised, stop));
+        group.spawn("local", |stop| reconcile::run(local, recognised, stop));
         group.spawn("stream", |stop| stream::run(streamer, stop));
         group
     }
@@ -266,7 +270,7 @@ impl Parts {
         let (files, state) = (files.clone(), cells.host.clone());
         let mut group = Group::default();
         group.spawn("host", |stop| async move {
-            let left = host::run(loader, state, files.asked.clone(), stop).await;
+            let left = registry::run(loader, state, files.asked.clone(), stop).await;
             *lock(&files.loader) = left;
         });
         group
@@ -285,7 +289,7 @@ impl Parts {
             let listener = held.try_clone().and_then(UnixListener::from_std);
             let listener = listener.map_err(RunError::Accept)?;
             let (store, identities) = (self.store.clone(), self.identities.clone());
-            let service = host::Service {
+            let service = registry::Service {
                 commands: files.commands.clone(),
                 host: cells.host.subscribe(),
                 board: self.board.clone(),
@@ -298,7 +302,7 @@ impl Parts {
                 identity: Box::new(move |service| identity::show(&store, &identities, service)),
             };
             group.spawn("socket", |stop| async move {
-                host::serve(listener, service, stop).await;
+                registry::serve(listener, service, stop).await;
                 drop(held);
             });
         }
@@ -311,7 +315,7 @@ impl Parts {
             });
         }
         group.spawn("dns", |stop| dns::run(names, stop));
-        group.spawn("apps", |stop| apps::run(apps, cells.host.subscribe(), stop));
+        group.spawn("apps", |stop| app_metrics::run(apps, cells.host.subscribe(), stop));
         let board = self.board.clone();
         group.spawn("ready", |stop| announce(board, stop));
         group.spawn("watchdog", |stop| async move {

@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
-mod asked;
-mod handover;
+mod queries;
+mod hot_restart;
 mod server;
 mod stalled;
 use std::fs;
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
 use crate::control::register;
-use crate::host;
+use crate::registry;
 use crate::status::Status;
 
 /// A host's disk, which outlives the agent's processes.
@@ -271,7 +271,7 @@ async fn after_a_reconnect_everything_is_compared_again() {
 
     // A server that forgot everything, and knows of an instance that is none of ours.
     let server = Server::start_at(ca, address).await;
-    let other = host::tests::host("[instance.old-1]\nservice = \"old\"\nport = 1\n");
+    let other = registry::tests::host("[instance.old-1]\nservice = \"old\"\nport = 1\n");
     let other = register::desired(&other, &Report::new());
     seen(&server).registered.extend(other);
     until(&server, "the same list", |seen| {

@@ -75,7 +75,7 @@ fn health_alone_is_no_difference() {
 
 #[test]
 fn specs_carry_the_health_known() {
-    let host = crate::host::tests::host(
+    let host = crate::registry::tests::host(
         "[instance.web-1]\nservice = \"web\"\nport = 80\nupstreams = [\"db\"]\nmeta = { v = \"1\" }\n\
          [instance.web-2]\nservice = \"web\"\nport = 81\n",
     );
@@ -95,7 +95,7 @@ fn specs_carry_the_health_known() {
 
 #[test]
 fn a_service_is_barred_if_the_policy_allows_none_of_its_instances() {
-    let host = crate::host::tests::host(
+    let host = crate::registry::tests::host(
         "[instance.web-1]\nservice = \"web\"\nport = 80\n\
          [instance.web-2]\nservice = \"web\"\nport = 81\n\
          [instance.db-1]\nservice = \"db\"\nport = 82\n",

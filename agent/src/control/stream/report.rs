@@ -8,7 +8,7 @@ use mesh_core::stream::{ExposedPort, HealthReport1, Heartbeat1};
 use tokio::sync::watch;
 
 use crate::health::Report;
-use crate::host::HostState;
+use crate::registry::HostState;
 use crate::identity::Identities;
 
 /// 128 instances of 16 checks of 256 bytes are half a megabyte.

@@ -7,7 +7,7 @@ use futures_util::FutureExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, UdpSocket};
 
-use super::super::resolv_conf::{UpstreamWatcher, select};
+use crate::dns::resolv_conf::{UpstreamWatcher, select};
 use super::*;
 use crate::dns::limits::{FORWARD_TIMEOUT, FORWARDS_MAX, UDP_BYTES_MAX};
 

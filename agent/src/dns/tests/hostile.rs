@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use proptest::prelude::*;
 
-use super::super::message::{Unread, read};
+use crate::dns::message::{Unread, read};
 use super::*;
 use crate::config::Config;
 use crate::dns::limits::{PLAIN_BYTES_MAX, QUERY_BYTES_MAX, TCP_BYTES_MAX, UDP_BYTES_MAX};

@@ -8,7 +8,7 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::super::server::serve;
+use crate::dns::server::serve;
 use super::*;
 use crate::dns::limits::WAITING_MAX;
 

@@ -11,8 +11,8 @@ use tokio::io::AsyncReadExt;
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
-use crate::callers::uid_of;
-use crate::host::primary_group;
+use mesh_proxy::attest::uid_of;
+use crate::registry::primary_group;
 
 const OUTPUT_BYTES_MAX: usize = 4096;
 const EXEC_REAP: Duration = Duration::from_secs(1);

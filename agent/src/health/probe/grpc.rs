@@ -10,10 +10,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 use http::{Method, StatusCode};
 use tokio::task::JoinSet;
 
-use crate::edge::RecvBody;
-use crate::edge::http2::Client;
+use mesh_http::RecvBody;
+use mesh_http::http2::Client;
 use crate::health::probe::BODY_BYTES_MAX;
-use crate::message::{Body, Fields, Part, Request, Target, name};
+use mesh_http::message::{Body, Fields, Part, Request, Target, name};
 
 /// Asks the application at `address` how `service` is; empty means the whole. The caller bounds the
 /// time.

@@ -1,0 +1,73 @@
+//! What is asked about how instances are: a word on them, and taking them out of service.
+
+use std::time::Duration;
+
+use mesh_core::name::InstanceId;
+use serde::Serialize;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use crate::registry::{Change, HostCommand};
+use super::Service;
+use crate::health::{Try, Word};
+
+/// How long one question whether callers know of a drain waits for its answer.
+const DRAINED_WAIT: Duration = Duration::from_secs(4);
+
+/// The answer to [`Request::ServiceDrained`](super::Request::ServiceDrained).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+struct Drained {
+    /// Whether a server is there to tell the callers.
+    connected: bool,
+    /// Whether all callers know that they are to go elsewhere.
+    known: bool,
+    /// Calls that are still under way.
+    open: u64,
+}
+
+impl Service {
+    /// Tells health what somebody said of `name`.
+    pub(super) async fn word(
+        &self, name: &InstanceId, good: bool, output: String,
+    ) -> Result<serde_json::Value, String> {
+        let instances = self.host.borrow().meant(name)?;
+        let (reply, answer) = oneshot::channel();
+        let word = Word { instances: instances.clone(), tried: Try { good, output }, reply };
+        let stopping = || "the agent is stopping".to_owned();
+        self.words.send(word).await.map_err(|_| stopping())?;
+        answer.await.map_err(|_| stopping())??;
+        json(&instances)
+    }
+
+    /// Takes `name` out of service, or back into it.
+    pub(super) async fn change(
+        &self, name: InstanceId, change: Change,
+    ) -> Result<serde_json::Value, String> {
+        let (reply, answer) = oneshot::channel();
+        json(&self.ask(HostCommand::Change { name, change, reply }, answer).await?)
+    }
+
+    /// How far `name` is on its way out of service.
+    pub(super) async fn drained(&self, name: &InstanceId) -> Result<serde_json::Value, String> {
+        let host = self.host.borrow().clone();
+        let meant = host.meant(name)?;
+        let in_service =
+            |id: &&InstanceId| host.instances.get(*id).is_some_and(|one| one.out.is_none());
+        if let Some(id) = meant.iter().find(in_service) {
+            return Err(format!("{id} is in service, expected it to be drained first"));
+        }
+        let connected = self.board.status().server.is_some();
+        let known = connected && timeout(DRAINED_WAIT, self.drains.known()).await.unwrap_or(false);
+        let meant = meant.iter().filter_map(|id| host.instances.get(id));
+        let mut open: u64 = 0;
+        for one in meant {
+            let calls = self.carried.calls(&one.file.service, one.file.port).await;
+            open = open.saturating_add(calls);
+        }
+        json(&Drained { connected, known, open })
+    }
+}
+
+fn json(value: &impl Serialize) -> Result<serde_json::Value, String> {
+    serde_json::to_value(value).map_err(|why| why.to_string())
+}

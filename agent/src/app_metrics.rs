@@ -1,0 +1,243 @@
+//! Metrics of this host's applications, on the agent's own page with whose they are.
+//!
+//! Nobody waits for an application: each is asked when a page is read, and what it says stands on the
+//! next one. So one that is slow, broken or hostile costs the agent's own metrics and those of others
+//! nothing. State kind: *ephemeral*.
+
+mod encode;
+mod fetch;
+mod merge;
+mod parse;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use mesh_core::name::InstanceId;
+use mesh_net::metrics::{EOF, Format, register_process};
+use parse::Page;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, text};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::registry::Registry;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::registry::HostState;
+
+/// Applications of one host whose metrics are shown.
+const APPS_MAX: usize = 32;
+
+/// How long one may take to answer.
+const FETCH: Duration = Duration::from_secs(10);
+
+/// One is not asked more often, however often pages are read.
+const PAUSE: Duration = Duration::from_millis(900);
+
+/// What one said longer ago is not shown.
+const FRESH: Duration = Duration::from_secs(120);
+
+/// What the applications of this host said last.
+#[derive(Debug)]
+pub(crate) struct Apps {
+    node: String,
+    told: ArcSwap<BTreeMap<InstanceId, Arc<Told>>>,
+    /// Pages that were read.
+    read: watch::Sender<u64>,
+    /// The agent's own `process_*` metrics. Applications use the same names, so these are merged
+    /// like an application's.
+    process: Registry,
+}
+
+/// One application's answer.
+#[derive(Debug)]
+struct Told {
+    service: String,
+    at: Instant,
+    /// Or why nothing is shown of it.
+    page: Result<Page, String>,
+}
+
+/// One application to ask.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Source {
+    instance: InstanceId,
+    service: String,
+    address: SocketAddr,
+    path: String,
+}
+
+impl Apps {
+    pub(crate) fn new(node: String) -> Arc<Self> {
+        let mut process = Registry::default();
+        register_process(&mut process);
+        Arc::new(Self { node, told: ArcSwap::default(), read: watch::Sender::new(0), process })
+    }
+
+    /// Adds the metrics of the applications and of this process to `body`, a page in `format` whose
+    /// names all begin with `mesh_`.
+    pub(crate) fn append_to(&self, body: &mut Vec<u8>, format: Format) -> fmt::Result {
+        let mut process = String::new();
+        text::encode(&mut process, &self.process)?;
+        let process = parse::page(&process).map_err(|_| fmt::Error)?;
+        let fresh = self.fresh();
+        let owner = |(instance, told): &(InstanceId, Arc<Told>)| {
+            // Names of services, instances and nodes need no escaping.
+            let labels = self.whose(instance.as_str(), told);
+            labels.map(|(key, value)| format!("{key}=\"{value}\"")).join(",")
+        };
+        let owners: Vec<String> = fresh.iter().map(owner).collect();
+        let mut pages = vec![("", &process)];
+        for (owner, (_, told)) in owners.iter().zip(&fresh) {
+            pages.extend(told.page.iter().map(|page| (owner.as_str(), page)));
+        }
+        let end = if format == Format::Protobuf { "" } else { EOF };
+        body.truncate(body.len().saturating_sub(end.len()));
+        for family in merge::merge(&pages, format) {
+            encode::append(&family, format, body)?;
+        }
+        body.extend(end.bytes());
+        Ok(())
+    }
+
+    /// The results that are recent enough to show.
+    fn fresh(&self) -> Vec<(InstanceId, Arc<Told>)> {
+        let told = self.told.load();
+        let fresh = told.iter().filter(|(_, told)| told.at.elapsed() < FRESH);
+        fresh.map(|(instance, told)| (instance.clone(), Arc::clone(told))).collect()
+    }
+
+    fn keep(&self, source: &Source, page: Result<Page, String>) {
+        let before = self.told.load().get(&source.instance).cloned();
+        let duplicates = |page: &Result<Page, _>| page.as_ref().map_or(0, |page| page.duplicates);
+        if duplicates(&page) > 0 && before.as_ref().is_none_or(|told| duplicates(&told.page) == 0) {
+            tracing::warn!(
+                instance = %source.instance,
+                duplicates = duplicates(&page),
+                "the application's metrics repeat a series; only its first value is exposed"
+            );
+        }
+        let is_new = |why: &String| before.is_none_or(|told| told.page.as_ref().err() != Some(why));
+        if let Err(why) = page.as_ref()
+            && is_new(why)
+        {
+            tracing::warn!(instance = %source.instance, "its metrics are left out: {why}");
+        }
+        let service = source.service.clone();
+        let told = Arc::new(Told { service, at: Instant::now(), page });
+        self.told.rcu(|all| {
+            let mut all = BTreeMap::clone(all);
+            all.insert(source.instance.clone(), Arc::clone(&told));
+            all
+        });
+    }
+
+    fn whose<'a>(&'a self, instance: &'a str, told: &'a Told) -> [(&'a str, &'a str); 3] {
+        [("service", &told.service), ("instance", instance), ("node", &self.node)]
+    }
+
+    fn forget_all_but(&self, sources: &[Source]) {
+        let is_there = |id: &InstanceId| sources.iter().any(|source| source.instance == *id);
+        if !self.told.load().keys().all(is_there) {
+            self.told.rcu(|all| {
+                let mut all = BTreeMap::clone(all);
+                all.retain(|id, _| is_there(id));
+                all
+            });
+        }
+    }
+}
+
+/// Asks the applications that `host` names, each when a page was read and its last answer is there,
+/// until `stop`.
+pub(crate) async fn run(
+    apps: Arc<Apps>, host: watch::Receiver<Arc<HostState>>, stop: CancellationToken,
+) {
+    let mut read = apps.read.subscribe();
+    let mut asking: JoinSet<(Source, Result<Page, String>)> = JoinSet::new();
+    // when each was asked last, and who has not answered yet
+    let mut asked: BTreeMap<InstanceId, Instant> = BTreeMap::new();
+    let mut busy: BTreeSet<InstanceId> = BTreeSet::new();
+    loop {
+        // All branches are cancel safe.
+        tokio::select! {
+            () = stop.cancelled() => break,
+            Some(done) = asking.join_next() => {
+                // it can only have panicked, which was said; then it is not asked again
+                let Ok((source, page)) = done else { continue };
+                busy.remove(&source.instance);
+                apps.keep(&source, page);
+            }
+            changed = read.changed() => {
+                if changed.is_err() {
+                    break;
+                }
+                let sources = sources(&host.borrow());
+                apps.forget_all_but(&sources);
+                asked.retain(|id, _| sources.iter().any(|source| source.instance == *id));
+                for source in sources {
+                    let last = asked.get(&source.instance);
+                    let is_early = last.is_some_and(|last| last.elapsed() < PAUSE);
+                    if is_early || !busy.insert(source.instance.clone()) {
+                        continue;
+                    }
+                    asked.insert(source.instance.clone(), Instant::now());
+                    asking.spawn(ask(source));
+                }
+            }
+        }
+    }
+    asking.shutdown().await;
+}
+
+async fn ask(source: Source) -> (Source, Result<Page, String>) {
+    let asking = async {
+        let text = fetch::get(source.address, &source.path).await?;
+        parse::page(&text)
+    };
+    let page = timeout(FETCH, asking).await;
+    let page = page.unwrap_or_else(|_| Err(format!("no answer within {FETCH:?}")));
+    (source, page)
+}
+
+/// Those that have metrics, the first by name if there are too many.
+fn sources(host: &HostState) -> Vec<Source> {
+    let source = |(id, declared): (&InstanceId, &Arc<crate::registry::Declared>)| {
+        let metrics = declared.file.metrics.as_ref()?;
+        Some(Source {
+            instance: id.clone(),
+            service: declared.file.service.to_string(),
+            address: SocketAddr::new(declared.file.address, metrics.port),
+            path: metrics.path.clone(),
+        })
+    };
+    host.instances.iter().filter_map(source).take(APPS_MAX).collect()
+}
+
+/// Reports `mesh_app_up`, and triggers the next fetch.
+impl Collector for Apps {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        self.read.send_modify(|count| *count += 1);
+        let fresh = self.fresh();
+        if fresh.is_empty() {
+            return Ok(());
+        }
+        let help = "Whether an application's metrics could be had";
+        let mut of = encoder.encode_descriptor("mesh_app_up", help, None, MetricType::Gauge)?;
+        for (instance, told) in &fresh {
+            let labels = self.whose(instance.as_str(), told);
+            of.encode_family(&labels)?.encode_gauge(&i64::from(told.page.is_ok()))?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod format_tests;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,151 @@
+//! What the agent subscribes to. Pure.
+
+use std::collections::BTreeSet;
+
+use mesh_core::limits::SUBSCRIPTIONS_MAX;
+use mesh_core::name::ServiceName;
+use mesh_core::resource::{Fallback, ResourceKey};
+use mesh_core::snapshot::ProxySnapshot;
+use mesh_core::stream::Subscribe1;
+
+/// Everything this agent wants: what its host declares, what its callers asked for by first use,
+/// and where the routes it holds lead.
+///
+/// At most [`SUBSCRIPTIONS_MAX`], declared ones first.
+pub fn wanted(
+    declared: &[ResourceKey], first_use: &BTreeSet<ServiceName>, held: &ProxySnapshot,
+) -> BTreeSet<ResourceKey> {
+    let mut keys: BTreeSet<ResourceKey> =
+        declared.iter().take(SUBSCRIPTIONS_MAX).cloned().collect();
+    let mut add = |key: ResourceKey| {
+        if keys.len() < SUBSCRIPTIONS_MAX {
+            keys.insert(key);
+        }
+    };
+    add(ResourceKey::Bundle);
+    for service in first_use {
+        add(ResourceKey::Routes(service.clone()));
+        add(ResourceKey::Endpoints(service.clone()));
+    }
+    let called: Vec<ServiceName> = keys
+        .iter()
+        .filter_map(|key| match key {
+            ResourceKey::Routes(service) => Some(service.clone()),
+            ResourceKey::Bundle | ResourceKey::Endpoints(_) | ResourceKey::Access(_) => None,
+        })
+        .collect();
+    for routes in called.iter().filter_map(|service| held.routes.get(service)) {
+        let led = routes.routes.iter().flat_map(|route| route.leads_to());
+        let circuit = routes.resilience.circuit.as_ref();
+        let fallback = match circuit.and_then(|circuit| circuit.fallback.as_ref()) {
+            Some(Fallback::Service(other)) => Some(other),
+            Some(Fallback::Answer(_)) | None => None,
+        };
+        for service in led.chain(fallback) {
+            // its own routes are not followed, but they say how to choose among its endpoints, and
+            // what guards it
+            let both = [ResourceKey::Routes, ResourceKey::Endpoints];
+            for key in both.map(|key| key(service.clone())) {
+                if keys.len() < SUBSCRIPTIONS_MAX {
+                    keys.insert(key);
+                }
+            }
+        }
+    }
+    keys
+}
+
+/// What to tell a server that knows of `told`, so that it knows of `wanted`; `None` if it does.
+pub fn change(told: &BTreeSet<ResourceKey>, wanted: &BTreeSet<ResourceKey>) -> Option<Subscribe1> {
+    let add: Vec<ResourceKey> = wanted.difference(told).cloned().collect();
+    let remove: Vec<ResourceKey> = told.difference(wanted).cloned().collect();
+    (!add.is_empty() || !remove.is_empty()).then_some(Subscribe1 { add, remove })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
+
+    use std::sync::Arc;
+
+    use mesh_core::policy::{Origin, RouteMatch};
+    use mesh_core::resource::{Backend, Circuit, CompiledRoute, ServiceRoutes};
+    use mesh_core::revision::Revision;
+
+    use super::*;
+    use mesh_proxy::state::config_store::tests::empty;
+
+    fn name(text: &str) -> ServiceName {
+        text.parse().unwrap()
+    }
+
+    fn routes_to(service: &str, backend: &str) -> ServiceRoutes {
+        let host = empty().host;
+        let backend = Backend {
+            service: name(backend),
+            id: host.service_id(&name(backend)),
+            subset: None,
+            weight: 1,
+        };
+        let route = CompiledRoute {
+            index: 0,
+            matches: RouteMatch::default(),
+            backends: vec![backend],
+            timeout_ms: 1,
+            resilience: Default::default(),
+            steering: Default::default(),
+            origin: Origin::default(),
+        };
+        ServiceRoutes {
+            service: name(service),
+            id: host.service_id(&name(service)),
+            revision: Revision::ZERO,
+            protocol: None,
+            timeout_ms: 1,
+            connect_timeout_ms: 1,
+            balance: Default::default(),
+            resilience: Default::default(),
+            fault: None,
+            trace: None,
+            path_allows: Default::default(),
+            origin: None,
+            version: 0,
+            routes: vec![route],
+            outside: None,
+        }
+    }
+
+    #[test]
+    fn routes_lead_to_more_endpoints() {
+        let declared = [ResourceKey::Bundle, ResourceKey::Routes(name("orders"))];
+        let mut held = empty();
+        let first_use = BTreeSet::from([name("mail")]);
+        let before = wanted(&declared, &first_use, &held);
+        assert!(before.contains(&ResourceKey::Endpoints(name("mail"))));
+        assert!(!before.contains(&ResourceKey::Endpoints(name("legacy"))));
+        held.routes.insert(name("orders"), Arc::new(routes_to("orders", "legacy")));
+        let circuit =
+            Circuit { fallback: Some(Fallback::Service(name("spare"))), ..Circuit::default() };
+        let mut mail = routes_to("mail", "mail");
+        mail.resilience.circuit = Some(Box::new(circuit));
+        held.routes.insert(name("mail"), Arc::new(mail));
+        let after = wanted(&declared, &first_use, &held);
+        assert!(after.contains(&ResourceKey::Endpoints(name("spare"))));
+        held.routes.remove(&name("mail"));
+        let after = wanted(&declared, &first_use, &held);
+        assert!(after.contains(&ResourceKey::Endpoints(name("legacy"))));
+        let told = change(&before, &after).unwrap();
+        let legacy = [ResourceKey::Routes, ResourceKey::Endpoints].map(|key| key(name("legacy")));
+        assert_eq!(told.add, legacy);
+        assert_eq!(told.remove, []);
+        assert_eq!(change(&after, &after), None);
+    }
+
+    #[test]
+    fn wants_are_bounded() {
+        let declared: Vec<ResourceKey> =
+            (0..9_000).map(|n| ResourceKey::Routes(name(&format!("s{n}")))).collect();
+        let found = wanted(&declared, &BTreeSet::from([name("x")]), &empty());
+        assert_eq!(found.len(), SUBSCRIPTIONS_MAX);
+    }
+}

@@ -1,0 +1,114 @@
+//! DNS: the names of the mesh, for applications that know nothing of it.
+//!
+//! `orders.mesh` leads to an address of 127.64.0.0/10, on which the proxy listens for `orders`
+//! (`proxy/names.rs`). [`message`] and [`mod@write`] are the wire, [`mesh`] and [`consul`] say what is
+//! answered, all pure; [`desk`] finds what they need, [`server`] has the sockets, [`names`] which
+//! names are in use. When the agent is the host's resolver, [`forward`] relays queries for other zones
+//! to the name servers that [`resolv_conf`] finds.
+
+mod consul;
+mod handler;
+mod forward;
+mod limits;
+mod mesh;
+mod message;
+mod names;
+mod resolv_conf;
+#[cfg(any(test, feature = "fuzzing"))]
+mod sample;
+mod server;
+mod write;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use handler::{Desk, Zone};
+use forward::Forwarder;
+use futures_util::future::OptionFuture;
+use limits::{FIRST_USE, FIRST_USES_MAX, RESOLV_CONF_INTERVAL};
+use mesh_net::listeners::Listeners;
+pub(crate) use names::Names;
+use resolv_conf::UpstreamWatcher;
+use tokio::sync::{Semaphore, watch};
+use tokio_util::sync::CancellationToken;
+
+use crate::registry::HostState;
+use mesh_proxy::state::config_store::Live;
+use crate::metrics::ControlMetrics;
+use mesh_proxy::NameStates;
+use crate::status::Board;
+
+/// What DNS is given.
+pub(crate) struct Dns {
+    pub(crate) live: Arc<Live>,
+    pub(crate) names: Arc<Names>,
+    /// What the proxy listens on for them.
+    pub(crate) states: watch::Receiver<NameStates>,
+    pub(crate) host: watch::Receiver<Arc<HostState>>,
+    pub(crate) board: Arc<Board>,
+    pub(crate) metrics: ControlMetrics,
+    /// The mesh's zone, such as `mesh`.
+    pub(crate) zone: String,
+    /// Where it is answered for, if it is.
+    pub(crate) mesh: Option<SocketAddr>,
+    /// The same of Consul's names.
+    pub(crate) consul: Option<SocketAddr>,
+    /// Where it gets its sockets from.
+    pub(crate) sockets: Listeners,
+}
+
+/// Answers until `shutdown`.
+pub(crate) async fn run(dns: Dns, shutdown: CancellationToken) {
+    let Dns { live, names, states, host, board, metrics, zone, mesh, consul, sockets } = dns;
+    let (turn, first_use) = (AtomicU64::new(0), FIRST_USE);
+    let patience = Semaphore::new(FIRST_USES_MAX);
+    let known = names.clone();
+    let forwarder = Forwarder::default();
+    let desk = Desk { live, names: known, states, metrics, turn, first_use, patience, forwarder };
+    let desk = Arc::new(desk);
+    let mut watcher = mesh.and_then(UpstreamWatcher::new);
+    // Before the first query is read, which would otherwise be refused.
+    if let Some(watcher) = &mut watcher {
+        watcher.reload(&desk.forwarder).await;
+    }
+    let reloading = async {
+        let Some(mut watcher) = watcher else { return };
+        loop {
+            tokio::time::sleep(RESOLV_CONF_INTERVAL).await;
+            watcher.reload(&desk.forwarder).await;
+        }
+    };
+    let tell = |key: &'static str| {
+        let board = board.clone();
+        move |why: Option<String>| {
+            if let Some(why) = &why {
+                tracing::warn!("{why}; is another process on it? change {key} in agent.toml");
+            }
+            board.update(|status| match why {
+                Some(why) => drop(status.dns_errors.insert(key.to_owned(), why)),
+                None => drop(status.dns_errors.remove(key)),
+            });
+        }
+    };
+    let zone = Zone::Mesh(zone.split('.').map(str::to_owned).collect());
+    let of_mesh = mesh.map(|at| server::serve(desk.clone(), zone, (at, &sockets), tell("dns")));
+    let of_consul = consul
+        .map(|at| server::serve(desk.clone(), Zone::Consul, (at, &sockets), tell("dns_consul")));
+    let answered = CancellationToken::new();
+    let serving = async {
+        let all = async {
+            let (mesh, consul) = (OptionFuture::from(of_mesh), OptionFuture::from(of_consul));
+            tokio::join!(mesh, consul, reloading);
+            // neither is asked for
+            std::future::pending::<()>().await;
+        };
+        let _: Option<()> = shutdown.run_until_cancelled(all).await;
+        answered.cancel();
+    };
+    // it outlasts the last answer: another process goes on with what was looked up until then
+    tokio::join!(serving, names::keep(names, host, answered.clone()));
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,223 @@
+//! [`Desk`]: from a query's bytes to an answer's, by what the agent knows, or soon will.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use mesh_core::name::ServiceName;
+use mesh_core::snapshot::ProxySnapshot;
+use tokio::sync::{Semaphore, watch};
+
+use super::consul;
+use super::forward::Forwarder;
+use super::mesh::{self, Found};
+use super::message::{Code, Query, RECURSION_AVAILABLE, Reply, Transport, read};
+use super::names::Names;
+use mesh_proxy::state::config_store::Live;
+use crate::metrics::{ControlMetrics, OutcomeLabels};
+use mesh_proxy::{NameState, NameStates};
+
+/// The names that one listener answers for.
+#[derive(Clone, Debug)]
+pub(super) enum Zone {
+    /// The mesh's, by its labels.
+    Mesh(Vec<String>),
+    /// Consul's.
+    Consul,
+}
+
+/// What answers need.
+#[derive(Debug)]
+pub(super) struct Desk {
+    pub(super) live: Arc<Live>,
+    pub(super) names: Arc<Names>,
+    /// What the proxy listens on for them.
+    pub(super) states: watch::Receiver<NameStates>,
+    pub(super) metrics: ControlMetrics,
+    /// Answers so far, to shuffle by.
+    pub(super) turn: AtomicU64,
+    /// How long the first look-up of a name may wait.
+    pub(super) first_use: Duration,
+    /// How many may at once: fewer than there are places for queries, so that who asks for names that
+    /// nobody knows is in nobody's way.
+    pub(super) patience: Semaphore,
+    pub(super) forwarder: Forwarder,
+}
+
+impl Desk {
+    /// Like [`Self::answer`], but forwards queries for other zones if the agent resolves for `client`.
+    pub(super) async fn resolve(
+        &self, zone: &Zone, bytes: &[u8], transport: Transport, client: IpAddr,
+    ) -> Option<Vec<u8>> {
+        let (Zone::Mesh(own), true) = (zone, self.forwarder.serves(client)) else {
+            return self.answer(zone, bytes, transport).await;
+        };
+        let is_foreign =
+            |query: &Query<'_>| !query.labels.ends_with(own) && !mesh::is_refused(query);
+        let mut answer = match read(bytes).ok().filter(is_foreign) {
+            Some(query) => match self.forwarder.forward(bytes, query.question, transport).await {
+                Ok(response) => {
+                    self.count("forwarded");
+                    return Some(response);
+                }
+                Err(error) => {
+                    self.encode(&query, &Reply::without(Code::Failed, error.to_string()), transport)
+                }
+            },
+            None => self.answer(zone, bytes, transport).await?,
+        };
+        // Without this flag nslookup skips to the next server.
+        *answer.get_mut(3)? |= RECURSION_AVAILABLE;
+        Some(answer)
+    }
+
+    /// The answer to a message of `zone`'s listener; none to what is no query.
+    pub(super) async fn answer(
+        &self, zone: &Zone, bytes: &[u8], transport: Transport,
+    ) -> Option<Vec<u8>> {
+        match read(bytes) {
+            Ok(query) => Some(self.encode(&query, &self.reply(zone, &query).await, transport)),
+            Err(unread) => {
+                let (answer, code) = unread.answer()?;
+                self.count(code.as_str());
+                Some(answer)
+            }
+        }
+    }
+
+    /// Logs, counts and encodes one of the agent's own replies.
+    fn encode(&self, query: &Query<'_>, reply: &Reply, transport: Transport) -> Vec<u8> {
+        if let Some(why) = &reply.why {
+            let (name, kind) = (query.name(), query.kind);
+            tracing::debug!(name, kind, code = reply.code.as_str(), "not resolved: {why}");
+        }
+        self.count(reply.code.as_str());
+        query.answer(reply, transport)
+    }
+
+    fn count(&self, outcome: &'static str) {
+        self.metrics.dns_queries.get_or_create(&OutcomeLabels { outcome }).inc();
+    }
+
+    async fn reply(&self, zone: &Zone, query: &Query<'_>) -> Reply {
+        if mesh::is_refused(query) {
+            return Reply::without(
+                Code::Refused,
+                "only single records of the internet are answered",
+            );
+        }
+        match zone {
+            Zone::Mesh(zone) => {
+                let asked = mesh::asked(&query.labels, zone);
+                let found = match &asked {
+                    mesh::Asked::Service(service)
+                    | mesh::Asked::Ports(service)
+                    | mesh::Asked::EmptyNonTerminal(service) => self.find(service).await,
+                    mesh::Asked::Zone | mesh::Asked::Nothing | mesh::Asked::Elsewhere => {
+                        Found::Nobody
+                    }
+                };
+                let serial = self.live.load().revision.index as u32;
+                mesh::reply(query, &asked, found, (zone, serial))
+            }
+            Zone::Consul => {
+                let asked = consul::asked(&query.labels, self.live.load().host.datacenter.as_str());
+                if let consul::Asked::Service(service, _) = &asked
+                    && let Err(why) = self.known(service).await
+                {
+                    return Reply::without(Code::Failed, why);
+                }
+                let draw = self.turn.fetch_add(1, Ordering::Relaxed);
+                consul::reply(query, &asked, &self.live.load(), draw)
+            }
+        }
+    }
+
+    /// Where `service` is reached on this host. Its first look-up has the agent ask for it and listen
+    /// for it, and waits for both: who is told an address connects to it at once.
+    async fn find(&self, service: &ServiceName) -> Found {
+        let mut states = self.states.clone();
+        let snapshot = match self.known(service).await {
+            Ok(snapshot) => snapshot,
+            Err(why) => return Found::Unsure(why),
+        };
+        let is_there = |name: &ServiceName| address(&snapshot, name).is_some();
+        if !is_there(service) {
+            return Found::Nobody;
+        }
+        if !self.names.look_up(service, is_there) {
+            return Found::Unsure("too many names of services were looked up here".to_owned());
+        }
+        // also one that this host knows for another reason: that may end
+        self.live.want(service);
+        if let Some(state) = states.borrow().get(service) {
+            return reached(state);
+        }
+        let listens = async {
+            let states = states.wait_for(|states| states.contains_key(service)).await;
+            states.ok()?.get(service).map(reached)
+        };
+        let late = || format!("nothing listens for {service} yet");
+        self.wait(listens, late).await.unwrap_or_else(Found::Unsure)
+    }
+
+    /// What a first look-up waits for, or why it is not there in time.
+    async fn wait<T>(
+        &self, arrives: impl Future<Output = Option<T>>, late: impl FnOnce() -> String,
+    ) -> Result<T, String> {
+        let Ok(_place) = self.patience.try_acquire() else {
+            return Err("too many names are looked up for the first time".to_owned());
+        };
+        let arrived = tokio::time::timeout(self.first_use, arrives).await;
+        arrived.ok().flatten().ok_or_else(late)
+    }
+
+    /// The snapshot in force, once it knows of `service`, or that there is none.
+    async fn known(&self, service: &ServiceName) -> Result<Arc<ProxySnapshot>, String> {
+        let mut changed = self.live.changed();
+        let snapshot = self.live.load();
+        if snapshot.endpoints.contains_key(service) {
+            return Ok(snapshot);
+        }
+        if !self.live.want(service) {
+            return Err("too many services were asked for here".to_owned());
+        }
+        let arrives = async {
+            while changed.changed().await.is_ok() {
+                let snapshot = self.live.load();
+                if snapshot.endpoints.contains_key(service) {
+                    return Some(snapshot);
+                }
+            }
+            None
+        };
+        self.wait(arrives, || format!("no server has told of {service} in time")).await
+    }
+}
+
+fn address(snapshot: &ProxySnapshot, service: &ServiceName) -> Option<std::net::Ipv4Addr> {
+    snapshot.endpoints.get(service)?.address
+}
+
+/// An address is told only while something of the service listens there: else whoever on this host
+/// listens on all addresses would be taken for it.
+fn reached(state: &NameState) -> Found {
+    if state.ports.is_empty() {
+        let why =
+            state.problem.clone().unwrap_or_else(|| "no instance of it has a port".to_owned());
+        return Found::Unsure(why);
+    }
+    Found::At(state.address, state.ports.clone())
+}
+
+#[cfg(feature = "fuzzing")]
+impl crate::fuzzing::Fuzzing {
+    /// The answer to `bytes` by a [`Desk`] that knows three services, in the mesh's zone or Consul's.
+    pub async fn dns(bytes: &[u8], is_tcp: bool, is_consul: bool) -> Option<Vec<u8>> {
+        static DESK: std::sync::LazyLock<Desk> = std::sync::LazyLock::new(super::sample::desk);
+        let zone = if is_consul { Zone::Consul } else { super::sample::zone() };
+        let transport = if is_tcp { Transport::Tcp } else { Transport::Udp };
+        DESK.answer(&zone, bytes, transport).await
+    }
+}

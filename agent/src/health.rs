@@ -1,0 +1,148 @@
+//! Health of this host's instances: runs their checks and folds the outcomes.
+//!
+//! Ephemeral, but for the last outcomes, which are kept on disk so that a restarted agent does not
+//! take its instances out of service until their first try.
+
+mod checker;
+mod probe;
+mod schedule;
+mod state;
+mod store;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use checker::{Checker, named};
+use mesh_core::catalog::CheckStatus;
+use mesh_core::command::HealthChange;
+use mesh_core::hostfile::CheckFile;
+use mesh_core::name::InstanceId;
+pub use probe::{EXEC_REFUSED, Exec};
+pub use state::{CheckState, Try, fold};
+pub use store::HealthStore;
+use store::Said;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use crate::registry::{Declared, HostState};
+
+/// Outcomes waiting to be taken.
+const OUTCOMES_MAX: usize = 256;
+const SAVE_EVERY: Duration = Duration::from_secs(2);
+
+/// The health of every instance of this host.
+pub type Report = BTreeMap<InstanceId, HealthChange>;
+
+/// What health is told by.
+#[derive(Debug)]
+pub struct Sources {
+    /// What the host declares.
+    pub host: watch::Receiver<Arc<HostState>>,
+    /// What is said of instances with a `ttl` check. Whoever runs the checks has it.
+    pub words: Arc<tokio::sync::Mutex<mpsc::Receiver<Word>>>,
+    /// Where cgroup v2 is mounted, if it is.
+    pub cgroups: Option<PathBuf>,
+}
+
+/// Somebody's word on how instances are.
+#[derive(Debug)]
+pub struct Word {
+    /// Who is meant.
+    pub instances: Vec<InstanceId>,
+    /// How they are.
+    pub tried: Try,
+    /// Where the answer goes: why it was not taken.
+    pub reply: oneshot::Sender<Result<(), String>>,
+}
+
+/// The health of what `host` declares before the first try: as it was before the restart.
+pub fn initial(host: &HostState, store: &HealthStore) -> Report {
+    let kept = store.load();
+    let change = |(id, declared): (&InstanceId, &Arc<Declared>)| {
+        let known = kept.get(id);
+        let status = |(name, _): (String, &CheckFile)| {
+            let held = known.and_then(|known| known.get(&name)).cloned();
+            let state = held.map_or(CheckState::Unknown, CheckState::Restored);
+            (name, state.status())
+        };
+        let checks = named(&declared.file.checks).into_iter().map(status).collect();
+        (id.clone(), folded(declared, checks))
+    };
+    host.instances.iter().map(change).collect()
+}
+
+/// What `checks` come to for an instance that may be out of service.
+fn folded(declared: &Declared, mut checks: BTreeMap<String, CheckStatus>) -> HealthChange {
+    let health = fold(checks.values());
+    HealthChange { health: declared.out.cover(health, &mut checks), checks }
+}
+
+/// Runs the checks of what the host declares, and publishes what they say in `report`.
+///
+/// Owns its tasks: when it returns, after `shutdown`, none is left. Not meant to be dropped
+/// earlier.
+pub async fn run(
+    mut sources: Sources, report: watch::Sender<Arc<Report>>, store: HealthStore,
+    shutdown: CancellationToken,
+) {
+    let mut words = Arc::clone(&sources.words).lock_owned().await;
+    let (results, mut outcomes) = mpsc::channel(OUTCOMES_MAX);
+    let mut checker = Checker::new(store.load(), results, sources.cgroups.map(Arc::new));
+    checker.restored_said = store.load_said();
+    checker.reconcile(&sources.host.borrow_and_update().clone());
+    checker.publish(&report);
+    let mut saved = (report.borrow().clone(), checker.said());
+    // One at a time, beside the checks: a disk that stalls must not hold up what they say.
+    let mut saving = JoinSet::new();
+    let mut save = tokio::time::interval(SAVE_EVERY);
+    save.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        // All branches are cancel safe: each takes one item or none.
+        tokio::select! {
+            () = shutdown.cancelled() => break,
+            changed = sources.host.changed() => match changed {
+                Ok(()) => checker.reconcile(&sources.host.borrow_and_update().clone()),
+                Err(_) => break,
+            },
+            Some(outcome) = outcomes.recv() => checker.take(outcome),
+            Some(word) = words.recv() => checker.hear(word),
+            Some(_) = checker.tasks.join_next() => {}
+            Some(_) = saving.join_next() => {}
+            _ = save.tick(), if saving.is_empty() => {
+                let now = (report.borrow().clone(), checker.said());
+                if now != saved {
+                    let news = (now.0 != saved.0).then(|| now.0.clone());
+                    save_on_disk(&mut saving, &store, news, now.1.clone());
+                    saved = now;
+                }
+            }
+        }
+        checker.publish(&report);
+    }
+    checker.tasks.shutdown().await;
+    // Not beside the one before, which could then be the one that stays.
+    while saving.join_next().await.is_some() {}
+    let last = report.borrow().clone();
+    save_on_disk(&mut saving, &store, Some(last), checker.said());
+    // Only a panic ends it otherwise, which has been said.
+    let _ = saving.join_next().await;
+}
+
+/// Keeps the report, if there is a new one, and then when it was said, on a thread that may block.
+fn save_on_disk(
+    saving: &mut JoinSet<()>, store: &HealthStore, report: Option<Arc<Report>>, said: Said,
+) {
+    let store = store.clone();
+    saving.spawn_blocking(move || {
+        if let Some(report) = report {
+            store.save(&report);
+        }
+        store.save_said(&said);
+    });
+}
+
+#[cfg(test)]
+mod tests;

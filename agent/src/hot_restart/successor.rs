@@ -1,0 +1,235 @@
+//! The old process's side.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::time::Duration;
+
+use mesh_net::notify;
+use mesh_sys::fd_pass::FDS_MAX;
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::time::timeout;
+
+use super::wire::{Message, Wire};
+use super::{Carried, Handover, HandoverError};
+
+/// For the binary to start another process and end.
+const LAUNCHED_WITHIN: Duration = Duration::from_secs(10);
+
+/// For the new process to read what it needs.
+const PREPARED_WITHIN: Duration = Duration::from_secs(30);
+
+/// For the new one to serve, once nobody else writes.
+const SERVING_WITHIN: Duration = Duration::from_secs(15);
+
+/// For a process that said why it cannot take over ...
+const ENDS_WITHIN: Duration = Duration::from_secs(1);
+
+/// ... and for one that was killed.
+const ENDED_WITHIN: Duration = Duration::from_secs(5);
+
+/// The process that is to take over from this one.
+#[derive(Debug)]
+pub(crate) struct Successor {
+    wire: Wire,
+    pid: u32,
+}
+
+/// Why an old process is to end before all that it has begun is done.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Over {
+    /// The new one hands over itself.
+    Pressed,
+    /// The new one has ended.
+    Ended,
+}
+
+impl Successor {
+    /// Starts it, and waits until it could take over. Nothing has changed for this process then.
+    ///
+    /// # Errors
+    /// [`HandoverError`]; the other one ends by itself, and has written nothing.
+    pub(crate) async fn start(handover: &Handover) -> Result<Self, HandoverError> {
+        let launch = handover.launch.as_ref().ok_or(HandoverError::Alone)?;
+        let (wire, other) = Wire::pair().map_err(HandoverError::Wire)?;
+        let launched = timeout(LAUNCHED_WITHIN, launch(other)).await;
+        let launched = launched.map_err(|_| HandoverError::Late(LAUNCHED_WITHIN))?;
+        launched.map_err(HandoverError::Launch)?;
+        // The other one takes for granted that the service manager keeps these and no others. Some may have
+        // come or gone while it was started.
+        handover.settle().await;
+        let sockets = handover.listeners.copies();
+        match sockets.and_then(|all| give(&wire, &all)) {
+            // it has ended, and its last words say why
+            Err(why)
+                if matches!(
+                    why.kind(),
+                    io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset
+                ) => {}
+            given => given.map_err(HandoverError::Wire)?,
+        }
+        match expect(&wire, PREPARED_WITHIN).await? {
+            Message::Prepared { pid } => Ok(Self { wire, pid }),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Hands the data directory over, in which nobody writes now, and waits until the other process
+    /// serves.
+    ///
+    /// # Errors
+    /// [`HandoverError`]; the other one has ended, and this one may write again.
+    pub(crate) async fn take(&self, lock: &File) -> Result<(), HandoverError> {
+        let said = self.wire.say(&Message::Take, &[lock.as_fd()]);
+        let served = match said {
+            Ok(()) => expect(&self.wire, SERVING_WITHIN).await,
+            Err(why) => Err(HandoverError::Wire(why)),
+        };
+        let failed = match served {
+            Ok(Message::Serving) => return Ok(()),
+            Ok(other) => unexpected(&other),
+            Err(why) => why,
+        };
+        self.end().await;
+        Err(failed)
+    }
+
+    /// Makes it the main process. This one has told the service manager all that it had to.
+    pub(crate) fn lead(&self) {
+        notify::main_pid(self.pid);
+        if let Err(why) = self.wire.say(&Message::Lead, &[]) {
+            tracing::warn!("the new process is gone already: {why}");
+        }
+    }
+
+    /// Its process.
+    pub(crate) fn pid(&self) -> u32 {
+        self.pid
+    }
+
+    /// Resolves once this process is to end; until then it tells the other one what it still carries.
+    pub(crate) async fn over(&self, carried: &Carried) -> Over {
+        loop {
+            match self.wire.hear().await {
+                Ok((Message::Over, _)) => return Over::Pressed,
+                Ok((Message::Calls { number, service, port }, _)) => {
+                    let calls = carried.calls(&service, port).await;
+                    // who does not hear it takes it that there are some
+                    let _ = self.wire.say(&Message::Carries { number, calls }, &[]);
+                }
+                Ok(_) => {}
+                // a later release may say more
+                Err(why) if why.kind() == io::ErrorKind::InvalidData => {}
+                Err(_) => return Over::Ended,
+            }
+        }
+    }
+
+    /// Ends it, unless it does so itself: two processes must not write.
+    async fn end(&self) {
+        if timeout(ENDS_WITHIN, self.wire.gone()).await.is_ok() {
+            return;
+        }
+        // it holds its end of the wire, so that the number is still its own
+        let pid = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
+        if let Some(pid) = pid.filter(|_| self.pid != std::process::id())
+            && let Err(why) = kill_process(pid, Signal::KILL)
+        {
+            tracing::warn!("cannot end the new process: {why}");
+        }
+        if timeout(ENDED_WITHIN, self.wire.gone()).await.is_err() {
+            tracing::error!(pid = self.pid, "the new process does not end");
+        }
+    }
+}
+
+fn give(wire: &Wire, sockets: &[OwnedFd]) -> io::Result<()> {
+    let borrowed: Vec<_> = sockets.iter().map(AsFd::as_fd).collect();
+    for part in borrowed.chunks(FDS_MAX) {
+        wire.say(&Message::Sockets { more: true }, part)?;
+    }
+    wire.say(&Message::Sockets { more: false }, &[])
+}
+
+async fn expect(wire: &Wire, within: Duration) -> Result<Message, HandoverError> {
+    match timeout(within, wire.hear()).await {
+        Err(_) => Err(HandoverError::Late(within)),
+        Ok(Ok((Message::Refused { why }, _))) => Err(HandoverError::Refused(why)),
+        Ok(Ok((message, _))) => Ok(message),
+        Ok(Err(why)) => Err(match why.kind() {
+            io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => HandoverError::Ended,
+            _ => HandoverError::Wire(why),
+        }),
+    }
+}
+
+fn unexpected(message: &Message) -> HandoverError {
+    HandoverError::Wire(io::Error::other(format!("found {message:?} out of turn")))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use std::sync::{Arc, Mutex};
+
+    use futures_util::future::BoxFuture;
+    use mesh_net::listeners::Listeners;
+
+    use crate::hot_restart::{Launch, Predecessor};
+    use super::*;
+
+    #[tokio::test]
+    async fn a_socket_that_is_closed_while_the_new_process_starts_is_not_kept() {
+        let free = std::net::TcpListener::bind("127.9.0.1:0").unwrap().local_addr().unwrap();
+        let listeners = Listeners::of_successor();
+        listeners.lead();
+        let listening = Mutex::new(Some(listeners.tcp(free).unwrap()));
+        listeners.settle();
+        let launch = move |_wire: OwnedFd| {
+            drop(listening.lock().unwrap().take());
+            let launched: BoxFuture<'static, io::Result<()>> = Box::pin(async { Ok(()) });
+            launched
+        };
+        let launch: Launch = Arc::new(launch);
+        let handover = Handover { listeners, launch: Some(launch), ..Handover::default() };
+        let started = Successor::start(&handover).await;
+        assert!(matches!(started, Err(HandoverError::Ended)), "{started:?}");
+        assert!(handover.listeners.is_settled(), "the service manager listens there for ever");
+    }
+
+    /// The newest of three processes is asked: the oldest has four calls, the next one two.
+    #[tokio::test]
+    async fn calls_of_all_processes_are_counted_until_they_end() {
+        let carried = |calls: u64, before| {
+            let here = Arc::new(move |_: &_, port| if port == 8080 { calls } else { 0 });
+            Carried { here, before }
+        };
+        let process = |calls, before| {
+            let (wire, other) = Wire::pair().unwrap();
+            let old = Successor { wire, pid: 0 };
+            let carried = carried(calls, before);
+            let task = tokio::spawn(async move { old.over(&carried).await });
+            (Arc::new(Predecessor::new(other)), task)
+        };
+        let (oldest, first) = process(4, None);
+        let (older, second) = process(2, Some(oldest));
+        let newest = carried(1, Some(older));
+        let orders = "orders".parse().unwrap();
+        assert_eq!(newest.calls(&orders, 8080).await, 7);
+        assert_eq!(newest.calls(&orders, 80).await, 0, "they go to another port");
+        first.abort();
+        assert!(first.await.is_err());
+        assert_eq!(newest.calls(&orders, 8080).await, 3);
+        second.abort();
+        assert!(second.await.is_err());
+        assert_eq!(newest.calls(&orders, 8080).await, 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn who_does_not_say_what_it_carries_may_carry_something() {
+        let (_silent, other) = Wire::pair().unwrap();
+        let before = Predecessor::new(other);
+        assert_eq!(before.calls(&"orders".parse().unwrap(), 8080).await, 1);
+    }
+}

@@ -1,0 +1,458 @@
+//! The keeper: renews the node's certificate, gets and renews one for each local service.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_core::api::{IssueRequest, RenewRequest};
+use mesh_core::limits::RECONNECT_MS_MAX;
+use mesh_core::name::ServiceName;
+use mesh_core::snapshot::HostIdentity;
+use mesh_core::time::UnixMillis;
+use mesh_core::trust::Bundle;
+use mesh_net::client::ClientError;
+use mesh_net::csr;
+use mesh_net::telemetry::Chain;
+use mesh_net::tls::Svid;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::revalidate::{Standing, Standings};
+use super::store::KeptSvid;
+use super::{Enrolled, Identities, IdentityStore, StoreError, leaf, naming, renew_at};
+use crate::Clock;
+use crate::control::Clients;
+use crate::backoff;
+use crate::registry::HostState;
+use crate::status::Board;
+
+const UNUSED_GRACE_MS: u64 = 10 * 60 * 1000;
+
+/// Over how long hosts spread the renewal of certificates that no anchor vouches for any more.
+const FOREIGN_MS_MAX: u64 = 5_000;
+const WAIT_LEAST: Duration = Duration::from_millis(50);
+const WAIT_MOST: Duration = Duration::from_secs(30);
+
+/// What the keeper works with.
+pub(crate) struct Keeper {
+    pub(crate) identities: Arc<Identities>,
+    pub(crate) store: IdentityStore,
+    pub(crate) enrolled: Enrolled,
+    pub(crate) clients: Arc<Clients>,
+    pub(crate) host: watch::Receiver<Arc<HostState>>,
+    /// Changes when instances were registered: their services can have certificates from then on.
+    pub(crate) registered: watch::Receiver<u64>,
+    /// Changes with the config in force, and so with whom to believe.
+    pub(crate) live: watch::Receiver<u64>,
+    pub(crate) board: Arc<Board>,
+    pub(crate) clock: Clock,
+}
+
+/// Whose certificate.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Owner {
+    Node,
+    Service(ServiceName),
+}
+
+/// When an owner's certificate is tried next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Slot {
+    due: UnixMillis,
+    /// Whether it is tried after a pause, not at a date that its certificate sets.
+    paused: bool,
+    /// Failures since the last success.
+    attempt: u32,
+    /// Since when its service has no instance here.
+    unused: Option<UnixMillis>,
+}
+
+/// Keeps every certificate fresh until `shutdown`. What is under way then is dropped: a request
+/// that a server carried out meanwhile costs one unused certificate.
+pub(crate) async fn run(mut keeper: Keeper, shutdown: CancellationToken) {
+    let (mut slots, mut checked) = (BTreeMap::new(), None);
+    let node = keeper.identities.node().current();
+    slots.insert(Owner::Node, Slot::after(&node));
+    for service in keeper.identities.services() {
+        let held = keeper.identities.service(&service);
+        slots.extend(held.map(|held| (Owner::Service(service), Slot::after(&held.current()))));
+    }
+    keeper.show();
+    let stopped = shutdown.clone();
+    let work = async {
+        loop {
+            let now = (keeper.clock)();
+            let forbidden = keeper.board.status().barred;
+            let mut services = keeper.host.borrow_and_update().services();
+            services.retain(|service| !forbidden.contains(service));
+            follow(&mut slots, &services, now);
+            bound_pauses(&mut slots, now);
+            keeper.forget(&mut slots, &forbidden, now);
+            keeper.recheck(&mut slots, &mut checked, now);
+            let due: Vec<Owner> =
+                slots.iter().filter(|(_, slot)| slot.due <= now).map(|(o, _)| o.clone()).collect();
+            keeper.round(&mut slots, due).await;
+            keeper.show();
+            keeper.wait(&mut slots, &forbidden).await;
+        }
+    };
+    let _: Option<()> = stopped.run_until_cancelled(work).await;
+}
+
+/// Puts the certificates in force that the process before had for `services`. To be called before the
+/// first connection: without one, calls of and to a service are refused.
+pub(crate) fn restore(
+    store: &IdentityStore, host: &HostIdentity, identities: &Identities, services: &[ServiceName],
+    now: UnixMillis,
+) {
+    let read = |service: &ServiceName| -> Result<Option<Svid>, Box<dyn std::error::Error>> {
+        let Some(kept) = store.svid(service)? else { return Ok(None) };
+        let svid = Svid::from_kept(&kept.chain_pem, &kept.key_der)?;
+        Ok(Some(naming(svid, &host.service_id(service))?))
+    };
+    identities.begin_with(services.iter().filter_map(|service| {
+        match read(service) {
+            Ok(Some(svid)) if svid.not_after > now => return Some((service.clone(), svid)),
+            Ok(Some(_)) => tracing::info!(%service, "kept certificate has expired"),
+            Ok(None) => {}
+            Err(why) => {
+                tracing::warn!(%service, "kept certificate is not used: {}", Chain(&*why));
+            }
+        }
+        None
+    }));
+}
+
+impl Slot {
+    fn new(due: UnixMillis) -> Self {
+        Self { due, paused: false, attempt: 0, unused: None }
+    }
+
+    /// The slot of a certificate that is held.
+    fn after(svid: &Svid) -> Self {
+        let at = renew_at(svid.not_before, svid.not_after, backoff::random_permille());
+        // One that cannot be understood is renewed at once.
+        Self::new(at.unwrap_or_default())
+    }
+
+    /// The slot of a certificate that came at `now`. If it is due already, this host's clock is ahead:
+    /// without a pause it would be renewed again and again.
+    fn renewed(svid: &Svid, now: UnixMillis) -> Self {
+        let mut slot = Self::after(svid);
+        if slot.due <= now {
+            slot.pause_until(now.plus(RECONNECT_MS_MAX));
+        }
+        slot
+    }
+
+    fn pause_until(&mut self, due: UnixMillis) {
+        (self.due, self.paused) = (due, true);
+    }
+}
+
+/// Gives each of `services`, which are in order, a slot, and marks those of others as unused.
+fn follow(slots: &mut BTreeMap<Owner, Slot>, services: &[ServiceName], now: UnixMillis) {
+    for service in services {
+        let slot = slots.entry(Owner::Service(service.clone())).or_insert(Slot::new(now));
+        slot.unused = None;
+    }
+    for (owner, slot) in slots.iter_mut() {
+        match owner {
+            Owner::Service(service) if services.binary_search(service).is_err() => {
+                slot.unused.get_or_insert(now);
+                slot.due = UnixMillis(u64::MAX);
+            }
+            Owner::Service(_) if slot.due == UnixMillis(u64::MAX) => slot.due = now,
+            Owner::Service(_) | Owner::Node => {}
+        }
+    }
+}
+
+/// Has no pause end later than any may last: the clock may have been ahead when it began, and was set
+/// back since.
+fn bound_pauses(slots: &mut BTreeMap<Owner, Slot>, now: UnixMillis) {
+    for slot in slots.values_mut().filter(|slot| slot.paused && slot.unused.is_none()) {
+        slot.due = slot.due.min(now.plus(RECONNECT_MS_MAX));
+    }
+}
+
+impl Keeper {
+    /// Forgets what has been unused for long: a file that is written anew must not cost its
+    /// service the certificate. What this node may not host any more, `forbidden`, goes at once: nobody here
+    /// is to call as that.
+    fn forget(
+        &self, slots: &mut BTreeMap<Owner, Slot>, forbidden: &BTreeSet<ServiceName>,
+        now: UnixMillis,
+    ) {
+        slots.retain(|owner, slot| {
+            let Owner::Service(service) = owner else { return true };
+            let is_recent = slot.unused.is_none_or(|since| now.since(since) < UNUSED_GRACE_MS);
+            let keep = is_recent && !forbidden.contains(service);
+            if !keep {
+                self.identities.remove(service);
+                self.store.remove_svid(service);
+            }
+            keep
+        });
+    }
+
+    /// Has certificates replaced that do no longer, each time whom to believe has changed.
+    fn recheck(
+        &mut self, slots: &mut BTreeMap<Owner, Slot>, checked: &mut Option<Arc<Bundle>>,
+        now: UnixMillis,
+    ) {
+        self.live.mark_unchanged();
+        let (trust, bundle) = (self.identities.trust(), self.identities.trust().bundle());
+        if checked.as_ref().is_some_and(|known| Arc::ptr_eq(known, &bundle)) {
+            return;
+        }
+        *checked = Some(bundle);
+        let mut standings = Standings::new(&trust, now);
+        for (owner, slot) in slots.iter_mut().filter(|(_, slot)| slot.unused.is_none()) {
+            let source = match owner {
+                Owner::Node => Some(self.identities.node()),
+                Owner::Service(service) => self.identities.service(service),
+            };
+            let Some(svid) = source.map(|source| source.current()) else { continue };
+            let wait = match standings.of(&svid) {
+                Standing::Keep => continue,
+                Standing::Lost => {
+                    let (name, why) = (owner.name(), LOST.to_owned());
+                    self.board.update(|status| drop(status.identity_errors.insert(name, why)));
+                    continue;
+                }
+                Standing::Denied => 0,
+                // every host does this now
+                Standing::Foreign => u64::from(backoff::random_permille()) * FOREIGN_MS_MAX / 1000,
+            };
+            tracing::warn!(id = %svid.id, serial = svid.serial, "a certificate does no longer");
+            slot.pause_until(slot.due.min(now.plus(wait)));
+        }
+    }
+
+    /// Tries those that are due. If no server can be reached for one, the others wait with it.
+    async fn round(&mut self, slots: &mut BTreeMap<Owner, Slot>, due: Vec<Owner>) {
+        let mut due = due.into_iter();
+        while let Some(owner) = due.next() {
+            let Err(Failure { reached: false, .. }) = self.attempt(slots, &owner).await else {
+                continue;
+            };
+            let again = slots.get(&owner).map(|slot| slot.due).unwrap_or_default();
+            for other in due.by_ref() {
+                slots.entry(other).and_modify(|slot| slot.pause_until(again));
+            }
+        }
+    }
+
+    async fn attempt(
+        &mut self, slots: &mut BTreeMap<Owner, Slot>, owner: &Owner,
+    ) -> Result<(), Failure> {
+        let renewed = match owner {
+            Owner::Node => self.renew_node().await,
+            Owner::Service(service) => self.issue(service).await,
+        };
+        let Some(slot) = slots.get_mut(owner) else { return Ok(()) };
+        let name = owner.name();
+        match renewed {
+            Ok(svid) => {
+                *slot = Slot::renewed(&svid, (self.clock)());
+                tracing::info!(id = %svid.id, until = %svid.not_after, "certificate is in force");
+                self.board.update(|status| drop(status.identity_errors.remove(&name)));
+                Ok(())
+            }
+            Err(failure) => {
+                slot.attempt = slot.attempt.saturating_add(1);
+                let wait = backoff::wait_before(slot.attempt, backoff::random_permille());
+                let wait = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
+                slot.pause_until((self.clock)().plus(wait));
+                let why = failure.why.clone();
+                if slot.attempt == 1 {
+                    tracing::warn!(of = %name, "certificate cannot be had or renewed: {why}");
+                }
+                self.board.update(|status| drop(status.identity_errors.insert(name, why)));
+                Err(failure)
+            }
+        }
+    }
+
+    async fn renew_node(&mut self) -> Result<Arc<Svid>, Failure> {
+        let key = self.store.node_key()?.ok_or_else(|| Failure::here("the node's key is gone"))?;
+        let csr_pem = csr::csr_for(&key)?;
+        // A connection that was opened with an expired certificate stays one of an expired node,
+        // so that renewal has a client of its own.
+        let answer = self.clients.fresh()?.renew(&RenewRequest { csr_pem }).await?;
+        let svid = leaf(&answer.chain_pem, &key, &self.enrolled.host.node_id())?;
+        self.enrolled.chain_pem = answer.chain_pem;
+        self.enrolled.roots_pem = answer.roots_pem;
+        self.enrolled.servers = self.clients.addresses();
+        let (store, enrolled) = (self.store.clone(), self.enrolled.clone());
+        self.identities.node().swap(svid);
+        on_disk(move || store.put_enrolled(&enrolled)).await;
+        self.clients.renew();
+        Ok(self.identities.node().current())
+    }
+
+    async fn issue(&self, service: &ServiceName) -> Result<Arc<Svid>, Failure> {
+        let (key, csr_pem) = csr::generate()?;
+        let request = IssueRequest { service: service.clone(), csr_pem };
+        let answer = self.clients.current().issue(&request).await?;
+        let svid = leaf(&answer.chain_pem, &key, &self.enrolled.host.service_id(service))?;
+        let kept = KeptSvid { chain_pem: answer.chain_pem, key_der: key.to_vec() };
+        let (store, name) = (self.store.clone(), service.clone());
+        self.identities.put(service, svid);
+        on_disk(move || store.put_svid(&name, &kept)).await;
+        let source = self.identities.service(service);
+        source.map(|s| s.current()).ok_or_else(|| Failure::here("identity was taken back"))
+    }
+
+    /// Waits until something is due, or changed: also `forbidden`, what this node may not host.
+    async fn wait(&mut self, slots: &mut BTreeMap<Owner, Slot>, forbidden: &BTreeSet<ServiceName>) {
+        let now = (self.clock)();
+        let next = slots.values().map(|slot| slot.due.since(now)).min().unwrap_or(u64::MAX);
+        // The wall clock may jump, so that it is looked at from time to time.
+        let next = Duration::from_millis(next).clamp(WAIT_LEAST, WAIT_MOST);
+        let mut board = self.board.changed();
+        let policy = async { drop(board.wait_for(|status| status.barred != *forbidden).await) };
+        // Cancel safe: nothing is taken. A closed channel means that the agent stops.
+        tokio::select! {
+            () = tokio::time::sleep(next) => {}
+            () = policy => {}
+            changed = self.host.changed() => if changed.is_err() {
+                std::future::pending::<()>().await;
+            },
+            changed = self.live.changed() => if changed.is_err() {
+                std::future::pending::<()>().await;
+            },
+            changed = self.registered.changed() => {
+                if changed.is_err() {
+                    std::future::pending::<()>().await;
+                }
+                let missing = |owner: &Owner| match owner {
+                    Owner::Service(service) => self.identities.service(service).is_none(),
+                    Owner::Node => false,
+                };
+                for (_, slot) in slots.iter_mut().filter(|(o, s)| missing(o) && s.unused.is_none()) {
+                    slot.due = now;
+                }
+            }
+        }
+    }
+
+    fn show(&self) {
+        let leaves = self.identities.leaves();
+        let names = self.identities_wanted();
+        self.board.update(|status| {
+            status.leaves = leaves;
+            status.identity_errors.retain(|name, _| names.contains(name));
+        });
+    }
+
+    fn identities_wanted(&self) -> BTreeSet<String> {
+        let services = self.host.borrow().services();
+        std::iter::once(Owner::Node)
+            .chain(services.into_iter().map(Owner::Service))
+            .map(|owner| owner.name())
+            .collect()
+    }
+}
+
+/// What is said of a node's certificate that is denied.
+const LOST: &str =
+    "its certificate is on the deny list, so that no server renews it: this host has to join anew";
+
+/// Why a certificate was not had.
+struct Failure {
+    why: String,
+    /// Whether a server was reached, or none was needed to fail.
+    reached: bool,
+}
+
+impl Failure {
+    fn here(why: &str) -> Self {
+        Self { why: why.to_owned(), reached: true }
+    }
+}
+
+impl<E: std::error::Error + 'static> From<E> for Failure {
+    fn from(error: E) -> Self {
+        let error: &(dyn std::error::Error + 'static) = &error;
+        let client = error.downcast_ref::<ClientError>();
+        let reached = client.is_none_or(|client| client.api().is_some());
+        Self { why: Chain(error).to_string(), reached }
+    }
+}
+
+/// Writes on a thread that may block.
+/// Keeps a certificate that is in force for the next start. A full disk must not cut this host off: that
+/// start has the last one that was kept, and gets another.
+async fn on_disk(write: impl FnOnce() -> Result<(), StoreError> + Send + 'static) {
+    let why = match tokio::task::spawn_blocking(write).await {
+        Ok(Ok(())) => return,
+        Ok(Err(why)) => Chain(&why).to_string(),
+        Err(why) => Chain(&why).to_string(),
+    };
+    tracing::warn!("certificate is in force, and not on disk: {why}");
+}
+
+impl Owner {
+    fn name(&self) -> String {
+        match self {
+            Self::Node => "node".to_owned(),
+            Self::Service(service) => format!("service {service}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
+
+    use super::*;
+
+    #[test]
+    fn slots_follow_the_services() {
+        let service = |name: &str| name.parse::<ServiceName>().unwrap();
+        let owner = |name: &str| Owner::Service(service(name));
+        let mut slots = BTreeMap::from([(Owner::Node, Slot::new(UnixMillis(9_000)))]);
+        follow(&mut slots, &[service("web")], UnixMillis(10));
+        assert_eq!(slots[&owner("web")].due, UnixMillis(10), "at once");
+        slots.get_mut(&owner("web")).unwrap().due = UnixMillis(5_000);
+        follow(&mut slots, &[service("web")], UnixMillis(20));
+        assert_eq!(slots[&owner("web")].due, UnixMillis(5_000), "stays");
+
+        follow(&mut slots, &[], UnixMillis(30));
+        follow(&mut slots, &[], UnixMillis(40));
+        let gone = slots[&owner("web")];
+        assert_eq!((gone.unused, gone.due), (Some(UnixMillis(30)), UnixMillis(u64::MAX)));
+        follow(&mut slots, &[service("web")], UnixMillis(50));
+        let back = slots[&owner("web")];
+        assert_eq!((back.unused, back.due), (None, UnixMillis(50)), "looked at again");
+        assert_eq!(slots[&Owner::Node].due, UnixMillis(9_000));
+    }
+
+    #[test]
+    fn a_clock_that_was_ahead_holds_up_no_retry() {
+        let owner = |name: &str| Owner::Service(name.parse().unwrap());
+        let (ahead, now) = (UnixMillis(90_000_000), UnixMillis(50_000_000));
+        let dated = Slot::new(UnixMillis(60_000_000));
+        let mut failed = dated;
+        failed.pause_until(ahead.plus(4_000));
+        let mut slots = BTreeMap::from([(owner("dated"), dated), (owner("failed"), failed)]);
+        bound_pauses(&mut slots, ahead);
+        assert_eq!(slots[&owner("failed")].due, ahead.plus(4_000), "in time");
+        bound_pauses(&mut slots, now);
+        assert_eq!(slots[&owner("failed")].due, now.plus(RECONNECT_MS_MAX));
+        assert_eq!(slots[&owner("dated")], dated, "its certificate says when");
+    }
+
+    #[test]
+    fn by_a_clock_that_is_ahead_certificates_are_not_renewed_without_a_pause() {
+        let ca = mesh_net::testing::TestCa::new("td.example");
+        let (svid, now) = (ca.svid(&ca.service_id("web")), mesh_net::clock::now());
+        let slot = Slot::renewed(&svid, now);
+        assert!(slot.due > now.plus(3_600_000) && !slot.paused, "{slot:?}");
+        let ahead = svid.not_after;
+        let slot = Slot::renewed(&svid, ahead);
+        assert!(slot.due == ahead.plus(RECONNECT_MS_MAX) && slot.paused, "{slot:?}");
+    }
+}

@@ -1,0 +1,360 @@
+//! From what the host declares to what the proxy goes by: its part of the snapshot, and how to
+//! recognise its services' processes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::{self, StreamExt};
+use mesh_core::catalog::{DRAINED, Health, MAINTENANCE};
+use mesh_core::name::{InstanceId, ServiceName};
+use mesh_core::snapshot::{DialledUpstream, HostedInstance, UpstreamListener};
+use mesh_core::stream::ExposedPort;
+use mesh_core::unit::UnitPath;
+use mesh_net::telemetry::Chain;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use crate::admin::socket::peer::primary_group;
+use crate::registry::{Declared, HostState, Problem};
+use mesh_proxy::attest::{CallerRule, Callers, Uid, UserError, uid_of};
+use crate::health::Report;
+use mesh_proxy::state::config_store::{Hosted, Live};
+use crate::status::{Board, InstanceLine};
+
+/// How often users are looked up ...
+const LOOK_AGAIN: Duration = Duration::from_secs(60);
+
+/// ... and while one of them is not found.
+const LOOK_SOON: Duration = Duration::from_secs(5);
+
+/// How long a user whom the name services do not know keeps the number. They say the same of one that
+/// was deleted and while their directory is down.
+const MISSING_MAX: Duration = Duration::from_secs(3600);
+
+/// Users that are looked up at once: each may take a process.
+const USERS_AT_ONCE: usize = 16;
+
+/// What the local part works with.
+pub(crate) struct Local {
+    pub(crate) live: Arc<Live>,
+    pub(crate) callers: Arc<Callers>,
+    pub(crate) board: Arc<Board>,
+    pub(crate) host: watch::Receiver<Arc<HostState>>,
+    pub(crate) health: watch::Receiver<Arc<Report>>,
+    pub(crate) exposed: watch::Receiver<Vec<ExposedPort>>,
+}
+
+/// By what callers are recognised.
+#[derive(Debug, Default)]
+pub(crate) struct Recognised {
+    /// The rules in force.
+    rules: Vec<CallerRule>,
+    users: Users,
+}
+
+/// The users that the host's files name.
+type Users = BTreeMap<String, User>;
+
+/// What a user's name led to.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct User {
+    /// Its number; none if there is no such user.
+    uid: Option<Uid>,
+    /// Why it was not found this time.
+    wrong: Option<String>,
+    /// Since when it is not found, though it may exist.
+    missing: Option<Instant>,
+}
+
+impl Recognised {
+    /// How long it takes until users are looked up again. One who is missing for long was hardly meant to
+    /// be there.
+    fn look_again(&self) -> Duration {
+        let is_missed =
+            |user: &User| user.missing.is_some_and(|since| since.elapsed() < MISSING_MAX);
+        if self.users.values().any(is_missed) { LOOK_SOON } else { LOOK_AGAIN }
+    }
+}
+
+/// Keeps the local part of the snapshot, the callers' rules and the board what the host declares,
+/// until `shutdown`.
+pub(crate) async fn run(mut local: Local, mut known: Recognised, shutdown: CancellationToken) {
+    let work = async {
+        loop {
+            local.publish();
+            // A user's number can change, and a directory server can come back.
+            local.recognise(&mut known).await;
+            // Cancel safe: nothing is taken.
+            let gone = tokio::select! {
+                changed = local.host.changed() => changed.is_err(),
+                changed = local.health.changed() => changed.is_err(),
+                changed = local.exposed.changed() => changed.is_err(),
+                () = sleep(known.look_again()) => false,
+            };
+            if gone {
+                return;
+            }
+        }
+    };
+    let _: Option<()> = shutdown.run_until_cancelled(work).await;
+}
+
+impl Local {
+    /// Puts the host's instances in force.
+    pub(crate) fn publish(&mut self) {
+        let host = self.host.borrow_and_update().clone();
+        let health = self.health.borrow_and_update().clone();
+        let exposed = self.exposed.borrow_and_update().clone();
+        self.live.publish_local(&hosted(&host, &health));
+        self.board.update(|status| {
+            status.instances = lines(&host, &health);
+            status.exposed = exposed;
+        });
+    }
+
+    /// Puts the rules in force by which callers are recognised.
+    pub(crate) async fn recognise(&mut self, known: &mut Recognised) {
+        let host = self.host.borrow().clone();
+        known.users = look_up(&host, &known.users).await;
+        let (rules, mut problems) = rules(&host, &known.users);
+        if rules != known.rules {
+            self.callers.set_rules(rules.clone());
+            known.rules = rules;
+        }
+        problems.splice(0..0, host.problems.iter().cloned());
+        self.board.update(|status| status.problems = problems);
+    }
+}
+
+/// The instances of `host` as the proxy sees them. Pure.
+pub(crate) fn hosted(host: &HostState, health: &Report) -> Hosted {
+    let recognised: BTreeSet<&ServiceName> = host
+        .instances
+        .values()
+        .filter(|declared| declared.file.unit.is_some() || declared.file.user.is_some())
+        .map(|declared| &declared.file.service)
+        .collect();
+    let instance = |(id, declared): (&InstanceId, &Arc<Declared>)| {
+        let file = &declared.file;
+        let listeners = file.upstreams.iter().filter_map(|upstream| {
+            let listen = upstream.listen?;
+            Some(UpstreamListener { service: upstream.service.clone(), listen })
+        });
+        let dials = file.upstreams.iter().filter_map(|upstream| {
+            Some(DialledUpstream { service: upstream.service.clone(), at: upstream.at? })
+        });
+        let hosted = HostedInstance {
+            id: id.clone(),
+            service: file.service.clone(),
+            address: declared.address(),
+            health: health_of(health, id),
+            exclusive: recognised.contains(&file.service),
+            upstreams: listeners.collect(),
+            dials: dials.collect(),
+        };
+        (id.clone(), Arc::new(hosted))
+    };
+    host.instances.iter().map(instance).collect()
+}
+
+fn lines(host: &HostState, health: &Report) -> BTreeMap<InstanceId, InstanceLine> {
+    let line = |(id, declared): (&InstanceId, &Arc<Declared>)| {
+        let checks = health.get(id).map(|change| &change.checks).into_iter().flatten();
+        let of_people = |name: &str| [MAINTENANCE, DRAINED].contains(&name);
+        let failing = checks.filter(|(name, status)| !status.passing && !of_people(name));
+        let line = InstanceLine {
+            service: declared.file.service.clone(),
+            address: declared.address(),
+            health: health_of(health, id),
+            failing: failing.map(|(name, s)| (name.clone(), s.output.clone())).collect(),
+            out: declared.out.reason(),
+        };
+        (id.clone(), line)
+    };
+    host.instances.iter().map(line).collect()
+}
+
+fn health_of(health: &Report, id: &InstanceId) -> Health {
+    health.get(id).map_or(Health::Critical, |change| change.health)
+}
+
+/// Looks up the users that `host` names; `before` says what they were.
+///
+/// Not one after another: a directory server that does not answer costs seconds for each.
+async fn look_up(host: &HostState, before: &Users) -> Users {
+    let named = host.instances.values().filter_map(|declared| declared.file.user.clone());
+    let named: BTreeSet<String> = named.collect();
+    let asked: Vec<_> = named.into_iter().map(ask).collect();
+    let found: Vec<_> = stream::iter(asked).buffer_unordered(USERS_AT_ONCE).collect().await;
+    let (mut users, now) = (Users::new(), Instant::now());
+    for (name, found) in found {
+        let mut known = before.get(&name).cloned().unwrap_or_default();
+        if found.is_err() {
+            // The number of a user who was deleted may be another one's by now.
+            known.uid = known.uid.filter(|uid| !is_of_this_host(*uid));
+        }
+        users.insert(name, settled(found, &known, now));
+    }
+    users
+}
+
+/// Whether `/etc/passwd` gives the number to somebody.
+fn is_of_this_host(uid: Uid) -> bool {
+    matches!(uid, Uid::Known(uid) if primary_group(uid).is_some())
+}
+
+async fn ask(name: String) -> (String, Result<u32, UserError>) {
+    let found = uid_of(&name).await;
+    (name, found)
+}
+
+/// What a user is taken for who was `before`, after a look-up that gave `found`. Pure.
+///
+/// That nobody could say who it is does not make it somebody else: its service goes on. If it was
+/// never known, it may be anybody. Name services do not know a user either while their directory is
+/// down, so that who was known to them stays so for a while.
+fn settled(found: Result<u32, UserError>, before: &User, now: Instant) -> User {
+    let why = match found {
+        Ok(uid) => return User { uid: Some(Uid::Known(uid)), ..User::default() },
+        Err(why) => why,
+    };
+    let since = before.missing.unwrap_or(now);
+    let (uid, missing) = match why {
+        UserError::Name(_) => (None, None),
+        UserError::Missing(_) => {
+            let is_kept = |uid: &Uid| *uid != Uid::Unknown && now < since + MISSING_MAX;
+            (before.uid.filter(is_kept), Some(since))
+        }
+        UserError::Passwd { .. } | UserError::Getent { .. } | UserError::Failed { .. } => {
+            (Some(before.uid.unwrap_or(Uid::Unknown)), Some(since))
+        }
+    };
+    let meanwhile = match uid {
+        Some(Uid::Known(uid)) => format!("; it stays {uid}, as before"),
+        Some(Uid::Unknown) => "; until it is known, callers who may be it are refused".to_owned(),
+        None => String::new(),
+    };
+    User { uid, wrong: Some(format!("{}{meanwhile}", Chain(&why))), missing }
+}
+
+/// How to recognise the processes of the host's services, and what is wrong with that. Pure.
+///
+/// An instance whose user or unit is not understood recognises nobody: less than it asks for is
+/// never taken instead.
+fn rules(host: &HostState, users: &Users) -> (Vec<CallerRule>, Vec<Problem>) {
+    let (mut rules, mut problems) = (Vec::new(), Vec::new());
+    for declared in host.instances.values() {
+        let (rule, wrong) = rule(declared, users);
+        if let Some(why) = wrong {
+            let message = format!("instance.{}: {why}", declared.file.id);
+            problems.push(Problem { file: declared.source.display().to_string(), message });
+        }
+        match rule {
+            Some(rule) if !rules.contains(&rule) => rules.push(rule),
+            Some(_) | None => {}
+        }
+    }
+    (rules, problems)
+}
+
+/// The rule of an instance, if it asks for one that can be had; and what is wrong with it.
+fn rule(declared: &Declared, users: &Users) -> (Option<CallerRule>, Option<String>) {
+    let (file, service) = (&declared.file, declared.file.service.clone());
+    let unit = match file.unit.as_deref().map(str::parse::<UnitPath>).transpose() {
+        Ok(unit) => unit,
+        Err(why) => return (None, Some(Chain(&why).to_string())),
+    };
+    let Some(name) = &file.user else {
+        let by_unit = |unit| CallerRule { service, unit: Some(unit), uid: None };
+        return (unit.map(by_unit), None);
+    };
+    let User { uid, wrong, .. } = users.get(name).cloned().unwrap_or_default();
+    (uid.map(|uid| CallerRule { service, unit, uid: Some(uid) }), wrong)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
+
+    use std::io::ErrorKind;
+
+    use crate::registry::tests::host;
+    use super::*;
+
+    #[test]
+    fn instances_show_their_explicit_ports_and_health() {
+        let host = host(
+            "[instance.web-1]\nservice = \"web\"\nport = 80\n\
+             upstreams = [\"mail\", { service = \"db\", listen = \"127.0.0.1:9001\" }]\n",
+        );
+        let hosted = hosted(&host, &Report::new());
+        let web = &hosted["web-1"];
+        assert_eq!(web.address, "127.0.0.1:80".parse().unwrap());
+        assert_eq!(web.health, Health::Critical, "not known yet");
+        assert_eq!(web.upstreams.len(), 1, "mail has no port");
+    }
+
+    #[tokio::test]
+    async fn rules_ask_for_no_less_than_declared() {
+        let host = host(
+            "[instance.a]\nservice = \"a\"\nport = 1\nuser = \"root\"\n\
+             [instance.b]\nservice = \"b\"\nport = 2\nuser = \"no-such-user-here\"\nunit = \"b.service\"\n\
+             [instance.c]\nservice = \"c\"\nport = 3\n\
+             [instance.d]\nservice = \"d\"\nport = 4\nunit = \"d.service\"\n",
+        );
+        let users = look_up(&host, &Users::new()).await;
+        let (rules, problems) = rules(&host, &users);
+        let services: Vec<&str> = rules.iter().map(|rule| rule.service.as_str()).collect();
+        assert_eq!(services, ["a", "d"]);
+        assert_eq!(rules[0].uid, Some(Uid::Known(0)));
+        assert!(rules[1].unit.is_some());
+        assert!(problems[0].message.contains("instance.b"), "{problems:?}");
+    }
+
+    #[test]
+    fn a_directory_that_does_not_answer_cuts_nobody_off() {
+        let host = host("[instance.a]\nservice = \"a\"\nport = 1\nuser = \"shop\"\n");
+        let name = || "shop".to_owned();
+        let late = || UserError::Getent { name: name(), source: ErrorKind::TimedOut.into() };
+        let unread = UserError::Passwd { path: "/x".into(), source: ErrorKind::Other.into() };
+        let gone = || UserError::Missing(name());
+        let (minute, long) = (Duration::from_secs(60), MISSING_MAX);
+        let cases = [
+            ("found", Ok(8), minute, Some(Uid::Known(7)), Some(Uid::Known(8))),
+            ("late", Err(late()), long, Some(Uid::Known(7)), Some(Uid::Known(7))),
+            ("no list", Err(unread), long, Some(Uid::Known(7)), Some(Uid::Known(7))),
+            ("late at first", Err(late()), minute, None, Some(Uid::Unknown)),
+            ("late again", Err(late()), minute, Some(Uid::Unknown), Some(Uid::Unknown)),
+            ("directory down", Err(gone()), minute, Some(Uid::Known(7)), Some(Uid::Known(7))),
+            ("gone", Err(gone()), long, Some(Uid::Known(7)), None),
+            ("never there", Err(gone()), minute, None, None),
+            ("never known", Err(gone()), minute, Some(Uid::Unknown), None),
+        ];
+        let since = Instant::now();
+        for (case, found, after, uid, want) in cases {
+            let is_found = found.is_ok();
+            let before = User { uid, missing: Some(since), ..User::default() };
+            let user = settled(found, &before, since + after);
+            assert_eq!(user.missing, (!is_found).then_some(since), "{case}");
+            let users = Users::from([(name(), user)]);
+            let (rules, problems) = rules(&host, &users);
+            assert_eq!(rules.first().and_then(|rule| rule.uid), want, "{case}");
+            assert_eq!(rules.is_empty(), want.is_none(), "{case}");
+            assert_eq!(problems.is_empty(), is_found, "{case}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_number_that_is_another_users_by_now_is_not_kept() {
+        let name = "no-such-user-here";
+        let host = host(&format!("[instance.a]\nservice = \"a\"\nport = 1\nuser = \"{name}\"\n"));
+        let free = Uid::Known(4_000_000_000);
+        for (uid, want) in [(Uid::Known(0), None), (free, Some(free))] {
+            let known = User { uid: Some(uid), ..User::default() };
+            let users = look_up(&host, &Users::from([(name.to_owned(), known)])).await;
+            assert_eq!(users[name].uid, want, "{uid:?}");
+        }
+    }
+}

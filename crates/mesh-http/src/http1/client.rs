@@ -1,0 +1,406 @@
+//! [`Client`]: calls to applications over connections that are kept, without a task for each.
+
+mod download;
+mod pool;
+
+use std::future::poll_fn;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::{BufMut, BytesMut};
+use http::{Method, StatusCode};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use download::{Answering, Download};
+use pool::Pool;
+use super::encode_response;
+use super::encode_response::Ending;
+use super::conn::State;
+use super::head::{self, Parsing};
+use super::raw::Raw;
+use super::parse_response;
+use super::parse_response::Reply;
+use crate::message::upgrade;
+use super::writer::Writer;
+use crate::framing::settle_length;
+use crate::limits::APP_CONNECT;
+use crate::{Interim, PoolKey, RecvBody, Reject, Transport, Upstream, half_close};
+use crate::message::{Body, Fields, Request, Response, Target, name};
+
+impl Transport for TcpStream {
+    fn abort(&self) {
+        if let Err(error) = self.set_zero_linger() {
+            tracing::debug!(%error, "connection is closed without a reset");
+        }
+    }
+
+    fn is_half_closed(&self) -> Option<bool> {
+        half_close::peer_holds_socket(self)
+    }
+}
+
+/// The connections to applications on this host, kept while idle.
+#[derive(Debug)]
+pub struct Client<IO = TcpStream>(Pool<IO>);
+
+/// What an application made of a request.
+#[derive(Debug)]
+pub enum Sent<IO = TcpStream> {
+    /// It answered.
+    Answered(Response<RecvBody>),
+    /// It answered 101: the connection leaves HTTP for the protocol that was asked for.
+    Switched(Response<Raw<IO>>),
+}
+
+impl<IO> Sent<IO> {
+    /// The status of the answer.
+    pub fn status(&self) -> StatusCode {
+        match self {
+            Self::Answered(response) => response.status,
+            Self::Switched(response) => response.status,
+        }
+    }
+
+    /// The answer, if it is one of HTTP.
+    pub fn answer(&self) -> Option<&Response<RecvBody>> {
+        match self {
+            Self::Answered(response) => Some(response),
+            Self::Switched(_) => None,
+        }
+    }
+}
+
+impl<IO: Transport> Sent<IO> {
+    /// The same over what `change` makes of its transport.
+    pub fn over<T>(self, change: impl FnOnce(IO) -> T) -> Sent<T> {
+        match self {
+            Self::Answered(response) => Sent::Answered(response),
+            Self::Switched(response) => Sent::Switched(response.map(|raw| raw.map(change))),
+        }
+    }
+}
+
+/// Why an application did not answer.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum SendError {
+    /// It saw nothing of the request.
+    #[error("cannot connect to the application on {address}")]
+    Connect {
+        /// Where.
+        address: SocketAddr,
+        /// Why.
+        #[source]
+        source: io::Error,
+    },
+    /// It closed the connection before it answered.
+    #[error("the application closed the connection before it answered")]
+    Closed,
+    /// The request's body broke off.
+    #[error("the request broke off: {0}")]
+    Request(String),
+    /// What it sent is no answer that has one reading.
+    #[error("the application's answer is malformed: {0}")]
+    Answer(&'static str),
+}
+
+impl<IO> Default for Client<IO> {
+    fn default() -> Self {
+        Self(Pool::default())
+    }
+}
+
+impl Client {
+    /// Sends `request`, in origin form, to the application on `address`. A kept connection that
+    /// turns out to be closed is replaced, unless the application may have acted on the request. One
+    /// with the field `upgrade` may be answered 101, no other.
+    ///
+    /// # Errors
+    /// [`SendError`]
+    pub fn send<B>(
+        self: &Arc<Self>, address: SocketAddr, request: Request<B>,
+    ) -> impl Future<Output = Result<Sent, SendError>>
+    where
+        B: Body + Send + 'static,
+    {
+        // no `async fn`, which holds its arguments twice
+        self.send_by(address, request, async move || connect(address).await)
+    }
+}
+
+impl<IO: Transport> Client<IO> {
+    /// [`Client::send`] over a connection that `connect` makes where none to `address` is kept.
+    ///
+    /// # Errors
+    /// [`SendError`]
+    pub async fn send_by<B>(
+        self: &Arc<Self>, address: SocketAddr, request: Request<B>,
+        connect: impl AsyncFnOnce() -> Result<IO, SendError>,
+    ) -> Result<Sent<IO>, SendError>
+    where
+        B: Body + Send + 'static,
+    {
+        self.send_to(Upstream::at(address), request, connect).await
+    }
+
+    /// [`Client::send_by`], as `upstream` says.
+    pub(crate) fn send_to<B>(
+        self: &Arc<Self>, upstream: Upstream<'_>, request: Request<B>,
+        connect: impl AsyncFnOnce() -> Result<IO, SendError>,
+    ) -> impl Future<Output = Result<Sent<IO>, SendError>>
+    where
+        B: Body + Send + 'static,
+    {
+        let Upstream { key, single_use, max_header_bytes, preserve_case, interim } = upstream;
+        let Request { method, target, mut fields, body, .. } = request;
+        let ending = frame(&method, &mut fields, &body);
+        let repeatable = body.is_end() && method.is_idempotent();
+        let mut call = Call {
+            client: Arc::clone(self),
+            key,
+            single_use,
+            parsing: Parsing { max_bytes: max_header_bytes, preserve_case },
+            method,
+            target: target.path_and_query,
+            fields,
+            upload: Upload { body, writer: Writer::new(ending, true), broken: false, parts: 0 },
+        };
+        async move {
+            if call.key.owner.is_some() {
+                Box::pin(call.client.0.wait_for_upload(&call.key)).await;
+            }
+            if let Some(state) = call.client.0.take(&call.key, repeatable) {
+                call = match call.exchange(state, interim).await {
+                    Err((SendError::Closed, Some(call))) if repeatable || call.is_whole() => call,
+                    outcome => return outcome.map_err(|(why, _)| why),
+                };
+            }
+            // boxed, for most calls find a connection
+            let stream = Box::pin(connect()).await?;
+            call.exchange(Box::new(State::new(stream)), interim).await.map_err(|(why, _)| why)
+        }
+    }
+
+    /// Closes the idle connections of `key`.
+    pub(crate) fn close(&self, key: &PoolKey) {
+        self.0.close(key);
+    }
+
+    /// Closes what was idle for too long, and forgets applications that have nothing else.
+    pub fn prune(&self) {
+        self.0.prune();
+    }
+}
+
+/// Connects to the application on `address`.
+///
+/// # Errors
+/// [`SendError::Connect`]
+pub async fn connect(address: SocketAddr) -> Result<TcpStream, SendError> {
+    let failed = |source| SendError::Connect { address, source };
+    let connecting = timeout(APP_CONNECT, TcpStream::connect(address)).await;
+    let stream = connecting.map_err(|_| failed(io::ErrorKind::TimedOut.into()))?;
+    let stream = stream.map_err(failed)?;
+    stream.set_nodelay(true).map_err(failed)?;
+    Ok(stream)
+}
+
+/// How the body of a request ends, and a head that says so.
+fn frame(method: &Method, fields: &mut Fields, body: &impl Body) -> Ending {
+    fields.remove(name::TRANSFER_ENCODING);
+    if let Some(length) = settle_length(fields) {
+        return Ending::Length(length);
+    }
+    if !body.is_end() {
+        // said in so many words, or a GET would lose its body
+        fields.set(name::TRANSFER_ENCODING, b"chunked");
+        return Ending::Chunked;
+    }
+    // RFC 9110 §8.6: methods that mean something by a body say when there is none
+    if [Method::POST, Method::PUT, Method::PATCH].contains(method) {
+        fields.set(name::CONTENT_LENGTH, b"0");
+    }
+    Ending::None
+}
+
+fn put_head(out: &mut BytesMut, method: &Method, target: &str, fields: &Fields) {
+    out.reserve(target.len() + fields.block().len() + 2 * fields.len() + 64);
+    out.put_slice(method.as_str().as_bytes());
+    out.put_u8(b' ');
+    out.put_slice(&Target::bytes_of(target));
+    out.put_slice(b" HTTP/1.1\r\n");
+    encode_response::put_fields(out, fields);
+    out.put_slice(b"\r\n");
+}
+
+/// A request on its way.
+struct Call<B, IO> {
+    client: Arc<Client<IO>>,
+    key: PoolKey,
+    /// Whether the connection is closed after the response.
+    single_use: bool,
+    parsing: Parsing,
+    method: Method,
+    target: String,
+    fields: Fields,
+    upload: Upload<B>,
+}
+
+/// The body of a request, as far as it was not sent yet.
+struct Upload<B> {
+    body: B,
+    writer: Writer,
+    /// The application takes no more of it; it may answer all the same.
+    broken: bool,
+    /// How many parts of it were read.
+    parts: u64,
+}
+
+impl<B, IO> Call<B, IO>
+where
+    B: Body + Send + 'static,
+    IO: Transport,
+{
+    /// Whether the application lacked a body that is still all here: it cannot have acted.
+    fn is_whole(&self) -> bool {
+        self.upload.parts == 0 && !self.upload.writer.ended
+    }
+
+    /// Sends the request on `state` and waits for the answer's head. Gives the call back if
+    /// nothing of an answer came.
+    async fn exchange(
+        mut self, mut state: Box<State<IO>>, interim: &dyn Interim,
+    ) -> Result<Sent<IO>, (SendError, Option<Self>)> {
+        // one that was tried on a closed connection begins anew
+        self.upload.broken = false;
+        put_head(state.output.buffer(), &self.method, &self.target, &self.fields);
+        let (mut looked, mut informed) = (0, false);
+        let replied = poll_fn(|cx| {
+            if let Poll::Ready(Err(why)) = self.upload.poll(&mut state, cx) {
+                return Poll::Ready(Err(SendError::Request(why)));
+            }
+            loop {
+                match take_reply(&mut state.input, &mut looked, &self.method, self.parsing) {
+                    Err(why) => return Poll::Ready(Err(SendError::Answer(why))),
+                    Ok(Some(reply)) if is_preliminary(reply.status) => {
+                        (looked, informed) = (0, true);
+                        interim.send(reply.status, reply.fields);
+                        continue;
+                    }
+                    Ok(Some(reply)) => return Poll::Ready(Ok(reply)),
+                    Ok(None) => {}
+                }
+                match ready!(state.poll_read(cx)) {
+                    Ok(1..) => {}
+                    Ok(0) | Err(_) => return Poll::Ready(Err(SendError::Closed)),
+                }
+            }
+        });
+        match replied.await {
+            Ok(reply) if reply.status == StatusCode::SWITCHING_PROTOCOLS => {
+                let switched = Box::pin(self.switched(state, reply)).await;
+                switched.map(Sent::Switched).map_err(|why| (why, None))
+            }
+            Ok(reply) => Ok(Sent::Answered(self.answered(state, reply))),
+            Err(SendError::Closed) if state.input.is_empty() && !informed => {
+                Err((SendError::Closed, Some(self)))
+            }
+            Err(SendError::Closed) if !state.input.is_empty() => {
+                Err((SendError::Answer("the connection ended within the headers"), None))
+            }
+            Err(why) => Err((why, None)),
+        }
+    }
+
+    /// The connection as the application sees it now, if it was asked to.
+    async fn switched(
+        mut self, mut state: Box<State<IO>>, reply: Reply,
+    ) -> Result<Response<Raw<IO>>, SendError> {
+        if !upgrade::is_accepted(&self.fields, &reply.fields) {
+            return Err(SendError::Answer(
+                "101 without `Connection: upgrade` and a protocol that the request offered",
+            ));
+        }
+        // The new protocol begins after the request's body.
+        let sent = poll_fn(|cx| match self.upload.poll(&mut state, cx) {
+            _ if self.upload.broken => Poll::Ready(Err(SendError::Closed)),
+            sent => sent.map_err(SendError::Request),
+        });
+        sent.await?;
+        Ok(Response { status: reply.status, fields: reply.fields, body: state.into_raw() })
+    }
+
+    fn answered(self, mut state: Box<State<IO>>, reply: Reply) -> Response<RecvBody> {
+        state.receives(reply.ending, self.parsing);
+        let length = match reply.ending {
+            Ending::Length(length) => Some(length),
+            Ending::None => Some(0),
+            Ending::Chunked | Ending::Close => None,
+        };
+        let mut download = Download::new(state, self, &reply);
+        let body = match download.take_whole() {
+            Some(whole) => {
+                download.finish_now();
+                RecvBody::whole(whole)
+            }
+            None => RecvBody::new(Arc::new(Answering::new(download)), 0, length),
+        };
+        Response { status: reply.status, fields: reply.fields, body }
+    }
+}
+
+/// An answer that another one follows. 101 is the last: what follows it is no HTTP.
+fn is_preliminary(status: StatusCode) -> bool {
+    status.is_informational() && status != StatusCode::SWITCHING_PROTOCOLS
+}
+
+/// Takes an answer's head off the input, if all of it is there.
+fn take_reply(
+    input: &mut BytesMut, looked: &mut usize, method: &Method, parsing: Parsing,
+) -> Result<Option<Reply>, &'static str> {
+    match head::end(input, *looked).map_err(|reject| reject.why)? {
+        Some(end) if end <= parsing.max_bytes => {
+            parse_response::parse(&input.split_to(end), method, parsing.preserve_case).map(Some)
+        }
+        None if input.len() < parsing.max_bytes => {
+            *looked = input.len().saturating_sub(3);
+            Ok(None)
+        }
+        Some(_) | None => Err(Reject::HEAD_TOO_LARGE.why),
+    }
+}
+
+impl<B> Upload<B>
+where
+    B: Body,
+{
+    /// Sends what can be sent; ready once all of it was.
+    fn poll<IO: Transport>(
+        &mut self, state: &mut State<IO>, cx: &mut Context<'_>,
+    ) -> Poll<Result<(), String>> {
+        loop {
+            let mut waits = false;
+            while !self.broken && !self.writer.ended && !state.output.is_full() {
+                let Poll::Ready(part) = self.body.poll_part(cx) else {
+                    waits = true;
+                    break;
+                };
+                self.parts += 1;
+                self.writer.put(&mut state.output, part)?;
+            }
+            if self.broken {
+                return Poll::Pending;
+            }
+            match ready!(state.poll_flush(cx)) {
+                // it may have answered before it closed
+                Err(_) => self.broken = true,
+                Ok(()) if self.writer.ended => return Poll::Ready(Ok(())),
+                Ok(()) if waits => return Poll::Pending,
+                Ok(()) => {}
+            }
+        }
+    }
+}

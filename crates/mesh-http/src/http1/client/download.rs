@@ -1,0 +1,184 @@
+//! [`Answering`]: an answer on its way, with what is left to send of its request.
+
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::Call;
+use crate::body::{BodyError, Source};
+use crate::http1::conn::State;
+use crate::http1::parse_response::{Reply, keep_alive_timeout};
+use crate::limits::LATE_UPLOAD_PAUSE;
+use crate::{Transport, Uploading};
+use crate::message::{Body, Part};
+
+/// The body of an answer.
+pub(super) struct Answering<B, IO> {
+    /// It came before the end of its request.
+    uploads: bool,
+    /// `None` once it has ended.
+    download: Mutex<Option<Download<B, IO>>>,
+}
+
+/// A connection whose answer is not read to its end.
+pub(super) struct Download<B, IO> {
+    state: Box<State<IO>>,
+    call: Call<B, IO>,
+    keep: bool,
+    /// What the application announced in `Keep-Alive`.
+    keep_for: Option<Duration>,
+    /// Whether the application wants the rest of the request even after the end of its response. One
+    /// that rejects it and closes does not (RFC 9112 §9.5).
+    wants_rest: bool,
+    /// Sends the rest of the request; without one that is done as the answer is read.
+    uploader: Option<Uploader>,
+    /// Holds back the next request of the client connection that owns this one.
+    _reserved: Option<watch::Sender<()>>,
+}
+
+/// A task that is woken when there is nothing more to send.
+struct Uploader(Waker);
+
+impl Drop for Uploader {
+    fn drop(&mut self) {
+        self.0.wake_by_ref();
+    }
+}
+
+impl<B, IO> Download<B, IO>
+where
+    B: Body,
+    IO: Transport,
+{
+    pub(super) fn new(state: Box<State<IO>>, call: Call<B, IO>, reply: &Reply) -> Self {
+        let is_early = call.key.owner.is_some() && !call.upload.writer.ended && reply.keep_alive;
+        Self {
+            _reserved: is_early.then(|| call.client.0.reserve(&call.key)),
+            state,
+            keep: reply.keep_alive && !call.single_use,
+            keep_for: keep_alive_timeout(&reply.fields),
+            wants_rest: reply.keep_alive || reply.status.is_success(),
+            call,
+            uploader: None,
+        }
+    }
+
+    /// The whole body, if it came with its head and nothing more of the request is to be sent.
+    pub(super) fn take_whole(&mut self) -> Option<Bytes> {
+        if self.is_uploading() && self.wants_rest {
+            return None;
+        }
+        if self.state.is_read() { Some(Bytes::new()) } else { self.state.take_whole() }
+    }
+
+    /// Keeps the connection, if the request was sent and nothing else came.
+    pub(super) fn finish_now(self) {
+        if self.keep && self.call.upload.writer.ended && !self.call.upload.broken {
+            self.call.client.0.put(self.call.key, self.state, self.keep_for);
+        }
+    }
+
+    /// Whether some of the request can still be sent.
+    fn is_uploading(&self) -> bool {
+        let is_sent = self.call.upload.writer.ended && self.state.output.is_empty();
+        !is_sent && !self.call.upload.broken
+    }
+
+    /// Whether the connection has nothing more to do.
+    fn is_done(&self) -> bool {
+        self.state.is_read() && !(self.uploader.is_some() && self.wants_rest && self.is_uploading())
+    }
+
+    /// Sends what can be sent of the request; ready once no more of it will be.
+    fn poll_upload(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let Self { state, call, .. } = self;
+        let sent = call.upload.poll(state, cx);
+        if let Poll::Ready(Err(why)) = &sent {
+            tracing::debug!(%why, "request was not sent to its end");
+            call.upload.broken = true;
+        }
+        if call.upload.broken { Poll::Ready(()) } else { sent.map(drop) }
+    }
+}
+
+impl<B, IO> Answering<B, IO>
+where
+    B: Body,
+    IO: Transport,
+{
+    pub(super) fn new(download: Download<B, IO>) -> Self {
+        Self { uploads: download.is_uploading(), download: Mutex::new(Some(download)) }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Download<B, IO>>> {
+        self.download.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sends what can be sent of the request for a task that does nothing else.
+    fn poll_apart(&self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut slot = self.lock();
+        let Some(download) = slot.as_mut() else { return Poll::Ready(()) };
+        if let Some(Uploader(waker)) = &mut download.uploader {
+            waker.clone_from(cx.waker());
+        }
+        ready!(download.poll_upload(cx));
+        finish_if_done(&mut slot);
+        Poll::Ready(())
+    }
+}
+
+fn finish_if_done<B: Body, IO: Transport>(slot: &mut Option<Download<B, IO>>) {
+    if let Some(download) = slot.take_if(|download| download.is_done()) {
+        download.finish_now();
+    }
+}
+
+impl<B, IO> Source for Answering<B, IO>
+where
+    B: Body + Send + 'static,
+    IO: Transport,
+{
+    fn poll_part(&self, _turn: u64, cx: &mut Context<'_>) -> Poll<Option<Result<Part, BodyError>>> {
+        let mut slot = self.lock();
+        let Some(download) = slot.as_mut() else { return Poll::Ready(None) };
+        if download.uploader.is_none() {
+            let _sent = download.poll_upload(cx);
+        }
+        let part = ready!(download.state.poll_body(cx));
+        match &part {
+            Some(Err(_)) => *slot = None,
+            Some(Ok(_)) | None => finish_if_done(&mut slot),
+        }
+        Poll::Ready(part)
+    }
+
+    fn abandon(&self, _turn: u64) {
+        let mut slot = self.lock();
+        slot.take_if(|download| !download.state.is_read());
+        finish_if_done(&mut slot);
+    }
+
+    fn uploading(self: Arc<Self>) -> Option<Uploading> {
+        if !self.uploads {
+            return None;
+        }
+        self.lock().as_mut()?.uploader = Some(Uploader(Waker::noop().clone()));
+        Some(Box::pin(async move {
+            // While the response lasts, the timeouts of the exchange apply.
+            let mut before = None;
+            while timeout(LATE_UPLOAD_PAUSE, poll_fn(|cx| self.poll_apart(cx))).await.is_err() {
+                let mut slot = self.lock();
+                let now = slot.as_ref().filter(|download| download.state.is_read());
+                let now = now.map(|download| download.call.upload.parts);
+                if now.is_some() && std::mem::replace(&mut before, now) == now {
+                    *slot = None;
+                }
+            }
+        }))
+    }
+}

@@ -1,0 +1,157 @@
+//! [`Pool`]: idle connections to applications.
+//!
+//! A connection is reused only under the [`PoolKey`] that it was made for, only after a complete
+//! request and response, and only well before the application would close it.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Waker};
+use std::time::Duration;
+
+use hashbrown::HashMap;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+use crate::http1::conn::State;
+use crate::limits::{APP_BOUND_MAX, APP_IDLE, APP_IDLE_BOUND, APP_IDLE_MAX, APP_IDLE_NO_RETRY, KEEP_ALIVE_MARGIN, LATE_UPLOAD_PAUSE};
+use crate::{PoolKey, Transport};
+
+/// For each key, the idle connections from the oldest to the newest.
+pub(super) struct Pool<IO> {
+    idle: Mutex<HashMap<PoolKey, Vec<Idle<IO>>>>,
+    /// The owned connections that have responded and still send their request.
+    uploading: Mutex<HashMap<PoolKey, watch::Receiver<()>>>,
+}
+
+struct Idle<IO> {
+    /// Boxed, because it is moved often.
+    state: Box<State<IO>>,
+    since: Instant,
+    /// How long it may be idle.
+    limit: Duration,
+}
+
+impl<IO> Default for Pool<IO> {
+    fn default() -> Self {
+        Self { idle: Mutex::default(), uploading: Mutex::default() }
+    }
+}
+
+impl<IO> Pool<IO> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<PoolKey, Vec<Idle<IO>>>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn uploading(&self) -> MutexGuard<'_, HashMap<PoolKey, watch::Receiver<()>>> {
+        self.uploading.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Has the next request of `key` wait for its connection until the result is dropped.
+    pub(super) fn reserve(&self, key: &PoolKey) -> watch::Sender<()> {
+        let (reserved, waiting) = watch::channel(());
+        self.uploading().insert(key.clone(), waiting);
+        reserved
+    }
+
+    /// Waits for the connection of `key` to finish its upload. A new one would have lost the login.
+    pub(super) async fn wait_for_upload(&self, key: &PoolKey) {
+        let waiting = self.uploading().remove(key);
+        if let Some(mut waiting) = waiting {
+            drop(timeout(LATE_UPLOAD_PAUSE, waiting.changed()).await);
+        }
+    }
+
+    /// Closes the idle connections of `key`.
+    pub(super) fn close(&self, key: &PoolKey) {
+        self.lock().remove(key);
+    }
+
+    /// Closes the connections that were idle for too long.
+    pub(super) fn prune(&self) {
+        self.uploading().retain(|_, waiting| waiting.has_changed().is_ok());
+        self.lock().retain(|_, idle| {
+            idle.retain(|one| one.since.elapsed() < one.limit);
+            !idle.is_empty()
+        });
+    }
+}
+
+impl<IO: Transport> Pool<IO> {
+    /// The newest connection of `key` that is fit for a request, which `can_retry` or not.
+    pub(super) fn take(&self, key: &PoolKey, can_retry: bool) -> Option<Box<State<IO>>> {
+        let mut pool = self.lock();
+        let idle = pool.get_mut(key)?;
+        loop {
+            let age = idle.last()?.since.elapsed();
+            // An owned connection is used all the same: a new one would have lost the login.
+            if age >= APP_IDLE_NO_RETRY && !can_retry && key.owner.is_none() {
+                // Closed, because an application that serves one connection at a time waits for that.
+                idle.clear();
+                return None;
+            }
+            let Idle { mut state, limit, .. } = idle.pop()?;
+            // Unsolicited bytes, or the end of the input, rule it out.
+            if age < limit && state.poll_read(&mut Context::from_waker(Waker::noop())).is_pending()
+            {
+                return Some(state);
+            }
+        }
+    }
+
+    /// Keeps a connection whose application `announced` how long it keeps it, or did not.
+    pub(super) fn put(&self, key: PoolKey, mut state: Box<State<IO>>, announced: Option<Duration>) {
+        if !state.is_at_rest() {
+            return;
+        }
+        state.rest();
+        let most = if key.owner.is_some() { APP_IDLE_BOUND } else { APP_IDLE };
+        let safe = announced.map(|time| time - KEEP_ALIVE_MARGIN.min(time / 2));
+        let limit = safe.map_or(most, |safe| safe.min(most));
+        let mut pool = self.lock();
+        if key.owner.is_some() && pool.len() >= APP_BOUND_MAX && !pool.contains_key(&key) {
+            return tracing::warn!(
+                application = %key.address,
+                "closing an NTLM or Negotiate connection: {APP_BOUND_MAX} clients already have one"
+            );
+        }
+        let idle = pool.entry(key).or_default();
+        if idle.len() < APP_IDLE_MAX {
+            idle.push(Idle { state, since: Instant::now(), limit });
+        }
+    }
+}
+
+impl<IO> std::fmt::Debug for Pool<IO> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_map().entries(self.lock().iter().map(|(key, idle)| (key, idle.len()))).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::duplex;
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_is_not_reused_when_its_application_may_be_closing_it() {
+        // Keep-Alive timeout in seconds, milliseconds idle, whether the request can be retried.
+        let cases = [
+            ((None, 900, false), true),
+            ((None, 1_900, false), false),
+            ((None, 1_900, true), true),
+            ((Some(5), 4_500, true), false),
+            ((Some(2), 1_500, true), false),
+            ((Some(1), 400, false), true),
+            ((Some(1), 600, false), false),
+        ];
+        let key = PoolKey { address: ([127, 0, 0, 1], 80).into(), caller: None, owner: None };
+        for (case @ (announced, idle, can_retry), is_reused) in cases {
+            let (pool, (ours, _theirs)) = (Pool::default(), duplex(64));
+            pool.put(key.clone(), Box::new(State::new(ours)), announced.map(Duration::from_secs));
+            advance(Duration::from_millis(idle)).await;
+            assert_eq!(pool.take(&key, can_retry).is_some(), is_reused, "{case:?}");
+            assert!(pool.lock()[&key].is_empty(), "{case:?}: it is used or closed");
+        }
+    }
+}

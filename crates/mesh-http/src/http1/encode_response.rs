@@ -1,0 +1,219 @@
+//! Answers as bytes: how their bodies are framed, their heads, their chunks.
+
+use bytes::{BufMut, BytesMut};
+use http::{Method, StatusCode, Version};
+
+use crate::Body;
+use crate::framing::{is_plain_number, length_of};
+use crate::message::{Fields, name};
+
+/// How an answer's body ends on the wire.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Ending {
+    /// There is none, whatever the head says.
+    None,
+    /// After so many bytes.
+    Length(u64),
+    /// With a last chunk.
+    Chunked,
+    /// With the connection: the client knows no chunks.
+    Close,
+}
+
+/// The request that is answered.
+#[derive(Clone, Debug)]
+pub(super) struct Asked {
+    pub(super) method: Method,
+    pub(super) version: Version,
+}
+
+impl Asked {
+    /// Whether an answer of this status is the last thing that is HTTP (RFC 9110 §7.8, §9.3.6).
+    pub(super) fn is_left_by(&self, status: StatusCode) -> bool {
+        status == StatusCode::SWITCHING_PROTOCOLS
+            || (self.method == Method::CONNECT && status.is_success())
+    }
+
+    /// Of what is no request.
+    pub(super) fn nothing() -> Self {
+        Self { method: Method::GET, version: Version::HTTP_11 }
+    }
+}
+
+/// Decides how the body ends and makes the head say so; nothing that an application said about its
+/// own connection is left in it.
+pub(super) fn frame(
+    asked: &Asked, status: StatusCode, fields: &mut Fields, body: &impl Body,
+) -> Ending {
+    fields.remove(name::TRANSFER_ENCODING);
+    fields.remove(name::CONNECTION);
+    let mut declared = fields.get_all(name::CONTENT_LENGTH);
+    let (first, second) = (declared.next(), declared.next());
+    let plain = first.is_some_and(is_plain_number);
+    let length = first.filter(|_| second.is_none()).and_then(length_of);
+    drop(declared);
+    if length.is_none() {
+        fields.remove(name::CONTENT_LENGTH);
+    }
+    let bodiless = status == StatusCode::NO_CONTENT || status.is_informational();
+    if bodiless || asked.is_left_by(status) {
+        fields.remove(name::CONTENT_LENGTH);
+        return Ending::None;
+    }
+    if asked.method == Method::HEAD || status == StatusCode::NOT_MODIFIED {
+        return Ending::None;
+    }
+    let known = if body.is_end() { Some(0) } else { body.length() };
+    // HTTP/2 allows trailers after a declared length. HTTP/1.1 has them only after chunks.
+    if known.is_none() && asked.version == Version::HTTP_11 && fields.contains(name::TRAILER) {
+        fields.remove(name::CONTENT_LENGTH);
+        fields.set(name::TRANSFER_ENCODING, b"chunked");
+        return Ending::Chunked;
+    }
+    if let Some(known) = length.or(known) {
+        if length.is_none() || !plain {
+            fields.set_number(name::CONTENT_LENGTH, known);
+        }
+        return Ending::Length(known);
+    }
+    if asked.version == Version::HTTP_11 {
+        fields.set(name::TRANSFER_ENCODING, b"chunked");
+        return Ending::Chunked;
+    }
+    Ending::Close
+}
+
+/// Puts a head into `out`; `keep` says whether the connection goes on. After 101 it does, as another.
+pub(super) fn head(
+    out: &mut BytesMut, asked: &Asked, status: StatusCode, fields: &Fields, keep: bool,
+) {
+    status_and_fields(out, status, fields);
+    if status == StatusCode::SWITCHING_PROTOCOLS {
+        out.put_slice(b"connection: upgrade\r\n\r\n");
+        return;
+    }
+    match (keep, asked.version) {
+        (false, _) => out.put_slice(b"connection: close\r\n"),
+        (true, Version::HTTP_10) => out.put_slice(b"connection: keep-alive\r\n"),
+        (true, _) => {}
+    }
+    out.put_slice(b"\r\n");
+}
+
+/// Puts an interim response into `out`.
+pub(super) fn interim(out: &mut BytesMut, status: StatusCode, fields: &Fields) {
+    status_and_fields(out, status, fields);
+    out.put_slice(b"\r\n");
+}
+
+#[inline]
+fn status_and_fields(out: &mut BytesMut, status: StatusCode, fields: &Fields) {
+    let reason = fields.style().and_then(|style| style.reason.as_deref());
+    out.put_slice(b"HTTP/1.1 ");
+    out.put_slice(status.as_str().as_bytes());
+    out.put_u8(b' ');
+    out.put_slice(reason.unwrap_or(status.canonical_reason().unwrap_or_default().as_bytes()));
+    out.put_slice(b"\r\n");
+    put_fields(out, fields);
+}
+
+/// Puts a chunk's size line into `out`; its data and a CRLF follow.
+pub(super) fn chunk_size(out: &mut BytesMut, len: usize) {
+    let mut digits = [0_u8; 16];
+    let (mut at, mut left) = (digits.len(), len);
+    while let Some(digit) = at.checked_sub(1).and_then(|before| {
+        at = before;
+        digits.get_mut(before)
+    }) {
+        *digit = b"0123456789abcdef".get(left & 15).copied().unwrap_or(b'0');
+        left >>= 4;
+        if left == 0 {
+            break;
+        }
+    }
+    out.put_slice(digits.get(at..).unwrap_or_default());
+    out.put_slice(b"\r\n");
+}
+
+/// Puts the last chunk into `out`, with the trailers behind it.
+pub(super) fn last_chunk(out: &mut BytesMut, trailers: Option<&Fields>) {
+    out.put_slice(b"0\r\n");
+    if let Some(trailers) = trailers {
+        put_fields(out, trailers);
+    }
+    out.put_slice(b"\r\n");
+}
+
+/// Puts the lines of `fields` into `out`.
+pub(super) fn put_fields(out: &mut BytesMut, fields: &Fields) {
+    // two bytes more a line than in the block
+    out.reserve(fields.block().len() + 2 * fields.len());
+    let mut put = |name: &[u8], value: &[u8]| {
+        out.put_slice(name);
+        out.put_slice(b": ");
+        out.put_slice(value);
+        out.put_slice(b"\r\n");
+    };
+    match fields.style().filter(|style| !style.names.is_empty()) {
+        None => fields.iter().for_each(|(name, value)| put(name, value)),
+        Some(style) => {
+            let mut spell = style.speller();
+            fields.iter().for_each(|(name, value)| put(spell(name), value));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+    use super::*;
+    use crate::testing::Parts;
+
+    #[test]
+    fn every_answer_ends_in_one_way() {
+        let get = Asked::nothing();
+        let head = Asked { method: Method::HEAD, ..Asked::nothing() };
+        let old = Asked { version: Version::HTTP_10, ..Asked::nothing() };
+        let connect = Asked { method: Method::CONNECT, ..Asked::nothing() };
+        let full = || Parts::full("abc");
+        let empty = || Parts::empty();
+        type Case<'a> = (&'a Asked, u16, &'a [&'a str], Parts, Ending, Option<&'a str>);
+        let cases: Vec<Case<'_>> = vec![
+            (&get, 200, &["3"], full(), Ending::Length(3), Some("3")),
+            (&get, 200, &[], full(), Ending::Length(3), Some("3")),
+            (&get, 200, &["9"], Parts::open(), Ending::Length(9), Some("9")),
+            (&get, 200, &[], Parts::open(), Ending::Chunked, None),
+            (&get, 200, &["1", "2"], Parts::open(), Ending::Chunked, None),
+            (&get, 200, &["x"], Parts::open(), Ending::Chunked, None),
+            (&get, 200, &[], empty(), Ending::Length(0), Some("0")),
+            (&old, 200, &[], Parts::open(), Ending::Close, None),
+            (&old, 200, &["9"], Parts::open(), Ending::Length(9), Some("9")),
+            (&head, 200, &["9"], empty(), Ending::None, Some("9")),
+            (&head, 200, &[], empty(), Ending::None, None),
+            (&get, 304, &["9"], empty(), Ending::None, Some("9")),
+            (&get, 204, &["9"], full(), Ending::None, None),
+            (&connect, 200, &["9"], empty(), Ending::None, None),
+            (&connect, 403, &[], full(), Ending::Length(3), Some("3")),
+        ];
+        for (asked, status, lengths, body, want, shown) in cases {
+            let lines = lengths.iter().map(|length| (name::CONTENT_LENGTH, *length));
+            let coding = std::iter::once((name::TRANSFER_ENCODING, "gzip"));
+            let mut fields: Fields = coding.chain(lines).collect();
+            let status = StatusCode::from_u16(status).unwrap();
+            let got = frame(asked, status, &mut fields, &body);
+            let length = fields.get(name::CONTENT_LENGTH).map(|v| str::from_utf8(v).unwrap());
+            assert_eq!((got, length), (want, shown), "{status} {lengths:?}");
+            let chunked = fields.get(name::TRANSFER_ENCODING).is_some();
+            assert_eq!(chunked, got == Ending::Chunked, "{status} {lengths:?}");
+        }
+    }
+
+    #[test]
+    fn sizes_are_hexadecimal() {
+        for (len, want) in [(1, "1"), (15, "f"), (16, "10"), (4096, "1000"), (0xabcdef, "abcdef")] {
+            let mut out = BytesMut::new();
+            chunk_size(&mut out, len);
+            assert_eq!(out, format!("{want}\r\n"));
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! What the server does with input that still arrives after a response.
+//!
+//! Closing a socket with unread input makes the kernel send a reset, and the client may then lose the
+//! response (RFC 9112 §9.6). Many clients read nothing until they have written their whole request.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::Poll;
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use super::conn::Conn;
+use crate::Transport;
+use crate::limits::{DISCARD_PAUSE, DISCARD_TIME, LINGER, LINGER_BYTES_MAX};
+
+/// How long a closing connection discards what its client still sends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Linger {
+    /// Only what has already arrived.
+    Buffered,
+    /// For a moment: nothing more is expected.
+    Briefly,
+    /// For as long as an upload may go on after its response.
+    Upload,
+}
+
+/// Ends the output.
+pub(super) async fn shut<IO: Transport>(conn: &Conn<IO>) -> bool {
+    let closing = poll_fn(|cx| Pin::new(&mut conn.lock().io).poll_shutdown(cx));
+    timeout(LINGER, closing).await.is_ok_and(|closed| closed.is_ok())
+}
+
+/// Ends the output, and discards input for as long as `linger` says.
+pub(super) async fn close<IO: Transport>(conn: &Conn<IO>, linger: Linger) {
+    // A failure shows in the first read, and an output that was already shut is none.
+    shut(conn).await;
+    let (time, pause, mut left) = match linger {
+        Linger::Buffered => (LINGER, Duration::ZERO, LINGER_BYTES_MAX),
+        Linger::Briefly => (LINGER, LINGER, LINGER_BYTES_MAX),
+        Linger::Upload => (DISCARD_TIME, DISCARD_PAUSE, usize::MAX),
+    };
+    let discarding = async {
+        loop {
+            let read = poll_fn(|cx| {
+                let mut state = conn.lock();
+                state.input.clear();
+                match state.poll_read(cx) {
+                    Poll::Pending if linger == Linger::Buffered => Poll::Ready(Ok(0)),
+                    read => read,
+                }
+            });
+            match timeout(pause, read).await {
+                Ok(Ok(len @ 1..)) if len <= left => left -= len,
+                Ok(_) | Err(_) => return,
+            }
+        }
+    };
+    if timeout(time, discarding).await.is_err() {
+        tracing::trace!("client kept sending after the last response");
+    }
+}
+
+/// Lets a request body that was answered early come to its end: its reader goes on for as long as it
+/// wants, and the rest is discarded within the limits of [`Linger::Upload`].
+pub(super) async fn finish_upload<IO: Transport>(conn: &Conn<IO>) {
+    poll_fn(|cx| conn.lock().poll_reader_done(cx)).await;
+    let next = || timeout(DISCARD_PAUSE, poll_fn(|cx| conn.lock().poll_body(cx)));
+    let discarding = async { while let Ok(Some(Ok(_))) = next().await {} };
+    if timeout(DISCARD_TIME, discarding).await.is_err() {
+        tracing::trace!("client kept uploading long after its response");
+    }
+}

@@ -1,0 +1,461 @@
+//! One connection of a client: request after request, each answered before the next is begun.
+
+use std::future::poll_fn;
+use std::mem;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Buf;
+use http::{Method, StatusCode};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::encode_response;
+use super::encode_response::{Asked, Ending};
+use super::conn::{Conn, State};
+use super::head::{self, Head, Parsing};
+use super::linger::{self, Linger, shut};
+use super::raw::Raw;
+use super::writer::Writer;
+use crate::framing::Framing;
+use crate::limits::{HEAD_BYTES_MIN, PAUSE, PLACES_MAX};
+use crate::{RecvBody, Reject, Service, Transport};
+use crate::message::{Body, Fields, Request, Response, name};
+
+/// How a connection is served.
+#[derive(Clone, Copy, Debug)]
+pub struct Config<'a> {
+    /// How long a connection may rest before a request.
+    pub rest: Duration,
+    /// How long a head may take from its first byte on.
+    pub head: Duration,
+    /// Shared with other connections.
+    pub places: &'a Places,
+}
+
+/// How many connections keep the memory of their last call for the next one. The others make it
+/// anew, so that many connections with a call now and then do not hold much.
+#[derive(Debug, Default)]
+pub struct Places(AtomicUsize);
+
+impl Places {
+    /// None is kept yet.
+    pub const fn new() -> Self {
+        Self(AtomicUsize::new(0))
+    }
+
+    /// One more, until dropped; none if there are enough.
+    pub(crate) fn keep(&self) -> Option<Kept<'_>> {
+        let kept = Kept(self);
+        (self.0.fetch_add(1, Ordering::Relaxed) < PLACES_MAX).then_some(kept)
+    }
+
+    /// How many are.
+    #[cfg(test)]
+    pub(crate) fn kept(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// The memory of one call, kept for another.
+pub(crate) struct Kept<'a>(&'a Places);
+
+impl Drop for Kept<'_> {
+    fn drop(&mut self) {
+        self.0.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// How a connection ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Served {
+    /// Between two requests, or after the last.
+    Done,
+    /// The client left while it was answered.
+    Gone,
+    /// What it sent is no request; it was told so.
+    Refused,
+    /// An answer could not be ended; the connection was reset.
+    Aborted,
+}
+
+/// What became of a connection.
+#[derive(Debug)]
+pub enum Outcome<IO, B> {
+    /// It ended.
+    Ended(Served),
+    /// The client was answered 101, or 200 to CONNECT, with this body: what it sends from now on is
+    /// no HTTP.
+    Switched(Raw<IO>, B),
+}
+
+/// What comes next on a connection.
+enum Next {
+    Request(Head),
+    Refuse(Reject),
+    Close,
+}
+
+/// Serves `io` until the client leaves, `closing` is cancelled and what is under way is done, or the
+/// service answers 101, or CONNECT with success.
+pub fn serve<IO: Transport, S: Service>(
+    io: IO, service: &S, config: &Config<'_>, closing: &CancellationToken,
+) -> impl Future<Output = Outcome<IO, S::Body>> {
+    // made before it is awaited, for an `async fn` holds its arguments twice
+    let conn = Conn::new(io);
+    async move {
+        let serving = Serving(&conn);
+        let last = serve_requests(&conn, service, config, closing).await;
+        drop(serving);
+        match last {
+            Last::Ended(served) => Outcome::Ended(served),
+            // what asks for another protocol has no body that somebody could still be reading
+            Last::Switched(body) => match conn.into_raw() {
+                Some(raw) => Outcome::Switched(raw, body),
+                None => Outcome::Ended(Served::Aborted),
+            },
+        }
+    }
+}
+
+/// The last exchange of a connection.
+enum Last<B> {
+    Ended(Served),
+    Switched(B),
+}
+
+async fn serve_requests<IO: Transport, S: Service>(
+    conn: &Arc<Conn<IO>>, service: &S, config: &Config<'_>, closing: &CancellationToken,
+) -> Last<S::Body> {
+    loop {
+        let head = match next(conn, service, config, closing).await {
+            Next::Request(head) => head,
+            // boxed here and below, as what is over once the connection rests
+            last => return Last::Ended(Box::pin(end(conn, service, last)).await),
+        };
+        match Box::pin(exchanges(conn, service, head, config, closing)).await {
+            Ok(After::Next) => conn.lock().rest(),
+            Ok(After::End(last)) => return Last::Ended(Box::pin(end(conn, service, last)).await),
+            Ok(After::Switched(body)) => return Last::Switched(body),
+            Ok(After::Close(linger)) => {
+                // A drain waits for nothing but an upload.
+                let is_hurried = linger == Linger::Briefly && closing.is_cancelled();
+                let linger = if is_hurried { Linger::Buffered } else { linger };
+                Box::pin(linger::close(conn, linger)).await;
+                return Last::Ended(Served::Done);
+            }
+            Err(served) => {
+                if served == Served::Aborted {
+                    conn.lock().io.abort();
+                }
+                return Last::Ended(served);
+            }
+        }
+    }
+}
+
+/// Requests that follow each other closely, from `head` on: they share their memory and one timer.
+async fn exchanges<IO: Transport, S: Service>(
+    conn: &Arc<Conn<IO>>, service: &S, mut head: Head, config: &Config<'_>,
+    closing: &CancellationToken,
+) -> Result<After<S::Body>, Served> {
+    let look = PAUSE.min(config.rest) / 2;
+    let (mut timer, mut closed) = (pin!(sleep(look)), pin!(closing.cancelled()));
+    let mut kept = None;
+    loop {
+        let after = exchange(conn, service, head, closing).await?;
+        kept = kept.or_else(|| config.places.keep());
+        if kept.is_none() || !matches!(after, After::Next) {
+            return Ok(after);
+        }
+        let mut is_fresh = true;
+        let soon = poll_fn(|cx| {
+            if let Poll::Ready(next) = poll_whole(&mut conn.lock(), service, cx) {
+                return Poll::Ready(next);
+            }
+            // the first look may come right after this exchange, the second finds a pause
+            while timer.as_mut().poll(cx).is_ready() {
+                if !mem::take(&mut is_fresh) {
+                    return Poll::Ready(None);
+                }
+                timer.as_mut().reset(Instant::now() + look);
+            }
+            closed.as_mut().poll(cx).map(|()| None)
+        });
+        match soon.await {
+            Some(Next::Request(next)) => head = next,
+            Some(last) => return Ok(After::End(last)),
+            None => return Ok(After::Next),
+        }
+    }
+}
+
+/// What comes next, if it comes in one piece; `None` leaves it to [`next`].
+fn poll_whole<IO: Transport>(
+    state: &mut State<IO>, service: &impl Service, cx: &mut Context<'_>,
+) -> Poll<Option<Next>> {
+    if state.input.is_empty() && !matches!(ready!(state.poll_read(cx)), Ok(1..)) {
+        return Poll::Ready(Some(Next::Close));
+    }
+    Poll::Ready(if state.input.starts_with(b"\r") {
+        None
+    } else {
+        take_head(state, service, &mut 0)
+    })
+}
+
+/// Ends a connection on which no request comes next.
+async fn end<IO: Transport, S: Service>(conn: &Conn<IO>, service: &S, last: Next) -> Served {
+    let Next::Refuse(reject) = last else {
+        shut(conn).await;
+        return Served::Done;
+    };
+    let told = respond(conn, &Asked::nothing(), service.refuse(&reject), false).await;
+    linger::close(conn, Linger::Briefly).await;
+    if told.is_ok() { Served::Refused } else { Served::Gone }
+}
+
+/// A connection as long as it is served: whoever still reads a body from it then, in whatever
+/// task, does not keep it open.
+struct Serving<'a, IO: Transport>(&'a Conn<IO>);
+
+impl<IO: Transport> Drop for Serving<'_, IO> {
+    fn drop(&mut self) {
+        self.0.lock().finish();
+    }
+}
+
+/// What follows an exchange.
+enum After<B> {
+    /// The next request.
+    Next,
+    /// Nothing.
+    Close(Linger),
+    /// The client sends nothing more, or what is no request.
+    End(Next),
+    /// Another protocol, under an answer with this body.
+    Switched(B),
+}
+
+/// One request and its answer.
+async fn exchange<IO: Transport, S: Service>(
+    conn: &Arc<Conn<IO>>, service: &S, head: Head, closing: &CancellationToken,
+) -> Result<After<S::Body>, Served> {
+    let asked = Asked { method: head.method.clone(), version: head.version };
+    let turn = conn.lock().begin(&head, || Parsing {
+        max_bytes: service.max_header_bytes(),
+        preserve_case: head.fields.style().is_some(),
+    });
+    let body = match head.framing {
+        Framing::None => RecvBody::empty(),
+        Framing::Length(length) => RecvBody::new(Arc::<Conn<IO>>::clone(conn), turn, Some(length)),
+        Framing::Chunked => RecvBody::new(Arc::<Conn<IO>>::clone(conn), turn, None),
+    };
+    // RFC 9112 §9.6: nothing follows it, not even the empty line that some put behind a body
+    let is_last = !head.keep_alive && body.is_end() && head.method != Method::CONNECT;
+    let Head { method, target, version, fields, keep_alive, .. } = head;
+    let request = Request { method, target, version, fields, upgrade: None, body };
+    let answer = {
+        // pinned first: `select!` would copy all of its state
+        let call = pin!(service.call_with(request, &**conn));
+        tokio::select! {
+            biased;
+            answer = call => answer,
+            () = poll_fn(|cx| poll_waiting(conn, cx)) => return Err(Served::Gone),
+        }
+    };
+    if asked.is_left_by(answer.status) {
+        return switch(conn, &asked, answer).await.map(After::Switched);
+    }
+    let malformed = conn.lock().malformed();
+    // whatever was made of it: the request itself was none
+    let answer = malformed.map_or(answer, |why| service.refuse_called(&Reject::bad(why)));
+    let mut says = answer.fields.get_all(name::CONNECTION);
+    let closes = says.any(|value| value.eq_ignore_ascii_case(b"close"));
+    drop(says);
+    // The rest of the body will stay unread if nobody holds it. A client that still waits for
+    // `100 Continue` may or may not send it, unless it has to for a login that needs this connection.
+    let (unread, is_in_doubt) = {
+        let state = conn.lock();
+        let is_unwanted = malformed.is_some() || Arc::strong_count(conn) == 1;
+        let is_in_doubt = state.awaits_continue() && !continues_login(&answer.fields);
+        (!state.is_read() && is_unwanted, !state.is_read() && is_in_doubt)
+    };
+    // what follows a CONNECT that was refused may be meant for its other end
+    let keep = keep_alive && !closes && !unread && !is_in_doubt && asked.method != Method::CONNECT;
+    let keep = keep && !closing.is_cancelled();
+    let kept = respond(conn, &asked, answer, keep).await?;
+    let (is_read, has_input) = {
+        let mut state = conn.lock();
+        ((unread || state.is_read()).then(|| state.finish()), !state.input.is_empty())
+    };
+    Ok(match (is_read, kept) {
+        (None, _) => Box::pin(after_early_response(conn, kept, closing)).await,
+        (Some(true), true) => After::Next,
+        (Some(true), false) if is_last && !has_input => After::End(Next::Close),
+        (Some(true), false) => After::Close(Linger::Briefly),
+        (Some(false), _) if malformed.is_some() => After::Close(Linger::Briefly),
+        (Some(false), _) => After::Close(Linger::Upload),
+    })
+}
+
+/// Whether a response with `fields` is a step of an NTLM or Negotiate handshake (RFC 4559 §4).
+fn continues_login(fields: &Fields) -> bool {
+    let has_token = |challenge: &[u8], scheme: &[u8]| {
+        challenge.get(..scheme.len()).is_some_and(|start| start.eq_ignore_ascii_case(scheme))
+    };
+    fields
+        .get_all("www-authenticate")
+        .any(|one| has_token(one, b"ntlm ") || has_token(one, b"negotiate "))
+}
+
+/// While the response is awaited: writes interim responses, and is ready once the client is gone.
+fn poll_waiting<IO: Transport>(conn: &Conn<IO>, cx: &mut Context<'_>) -> Poll<()> {
+    let mut state = conn.lock();
+    if !state.output.is_empty() && matches!(state.poll_flush(cx), Poll::Ready(Err(_))) {
+        return Poll::Ready(());
+    }
+    state.poll_gone(cx)
+}
+
+/// Ends an exchange whose response was complete while its request was still being forwarded.
+async fn after_early_response<IO: Transport, B>(
+    conn: &Conn<IO>, kept: bool, closing: &CancellationToken,
+) -> After<B> {
+    if !kept {
+        // The client may be waiting for the end of the response.
+        shut(conn).await;
+    }
+    let is_draining = closing.run_until_cancelled(linger::finish_upload(conn)).await.is_none();
+    match conn.lock().finish() {
+        true if kept => After::Next,
+        false if is_draining => After::Close(Linger::Upload),
+        true | false => After::Close(Linger::Briefly),
+    }
+}
+
+/// Writes the head of an answer that leaves HTTP; its body.
+async fn switch<IO: Transport, B: Body>(
+    conn: &Conn<IO>, asked: &Asked, answer: Response<B>,
+) -> Result<B, Served> {
+    let Response { status, mut fields, body } = answer;
+    encode_response::frame(asked, status, &mut fields, &body);
+    {
+        let mut state = conn.lock();
+        state.answers();
+        encode_response::head(state.output.buffer(), asked, status, &fields, true);
+    }
+    let flushed = poll_fn(|cx| conn.lock().poll_flush(cx)).await;
+    flushed.map(|()| body).map_err(|_| Served::Gone)
+}
+
+/// Waits for the head of the next request.
+async fn next<IO: Transport>(
+    conn: &Conn<IO>, service: &impl Service, config: &Config<'_>, closing: &CancellationToken,
+) -> Next {
+    let mut blank = false;
+    while is_resting(conn, &mut blank) {
+        let first = timeout(config.rest, poll_fn(|cx| conn.lock().poll_read(cx)));
+        let first = tokio::select! {
+            biased;
+            first = first => first,
+            () = closing.cancelled() => return Next::Close,
+        };
+        match first {
+            Ok(Ok(1..)) => {}
+            Ok(Ok(0) | Err(_)) | Err(_) => return Next::Close,
+        }
+    }
+    let mut looked = 0;
+    let whole = poll_fn(|cx| {
+        let mut state = conn.lock();
+        loop {
+            if let Some(next) = take_head(&mut state, service, &mut looked) {
+                return Poll::Ready(next);
+            }
+            match ready!(state.poll_read(cx)) {
+                Ok(1..) => {}
+                Ok(0) | Err(_) => return Poll::Ready(Next::Close),
+            }
+        }
+    });
+    let slow = Reject { status: StatusCode::REQUEST_TIMEOUT, why: "head took too long" };
+    timeout(config.head, whole).await.unwrap_or(Next::Refuse(slow))
+}
+
+/// Whether nothing of a request came yet. One empty line before it is of a client that ends bodies
+/// with it (RFC 9112 §2.2).
+fn is_resting<IO: Transport>(conn: &Conn<IO>, blank: &mut bool) -> bool {
+    let mut state = conn.lock();
+    if !*blank && state.input.starts_with(b"\r\n") {
+        state.input.advance(2);
+        *blank = true;
+    }
+    state.input.is_empty()
+}
+
+/// Takes the head off the input, if all of it is there.
+fn take_head<IO>(
+    state: &mut State<IO>, service: &impl Service, looked: &mut usize,
+) -> Option<Next> {
+    let fits = |len: usize| len <= HEAD_BYTES_MIN || len <= service.max_header_bytes();
+    match head::end(&state.input, *looked) {
+        Err(reject) => Some(Next::Refuse(reject)),
+        Ok(Some(end)) if fits(end) => {
+            let head = head::parse(&state.input[..end], service.preserves_header_case());
+            state.input.advance(end);
+            Some(head.map_or_else(Next::Refuse, Next::Request))
+        }
+        Ok(None) if fits(state.input.len() + 1) => {
+            *looked = state.input.len().saturating_sub(3);
+            None
+        }
+        Ok(Some(_) | None) => Some(Next::Refuse(Reject::HEAD_TOO_LARGE)),
+    }
+}
+
+/// Writes an answer to its end; whether the connection can go on.
+async fn respond<IO: Transport, B>(
+    conn: &Conn<IO>, asked: &Asked, answer: Response<B>, keep: bool,
+) -> Result<bool, Served>
+where
+    B: Body,
+{
+    let Response { status, mut fields, mut body } = answer;
+    let ending = encode_response::frame(asked, status, &mut fields, &body);
+    let keep = keep && ending != Ending::Close;
+    {
+        let mut state = conn.lock();
+        state.answers();
+        encode_response::head(state.output.buffer(), asked, status, &fields, keep);
+    }
+    let mut writer = Writer::new(ending, false);
+    poll_fn(|cx| {
+        loop {
+            // the lock is not held here: the body may be read from this very connection
+            let mut waits = false;
+            while !writer.ended && !conn.lock().output.is_full() {
+                let Poll::Ready(part) = body.poll_part(cx) else {
+                    waits = true;
+                    break;
+                };
+                if let Err(why) = writer.put(&mut conn.lock().output, part) {
+                    tracing::debug!(%why, "answer could not be sent to its end");
+                    return Poll::Ready(Err(Served::Aborted));
+                }
+            }
+            let flushed = ready!(conn.lock().poll_flush(cx));
+            match flushed {
+                Err(_) => return Poll::Ready(Err(Served::Gone)),
+                Ok(()) if writer.ended => return Poll::Ready(Ok(keep)),
+                // an answer may be silent for long
+                Ok(()) if waits => return conn.lock().poll_gone(cx).map(|()| Err(Served::Gone)),
+                Ok(()) => {}
+            }
+        }
+    })
+    .await
+}

@@ -1,0 +1,78 @@
+//! [`Writer`]: bodies as bytes.
+
+use super::encode_response::{Ending, chunk_size, last_chunk};
+use super::conn::Output;
+use crate::trailers;
+use crate::message::Part;
+
+/// Puts a body into the form its head promised.
+pub(super) struct Writer {
+    ending: Ending,
+    /// Whether the body is a request's, which may have fewer trailers.
+    is_request: bool,
+    /// Nothing more is to be put.
+    pub(super) ended: bool,
+}
+
+impl Writer {
+    pub(super) fn new(ending: Ending, is_request: bool) -> Self {
+        Self { ending, is_request, ended: matches!(ending, Ending::None | Ending::Length(0)) }
+    }
+
+    /// Puts the next part of the body, or its end, into `output`.
+    ///
+    /// # Errors
+    /// Why the message cannot be ended as its head promised.
+    pub(super) fn put<E: std::fmt::Display>(
+        &mut self, output: &mut Output, part: Option<Result<Part, E>>,
+    ) -> Result<(), String> {
+        let part = match part {
+            Some(Ok(part)) => part,
+            Some(Err(why)) => return Err(why.to_string()),
+            None => {
+                self.ended = true;
+                return match self.ending {
+                    Ending::Length(1..) => Err("body is shorter than its length".to_owned()),
+                    Ending::Chunked => {
+                        last_chunk(output.buffer(), None);
+                        Ok(())
+                    }
+                    Ending::Length(_) | Ending::None | Ending::Close => Ok(()),
+                };
+            }
+        };
+        let data = match part {
+            Part::Data(data) => data,
+            Part::Trailers(trailers) => {
+                if self.ending == Ending::Chunked {
+                    let trailers = match self.is_request {
+                        true => trailers::of_request(trailers),
+                        false => trailers::forwarded(trailers),
+                    };
+                    last_chunk(output.buffer(), trailers.as_ref());
+                    self.ended = true;
+                }
+                return Ok(());
+            }
+        };
+        if data.is_empty() {
+            return Ok(());
+        }
+        match &mut self.ending {
+            Ending::Length(left) => {
+                let len = data.len() as u64;
+                *left = left.checked_sub(len).ok_or("body is longer than its length")?;
+                self.ended = *left == 0;
+                output.data(data);
+            }
+            Ending::Chunked => {
+                chunk_size(output.buffer(), data.len());
+                output.data(data);
+                output.buffer().extend_from_slice(b"\r\n");
+            }
+            Ending::Close => output.data(data),
+            Ending::None => {}
+        }
+        Ok(())
+    }
+}

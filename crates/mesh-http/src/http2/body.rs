@@ -1,0 +1,199 @@
+//! Bodies on their way: [`Receiver`] gives what comes on a stream, [`Upload`] sends one.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use http::StatusCode;
+
+use super::conn::Conn;
+use super::stream::Gone;
+use crate::body::{BodyError, Source};
+use crate::{Interim, trailers};
+use crate::message::{Body, Fields, Part};
+
+/// What comes on a stream. Dropped, the rest of it is thrown away.
+pub(super) struct Receiver {
+    conn: Arc<Conn>,
+    stream: u32,
+    /// All of it was given; the stream may be no more.
+    ended: AtomicBool,
+    /// Set if the client expects `100 Continue`: whether it is owed before the body is waited for.
+    continues: Option<Arc<AtomicBool>>,
+}
+
+/// Sends the interim responses of a stream.
+pub(super) struct Informer<'a> {
+    pub(super) conn: &'a Conn,
+    pub(super) stream: u32,
+    /// Shared with the stream's [`Receiver`].
+    pub(super) continues: Option<Arc<AtomicBool>>,
+}
+
+impl Interim for Informer<'_> {
+    fn send(&self, status: StatusCode, fields: Fields) {
+        self.conn.with(|state| state.inform(self.stream, status, &fields));
+    }
+
+    fn defer_continue(&self) {
+        self.continues.iter().for_each(|owed| owed.store(false, Ordering::Relaxed));
+    }
+}
+
+impl Receiver {
+    pub(super) fn new(conn: Arc<Conn>, stream: u32, continues: Option<Arc<AtomicBool>>) -> Self {
+        Self { conn, stream, ended: AtomicBool::new(false), continues }
+    }
+}
+
+impl Source for Receiver {
+    fn poll_part(&self, _turn: u64, cx: &mut Context<'_>) -> Poll<Option<Result<Part, BodyError>>> {
+        if self.ended.load(Ordering::Relaxed) {
+            return Poll::Ready(None);
+        }
+        let part = ready!(self.conn.with(|state| {
+            let part = state.poll_body(self.stream, cx);
+            let owed = self.continues.as_ref();
+            if owed.is_some_and(|owed| owed.swap(false, Ordering::Relaxed)) && part.is_pending() {
+                state.inform(self.stream, StatusCode::CONTINUE, &Fields::new());
+            }
+            part
+        }));
+        if !matches!(&part, Some(Ok(Part::Data(_)))) {
+            self.ended.store(true, Ordering::Relaxed);
+        }
+        Poll::Ready(part)
+    }
+
+    fn malformed(&self, _turn: u64) -> Option<&'static str> {
+        self.conn.lock().malformed(self.stream)
+    }
+}
+
+impl Drop for Receiver {
+    fn drop(&mut self) {
+        if !self.ended.load(Ordering::Relaxed) {
+            self.conn.with(|state| state.unwanted(self.stream));
+        }
+    }
+}
+
+/// A body that is sent on a stream.
+pub(super) struct Upload<B> {
+    body: B,
+    /// Bytes still to come, if a length was declared.
+    left: Option<u64>,
+    /// What the body gave and no window took yet.
+    data: Bytes,
+    state: Sending,
+    /// Whether any of the body was asked for.
+    pub(super) begun: bool,
+    /// Whether the body is a request's, which may have fewer trailers.
+    is_request: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Sending {
+    /// More of the body is to come.
+    Open,
+    /// What there is is the last of it.
+    Last,
+    Done,
+}
+
+/// Why a body was not sent to its end.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Broken {
+    /// Its stream is gone.
+    Gone(Gone),
+    /// It broke off, or is not what was declared.
+    Body(String),
+}
+
+impl<B> Upload<B>
+where
+    B: Body,
+{
+    /// `ended` says that the head was the end already.
+    pub(super) fn new(body: B, left: Option<u64>, ended: bool, is_request: bool) -> Self {
+        let state = if ended { Sending::Done } else { Sending::Open };
+        Self { body, left, data: Bytes::new(), state, begun: false, is_request }
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.state == Sending::Done
+    }
+
+    /// Sends what can be sent; ready once all of it was.
+    pub(super) fn poll(
+        &mut self, conn: &Conn, stream: u32, cx: &mut Context<'_>,
+    ) -> Poll<Result<(), Broken>> {
+        while self.state != Sending::Done {
+            let last = self.state == Sending::Last;
+            if last || !self.data.is_empty() {
+                let sent = conn.with(|state| state.poll_send(stream, &mut self.data, last, cx));
+                ready!(sent).map_err(Broken::Gone)?;
+                if last {
+                    self.state = Sending::Done;
+                }
+                continue;
+            }
+            self.begun = true;
+            // no lock is held here: the body may be read from this very connection
+            match self.body.poll_part(cx) {
+                Poll::Ready(part) => {
+                    let trailers = self.take(part.transpose()).map_err(Broken::Body)?;
+                    if let Some(fields) = trailers {
+                        let put = conn.with(|state| state.trailers(stream, &fields));
+                        put.map_err(Broken::Gone)?;
+                        self.state = Sending::Done;
+                    }
+                }
+                Poll::Pending => {
+                    let alive = conn.lock().watch(stream, cx);
+                    return match alive {
+                        Ok(()) => Poll::Pending,
+                        Err(gone) => Poll::Ready(Err(Broken::Gone(gone))),
+                    };
+                }
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Takes a part of the body, or its end; trailers come back.
+    fn take(&mut self, part: Result<Option<Part>, B::Error>) -> Result<Option<Fields>, String> {
+        const SHORT: &str = "body is shorter than its length";
+        let Some(part) = part.map_err(|error| error.to_string())? else {
+            self.state = Sending::Last;
+            return if self.left > Some(0) { Err(SHORT.to_owned()) } else { Ok(None) };
+        };
+        let data = match part {
+            Part::Data(data) => data,
+            Part::Trailers(trailers) => {
+                if self.left > Some(0) {
+                    return Err(SHORT.to_owned());
+                }
+                let trailers = match self.is_request {
+                    true => trailers::of_request(trailers),
+                    false => trailers::forwarded(trailers),
+                };
+                if trailers.is_none() {
+                    self.state = Sending::Last;
+                }
+                return Ok(trailers);
+            }
+        };
+        if let Some(left) = &mut self.left {
+            let rest = left.checked_sub(data.len() as u64);
+            *left = rest.ok_or("body is longer than its length")?;
+        }
+        self.data = data;
+        if self.body.is_end() {
+            self.state = Sending::Last;
+            return if self.left > Some(0) { Err(SHORT.to_owned()) } else { Ok(None) };
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,346 @@
+//! [`Client`]: calls to applications, many at once on a connection.
+
+mod request;
+
+use std::future::{Future, poll_fn};
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bytes::{Bytes, BytesMut};
+use hashbrown::HashMap;
+use http::Method;
+use tokio::net::TcpStream;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
+
+use request::{Call, Outcome};
+use super::timeouts::Timing;
+use super::conn::{Accepts, Conn, Role};
+use super::driver::Pump;
+use crate::http1::{SendError, connect};
+use crate::limits::{APP_CONNECTIONS_ALL_MAX, APP_CONNECTIONS_MAX, APP_GREETING, APP_HEAD, APP_REST, APP_STREAM_WAIT, APP_TRIES_MAX};
+use crate::{PoolKey, RecvBody, Transport, Upstream};
+use crate::message::{Body, Fields, Request, Response, Target};
+
+/// Runs the connections: whoever gives it owns them, and awaits them.
+type Spawn = Box<dyn Fn(Pin<Box<dyn Future<Output = ()> + Send>>) + Send + Sync>;
+
+/// A connection that is being made.
+pub type Connecting<'a, IO> = Pin<Box<dyn Future<Output = Result<IO, SendError>> + Send + 'a>>;
+
+/// Makes a connection.
+type Connect<'a, IO> = dyn Fn() -> Connecting<'a, IO> + Sync + 'a;
+
+/// The connections to applications on this host: one for each, more once it takes no more
+/// streams. Dropped, they end as soon as nothing is under way on them.
+pub struct Client {
+    apps: Arc<Mutex<HashMap<PoolKey, Arc<App>>>>,
+    spawn: Spawn,
+    /// Whether requests say that they come by TLS.
+    is_secure: bool,
+}
+
+/// The connections of one [`PoolKey`].
+struct App {
+    key: PoolKey,
+    conns: Mutex<Vec<Arc<Conn>>>,
+    /// Whoever holds it may connect: those who come meanwhile share what it makes. Who gave up leaves
+    /// it to the next one, so that an application that hangs is not connected to again and again.
+    connecting: tokio::sync::Mutex<Option<Greeting>>,
+    /// A stream became free, or a connection.
+    freed: Arc<Notify>,
+    /// Counts connections that could not be made.
+    failed: AtomicU64,
+}
+
+/// A connection whose application has not greeted yet.
+struct Greeting {
+    conn: Arc<Conn>,
+    /// How long that is waited for, whoever waits.
+    until: Instant,
+}
+
+impl Client {
+    /// `spawn` runs what is given to it to its end.
+    pub fn new(
+        spawn: impl Fn(Pin<Box<dyn Future<Output = ()> + Send>>) + Send + Sync + 'static,
+    ) -> Self {
+        Self { apps: Arc::default(), spawn: Box::new(spawn), is_secure: false }
+    }
+
+    /// The same, whose connections are all by TLS.
+    #[must_use]
+    pub fn over_tls(mut self) -> Self {
+        self.is_secure = true;
+        self
+    }
+
+    /// Sends `request` to the application on `address`. One that the application surely has not
+    /// looked at is sent again, as long as none of its body was.
+    ///
+    /// # Errors
+    /// [`SendError`]; [`SendError::Connect`] if the application saw nothing of the request.
+    pub async fn send<B>(
+        &self, address: SocketAddr, request: Request<B>,
+    ) -> Result<Response<RecvBody>, SendError>
+    where
+        B: Body + Send + 'static,
+    {
+        let connect = move || Box::pin(connect(address)) as Connecting<'_, TcpStream>;
+        self.send_by(address, request, &connect).await
+    }
+
+    /// [`Client::send`] over connections that `connect` makes where none to `address` has room.
+    ///
+    /// # Errors
+    /// As [`Client::send`].
+    pub async fn send_by<B, IO>(
+        &self, address: SocketAddr, request: Request<B>, connect: &Connect<'_, IO>,
+    ) -> Result<Response<RecvBody>, SendError>
+    where
+        B: Body + Send + 'static,
+        IO: Transport,
+    {
+        self.send_to(Upstream::at(address), request, connect).await
+    }
+
+    /// [`Client::send_by`], as `upstream` says.
+    pub(crate) async fn send_to<B, IO>(
+        &self, upstream: Upstream<'_>, request: Request<B>, connect: &Connect<'_, IO>,
+    ) -> Result<Response<RecvBody>, SendError>
+    where
+        B: Body + Send + 'static,
+        IO: Transport,
+    {
+        let address = upstream.key.address;
+        let mut call = Call::new(request, self.is_secure);
+        let mut until = None;
+        for _ in 0..APP_TRIES_MAX {
+            let at_once = self.app(&upstream.key).open(&mut call);
+            let stream = match at_once {
+                Some(stream) => stream,
+                None => {
+                    let until = *until.get_or_insert_with(|| Instant::now() + APP_STREAM_WAIT);
+                    // boxed, for most calls find room
+                    let opening =
+                        Box::pin(timeout_at(until, self.open(&upstream, &mut call, connect)));
+                    opening.await.map_err(|_| unseen(address, "it takes no more streams"))??
+                }
+            };
+            if upstream.single_use {
+                self.close(&upstream.key);
+            }
+            match call.answer(stream, upstream.interim).await {
+                Outcome::Answered(response) => return Ok(response),
+                Outcome::Unseen(again) => call = *again,
+                Outcome::Failed(why) => return Err(why),
+                Outcome::Lost => return Err(unseen(address, "it refused the request")),
+            }
+        }
+        Err(unseen(address, "it refused the request again and again"))
+    }
+
+    /// Closes the connections of `key` once their open streams have finished.
+    pub(crate) fn close(&self, key: &PoolKey) {
+        let app = self.apps.lock().unwrap_or_else(PoisonError::into_inner).get(key).cloned();
+        app.iter().for_each(|app| app.close());
+    }
+
+    /// Forgets the keys of requests that were cancelled before they had a connection.
+    pub(crate) fn prune(&self) {
+        let mut apps = self.apps.lock().unwrap_or_else(PoisonError::into_inner);
+        apps.retain(|_, app| Arc::strong_count(app) > 1 || !app.lock().is_empty());
+    }
+
+    /// Opens a stream, on a new connection if need be.
+    async fn open<B, IO>(
+        &self, upstream: &Upstream<'_>, call: &mut Call<B>, connect: &Connect<'_, IO>,
+    ) -> Result<(Arc<Conn>, u32), SendError>
+    where
+        B: Body + Send + 'static,
+        IO: Transport,
+    {
+        let (app, address) = (self.app(&upstream.key), upstream.key.address);
+        let accepts = Accepts { header_bytes: upstream.max_header_bytes, ..Accepts::default() };
+        loop {
+            let freed = app.freed.notified();
+            let mut freed = std::pin::pin!(freed);
+            freed.as_mut().enable();
+            if let Some(stream) = app.open(call) {
+                return Ok(stream);
+            }
+            let failed = app.failed.load(Ordering::Relaxed);
+            let mut begun = app.connecting.lock().await;
+            // somebody may have connected meanwhile
+            if let Some(stream) = app.open(call) {
+                return Ok(stream);
+            }
+            if app.failed.load(Ordering::Relaxed) != failed {
+                // each of those who wait would find out by itself, one after another
+                return Err(unseen(address, "no connection to it could be made just now"));
+            }
+            // one that ended while nobody waited says nothing of the next one
+            begun.take_if(|begun| !app.runs(&begun.conn));
+            if begun.is_some() || app.has_room() {
+                let made = self.greet(&mut begun, accepts, &app, connect).await;
+                if made.is_err() {
+                    app.failed.fetch_add(1, Ordering::Relaxed);
+                    forget_if_unused(&self.apps, &app);
+                }
+                made?;
+            } else {
+                drop(begun);
+                freed.await;
+            }
+        }
+    }
+
+    fn app(&self, key: &PoolKey) -> Arc<App> {
+        let mut apps = self.apps.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(app) = apps.get(key) {
+            return Arc::clone(app);
+        }
+        Arc::clone(apps.entry(key.clone()).or_insert(Arc::new(App::new(key.clone()))))
+    }
+
+    /// Waits for the application to say how many streams it takes: on the connection that was `begun`,
+    /// or on a new one.
+    async fn greet<IO: Transport>(
+        &self, begun: &mut Option<Greeting>, accepts: Accepts, app: &Arc<App>,
+        connect: &Connect<'_, IO>,
+    ) -> Result<(), SendError> {
+        let (conn, until) = match begun {
+            Some(Greeting { conn, until }) => (Arc::clone(conn), *until),
+            None => {
+                let conn = self.run(connect().await?, accepts, app);
+                let until = Instant::now() + APP_GREETING;
+                *begun = Some(Greeting { conn: Arc::clone(&conn), until });
+                (conn, until)
+            }
+        };
+        let greeted = async {
+            loop {
+                let mut freed = std::pin::pin!(app.freed.notified());
+                freed.as_mut().enable();
+                let (greeted, over) = {
+                    let state = conn.lock();
+                    (state.is_greeted(), state.over().is_some())
+                };
+                if greeted || over {
+                    return greeted;
+                }
+                freed.await;
+            }
+        };
+        let greeted = timeout_at(until, greeted).await.unwrap_or(false);
+        *begun = None;
+        if greeted {
+            return Ok(());
+        }
+        conn.with(super::conn::State::go);
+        Err(unseen(app.key.address, "it does not greet as HTTP/2"))
+    }
+
+    /// Has a connection run until nothing is left of it.
+    fn run(&self, stream: impl Transport, accepts: Accepts, app: &Arc<App>) -> Arc<Conn> {
+        let timing = Timing { rest: APP_REST, head: APP_HEAD };
+        let mut pump = Pump::new(stream, Role::Client, timing, accepts);
+        let conn = Arc::clone(&pump.conn);
+        conn.lock().freed = Some(Arc::clone(&app.freed));
+        app.lock().push(Arc::clone(&conn));
+        let (apps, app, running) = (Arc::clone(&self.apps), Arc::clone(app), Arc::clone(&conn));
+        (self.spawn)(Box::pin(async move {
+            let ended = poll_fn(|cx| pump.poll(cx, |_| {})).await;
+            tracing::trace!(?ended, "connection to an application ended");
+            app.lock().retain(|other| !Arc::ptr_eq(other, &running));
+            app.freed.notify_waiters();
+            forget_if_unused(&apps, &app);
+        }));
+        conn
+    }
+}
+
+/// Removes `app` from `apps` if it has no connection, and only the caller and the map hold it.
+fn forget_if_unused(apps: &Mutex<HashMap<PoolKey, Arc<App>>>, app: &Arc<App>) {
+    let mut apps = apps.lock().unwrap_or_else(PoisonError::into_inner);
+    let is_unused = |known: &Arc<App>| known.lock().is_empty() && Arc::strong_count(known) <= 2;
+    if apps.get(&app.key).is_some_and(is_unused) {
+        apps.remove(&app.key);
+    }
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        let apps = self.apps.lock().unwrap_or_else(PoisonError::into_inner);
+        apps.values().for_each(|app| app.close());
+    }
+}
+
+impl std::fmt::Debug for Client {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let apps = self.apps.lock().unwrap_or_else(PoisonError::into_inner);
+        f.debug_struct("Client").field("apps", &apps.keys()).finish_non_exhaustive()
+    }
+}
+
+impl App {
+    fn new(key: PoolKey) -> Self {
+        Self {
+            key,
+            conns: Mutex::default(),
+            connecting: tokio::sync::Mutex::default(),
+            freed: Arc::new(Notify::new()),
+            failed: AtomicU64::new(0),
+        }
+    }
+
+    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Arc<Conn>>> {
+        self.conns.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn close(&self) {
+        self.lock().iter().for_each(|conn| conn.with(super::conn::State::go));
+    }
+
+    /// Whether `conn` has not ended.
+    fn runs(&self, conn: &Arc<Conn>) -> bool {
+        let runs = |other: &Arc<Conn>| Arc::ptr_eq(other, conn) && conn.lock().over().is_none();
+        self.lock().iter().any(runs)
+    }
+
+    /// Whether one more connection may be made.
+    fn has_room(&self) -> bool {
+        let conns = self.lock();
+        // those that only end what is under way take no calls, and may do so for long
+        let open = conns.iter().filter(|conn| !conn.lock().is_going()).count();
+        open < APP_CONNECTIONS_MAX && conns.len() < APP_CONNECTIONS_ALL_MAX
+    }
+
+    /// Opens a stream on the first connection that has room.
+    fn open<B>(&self, call: &mut Call<B>) -> Option<(Arc<Conn>, u32)>
+    where
+        B: Body + Send + 'static,
+    {
+        let conns = self.lock();
+        let opened = |conn: &Arc<Conn>| {
+            let open = |state: &mut super::conn::State| state.has_room().then(|| call.open(state));
+            conn.with(open).map(|id| (Arc::clone(conn), id))
+        };
+        conns.iter().find_map(opened)
+    }
+}
+
+/// The application saw nothing of a request.
+fn unseen(address: SocketAddr, why: &'static str) -> SendError {
+    let source = std::io::Error::new(std::io::ErrorKind::ConnectionRefused, why);
+    SendError::Connect { address, source }
+}
+
+/// The fields of a request's head, which are the same on every connection.
+fn head_of(method: &Method, target: &Target, fields: &Fields, is_secure: bool) -> Bytes {
+    let mut head = BytesMut::with_capacity(256);
+    super::head::put_request(&mut head, (method, is_secure), target, fields);
+    head.freeze()
+}

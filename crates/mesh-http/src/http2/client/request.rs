@@ -1,0 +1,182 @@
+//! [`Call`]: a request on its way, and its answer.
+
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use http::Method;
+
+use crate::http2::body::{Broken, Upload};
+use crate::http2::conn::{Conn, State};
+use crate::http2::error::Code;
+use crate::http2::stream::Gone;
+use super::head_of;
+use crate::body::{BodyError, Source};
+use crate::framing::settle_length;
+use crate::http1::SendError;
+use crate::{Interim, RecvBody, Uploading};
+use crate::message::{Body, Fields, Part, Request, Response, name};
+
+/// A request that is sent.
+pub(super) struct Call<B> {
+    head: Bytes,
+    bodiless: bool,
+    /// The request ends with its head.
+    ended: bool,
+    /// It may be acted on twice.
+    repeatable: bool,
+    upload: Upload<B>,
+}
+
+/// What became of a call on one stream.
+pub(super) enum Outcome<B> {
+    Answered(Response<RecvBody>),
+    /// The application surely has not looked at it, or may do so twice, and it is whole.
+    Unseen(Box<Call<B>>),
+    /// Likewise, but part of its body is spent.
+    Lost,
+    Failed(SendError),
+}
+
+/// A stream as long as somebody wants what comes on it.
+struct Opened {
+    conn: Arc<Conn>,
+    id: u32,
+}
+
+impl Drop for Opened {
+    fn drop(&mut self) {
+        self.conn.with(|state| state.finish(self.id, Code::Cancel));
+    }
+}
+
+impl<B> Call<B>
+where
+    B: Body + Send + 'static,
+{
+    pub(super) fn new(request: Request<B>, is_secure: bool) -> Self {
+        let Request { method, target, mut fields, body, .. } = request;
+        let length = frame(&method, &mut fields, &body);
+        let ended = body.is_end();
+        Self {
+            head: head_of(&method, &target, &fields, is_secure),
+            bodiless: method == Method::HEAD,
+            ended,
+            repeatable: ended && method.is_idempotent(),
+            upload: Upload::new(body, length, ended, true),
+        }
+    }
+
+    /// Opens a stream with the head.
+    pub(super) fn open(&self, state: &mut State) -> u32 {
+        state.open(&self.head, self.ended, self.bodiless)
+    }
+
+    /// Sends the body and waits for the answer's head.
+    pub(super) async fn answer(
+        mut self, (conn, id): (Arc<Conn>, u32), interim: &dyn Interim,
+    ) -> Outcome<B> {
+        let opened = Opened { conn, id };
+        let answered = poll_fn(|cx| {
+            if let Poll::Ready(Err(Broken::Body(why))) = self.upload.poll(&opened.conn, id, cx) {
+                return Poll::Ready(Err(Broken::Body(why)));
+            }
+            let mut heads = Vec::new();
+            let head = opened.conn.lock().poll_head(id, &mut heads, cx);
+            heads.into_iter().for_each(|head| interim.send(head.status, head.fields));
+            head.map_err(Broken::Gone)
+        });
+        match answered.await {
+            Ok((head, ended)) => Outcome::Answered(self.answered(opened, *head, ended)),
+            Err(Broken::Body(why)) => Outcome::Failed(SendError::Request(why)),
+            Err(Broken::Gone(Gone::Unseen)) if !self.upload.begun => {
+                Outcome::Unseen(Box::new(self))
+            }
+            Err(Broken::Gone(Gone::Unseen)) => Outcome::Lost,
+            // a kept connection may turn out to be closed
+            Err(Broken::Gone(Gone::Closed)) if self.repeatable => Outcome::Unseen(Box::new(self)),
+            Err(Broken::Gone(Gone::Malformed(why))) => Outcome::Failed(SendError::Answer(why)),
+            Err(Broken::Gone(Gone::Reset(_) | Gone::Closed)) => Outcome::Failed(SendError::Closed),
+        }
+    }
+
+    fn answered(self, opened: Opened, head: Response<()>, ended: bool) -> Response<RecvBody> {
+        head.map(|()| {
+            if ended {
+                // what of the request was not sent is not wanted
+                return RecvBody::empty();
+            }
+            let id = opened.id.into();
+            let upload = Some(self.upload).filter(|upload| !upload.is_done());
+            let (uploads, upload) = (upload.is_some(), Mutex::new(upload));
+            RecvBody::new(Arc::new(Answer { opened, uploads, upload }), id, None)
+        })
+    }
+}
+
+/// How long a request's body is, and a head that says so.
+fn frame(method: &Method, fields: &mut Fields, body: &impl Body) -> Option<u64> {
+    let length = settle_length(fields);
+    if length.is_some() {
+        return length;
+    }
+    let says = [Method::POST, Method::PUT, Method::PATCH].contains(method);
+    // RFC 9110 §8.6: methods that mean something by a body say when there is none
+    if says && body.is_end() {
+        fields.set(name::CONTENT_LENGTH, b"0");
+    }
+    None
+}
+
+/// An answer's body, with what is left to send of the request. Dropped, it ends the stream.
+struct Answer<B> {
+    opened: Opened,
+    /// It came before the end of its request.
+    uploads: bool,
+    /// `None` once that was sent, or somebody else sends it.
+    upload: Mutex<Option<Upload<B>>>,
+}
+
+impl<B> Answer<B> {
+    fn upload(&self) -> MutexGuard<'_, Option<Upload<B>>> {
+        self.upload.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<B> Source for Answer<B>
+where
+    B: Body + Send + 'static,
+{
+    fn poll_part(&self, _turn: u64, cx: &mut Context<'_>) -> Poll<Option<Result<Part, BodyError>>> {
+        let Opened { conn, id } = &self.opened;
+        let mut slot = self.upload();
+        if let Some(upload) = slot.as_mut()
+            && poll_rest(upload, conn, *id, cx).is_ready()
+        {
+            *slot = None;
+        }
+        Poll::Ready(ready!(conn.with(|state| state.poll_body(*id, cx))))
+    }
+
+    fn uploading(self: Arc<Self>) -> Option<Uploading> {
+        if !self.uploads {
+            return None;
+        }
+        let mut upload = self.upload().take()?;
+        // not the answer itself, which ends the stream, and so this, when it is dropped
+        let (conn, id) = (Arc::clone(&self.opened.conn), self.opened.id);
+        Some(Box::pin(poll_fn(move |cx| poll_rest(&mut upload, &conn, id, cx))))
+    }
+}
+
+/// Sends what can be sent of a request that was answered; ready once no more of it will be.
+fn poll_rest<B: Body>(
+    upload: &mut Upload<B>, conn: &Conn, id: u32, cx: &mut Context<'_>,
+) -> Poll<()> {
+    if let Err(Broken::Body(why)) = ready!(upload.poll(conn, id, cx)) {
+        tracing::debug!(%why, "request was not sent to its end");
+        conn.with(|state| state.cancel(id));
+    }
+    Poll::Ready(())
+}

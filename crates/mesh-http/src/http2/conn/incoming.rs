@@ -1,0 +1,340 @@
+//! What comes on streams: heads, bodies, trailers, their end.
+
+use std::task::{Context, Poll};
+
+use bytes::{Bytes, BytesMut};
+use http::StatusCode;
+use tokio::time::Instant;
+
+use crate::http2::error::{Code, Fault};
+use crate::http2::frame;
+use crate::http2::head;
+use crate::http2::head::HeadError;
+use crate::http2::stream::{Expects, Gone, Stream, keep, wake};
+use super::{Accepted, Block, Role, State, protocol};
+use crate::HEAD_BYTES_MAX;
+use crate::body::BodyError;
+use crate::limits::{BLOCK_FRAME_LEAST, CONNECTION_WINDOW, INTERIM_WAITING_MAX, LATE_DATA_LEAST, RAPID_RESET, STREAM_WINDOW};
+use crate::message::{Part, Response};
+
+impl State {
+    pub(super) fn headers(
+        &mut self, stream: u32, bytes: &[u8], end_stream: bool, end_headers: bool,
+        fault: Option<&'static str>,
+    ) -> Result<(), Fault> {
+        if stream.is_multiple_of(2) {
+            return Err(protocol("a stream has an even number"));
+        }
+        if end_headers {
+            return self.fields(stream, bytes, end_stream, fault);
+        }
+        let bytes = BytesMut::from(bytes);
+        self.block = Some(Block { stream, bytes, frames: 1, end_stream, fault });
+        Ok(())
+    }
+
+    pub(super) fn continuation(
+        &mut self, stream: u32, bytes: &[u8], end_headers: bool,
+    ) -> Result<(), Fault> {
+        let Some(block) = self.block.as_mut().filter(|block| block.stream == stream) else {
+            return Err(protocol("a block of fields is continued on another stream"));
+        };
+        block.frames += 1;
+        block.bytes.extend_from_slice(bytes);
+        // CVE-2024-30255: what is dropped for its size must still end
+        let max_bytes = 2 * self.accepts.header_bytes;
+        if block.frames > max_bytes / BLOCK_FRAME_LEAST || block.bytes.len() > max_bytes {
+            return Err(Fault::connection(Code::Calm, "a block of fields is too large"));
+        }
+        match self.block.take_if(|_| end_headers) {
+            Some(block) => self.fields(stream, &block.bytes, block.end_stream, block.fault),
+            None => Ok(()),
+        }
+    }
+
+    /// Takes a whole block.
+    fn fields(
+        &mut self, id: u32, bytes: &[u8], end: bool, fault: Option<&'static str>,
+    ) -> Result<(), Fault> {
+        let block = head::block(&mut self.decoder, bytes, self.accepts.header_bytes)
+            .map_err(|why| Fault::connection(Code::Compression, why))?;
+        if self.is_late(id) {
+            // it was told, and will send this elsewhere
+            return self.budget.frame();
+        }
+        let is_new = self.role == Role::Server && id > self.last;
+        if is_new {
+            self.last = id;
+        }
+        if let Some(why) = fault {
+            return Err(Fault::stream(id, Code::Protocol, why));
+        }
+        self.budget.message();
+        if is_new {
+            return self.request(id, block, end);
+        }
+        let Some(stream) = self.streams.get_mut(&id) else { return self.on_ended(id, 0) };
+        if stream.gone.is_some() {
+            return after_gone(stream);
+        }
+        if stream.incoming.ended {
+            return Err(Fault::stream(id, Code::StreamClosed, "fields follow the end of a stream"));
+        }
+        match stream.expects {
+            Expects::Head { bodiless } => answer(id, stream, block, end, bodiless),
+            Expects::Trailers if !end => {
+                Err(Fault::stream(id, Code::Protocol, "trailers are not the end of their stream"))
+            }
+            Expects::Trailers => {
+                let trailers =
+                    head::trailers(block).map_err(|why| Fault::stream(id, Code::Protocol, why))?;
+                whole(id, stream)?;
+                stream.incoming.trailers = trailers;
+                stream.incoming.ended = true;
+                wake(&mut stream.incoming.reader);
+                Ok(())
+            }
+        }
+    }
+
+    /// Takes the head of a request.
+    fn request(&mut self, id: u32, block: head::Block, end: bool) -> Result<(), Fault> {
+        if self.live >= self.accepts.streams {
+            return Err(Fault::stream(
+                id,
+                Code::Refused,
+                "more than max_concurrent_streams are open",
+            ));
+        }
+        let (accepted, declared) = match head::request(block) {
+            Ok((_, Some(1..))) if end => {
+                let why = "content-length without a body";
+                return Err(Fault::stream(id, Code::Protocol, why));
+            }
+            Ok((head, declared)) => {
+                (Accepted::Request { head: Box::new(head), ended: end }, declared)
+            }
+            Err(HeadError::Refused(reject)) => (Accepted::Refused(reject), None),
+            Err(HeadError::Malformed(why)) => return Err(Fault::stream(id, Code::Protocol, why)),
+        };
+        let window = i64::from(self.peer_window);
+        let mut stream = Stream::new(window, declared, end, Expects::Trailers);
+        stream.opened = Some(*self.turn.get_or_insert_with(Instant::now));
+        self.streams.insert(id, stream);
+        self.live += 1;
+        self.accepted.push_back((id, accepted));
+        Ok(())
+    }
+
+    /// Something came on a stream that is no more: so much data, or fields.
+    fn on_ended(&mut self, id: u32, data: u32) -> Result<(), Fault> {
+        if self.is_idle(id) {
+            return Err(protocol("a frame is on a stream that was not opened"));
+        }
+        // a client opened every one up to the last: one that it does not remember has ended
+        let late = self.is_late(id) || self.role == Role::Client || id <= self.forgotten;
+        match self.how_ended(id) {
+            // it was on its way, and is paid for by its bytes
+            Some(true) if data >= LATE_DATA_LEAST => Ok(()),
+            None if late && data >= LATE_DATA_LEAST => Ok(()),
+            Some(true) => self.budget.frame(),
+            None if late => self.budget.frame(),
+            Some(false) => {
+                Err(Fault::connection(Code::StreamClosed, "a frame follows the end of its stream"))
+            }
+            None => Err(protocol("a stream's number is lower than one before")),
+        }
+    }
+
+    pub(super) fn data(
+        &mut self, id: u32, data: &[u8], flow: u32, end: bool, whole_read: Option<&Bytes>,
+    ) -> Result<(), Fault> {
+        self.allow(flow);
+        if data.is_empty() && !end {
+            self.budget.frame()?;
+        }
+        let Some(stream) = self.streams.get_mut(&id).filter(|stream| stream.gone.is_none()) else {
+            return match self.streams.get(&id) {
+                Some(stream) => after_gone(stream),
+                None => self.on_ended(id, flow),
+            };
+        };
+        if !data.is_empty() {
+            self.budget.message();
+        }
+        // paddings are taken at once; the rest when somebody takes it
+        stream.incoming.taken += flow.saturating_sub(u32::try_from(data.len()).unwrap_or(flow));
+        take_data(id, stream, data, flow, end, whole_read)
+    }
+
+    /// Lets as much more come on the connection as came, once it is worth a frame. It does so
+    /// whether that is read or not: a body that nobody reads stops its own stream, by its window,
+    /// and no other.
+    fn allow(&mut self, came: u32) {
+        self.came += came;
+        if self.came >= CONNECTION_WINDOW / 2 {
+            let came = std::mem::take(&mut self.came);
+            self.out.put(|out| frame::put_window_update(out, 0, came));
+        }
+    }
+
+    /// The client gave a stream up, or the application did.
+    pub(super) fn reset_by_peer(&mut self, id: u32, code: Code) -> Result<(), Fault> {
+        if self.is_idle(id) {
+            return Err(protocol("a stream is reset that was not opened"));
+        }
+        let Some(stream) = self.streams.get_mut(&id).filter(|stream| stream.gone.is_none()) else {
+            return self.budget.frame();
+        };
+        // an answer that is whole stands, though the request was not taken to its end
+        if self.role == Role::Client && stream.incoming.ended && code == Code::No {
+            stream.sent = true;
+            wake(&mut stream.sender);
+            return Ok(());
+        }
+        let answered = stream.answered;
+        let is_rapid = stream.opened.is_some_and(|opened| opened.elapsed() < RAPID_RESET);
+        stream.by_peer = true;
+        stream.end(match code {
+            Code::Refused => Gone::Unseen,
+            other => Gone::Reset(other),
+        });
+        self.live -= 1;
+        self.notify_freed();
+        if is_rapid && !answered { self.budget.reset() } else { Ok(()) }
+    }
+
+    /// The next part of a stream's body.
+    pub(crate) fn poll_body(
+        &mut self, id: u32, cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Part, BodyError>>> {
+        let Some(stream) = self.streams.get_mut(&id) else {
+            return Poll::Ready(Some(Err(BodyError::Incomplete)));
+        };
+        match stream.gone {
+            None => {}
+            Some(Gone::Malformed(why)) => {
+                return Poll::Ready(Some(Err(BodyError::Malformed(why))));
+            }
+            Some(Gone::Reset(_) | Gone::Unseen | Gone::Closed) => {
+                return Poll::Ready(Some(Err(BodyError::Incomplete)));
+            }
+        }
+        let incoming = &mut stream.incoming;
+        if let Some(data) = incoming.pop() {
+            let len = u32::try_from(data.len()).unwrap_or(u32::MAX);
+            incoming.taken += len;
+            // nothing more comes on a stream that has ended
+            if !incoming.ended && incoming.taken >= STREAM_WINDOW / 2 {
+                let taken = std::mem::take(&mut incoming.taken);
+                incoming.window += i64::from(taken);
+                self.out.put(|out| frame::put_window_update(out, id, taken));
+            }
+            return Poll::Ready(Some(Ok(Part::Data(data))));
+        }
+        if incoming.ended {
+            let trailers = incoming.trailers.take();
+            return Poll::Ready(trailers.map(|fields| Ok(Part::Trailers(fields))));
+        }
+        keep(&mut incoming.reader, cx);
+        Poll::Pending
+    }
+
+    /// What is wrong with a stream's body, if something is.
+    pub(crate) fn malformed(&self, id: u32) -> Option<&'static str> {
+        match self.streams.get(&id)?.gone? {
+            Gone::Malformed(why) => Some(why),
+            Gone::Reset(_) | Gone::Unseen | Gone::Closed => None,
+        }
+    }
+
+    /// Nobody reads a stream's body any more.
+    pub(crate) fn unwanted(&mut self, id: u32) {
+        if let Some(stream) = self.streams.get_mut(&id) {
+            stream.incoming.wanted = false;
+            stream.incoming.discard();
+        }
+    }
+}
+
+fn take_data(
+    id: u32, stream: &mut Stream, data: &[u8], flow: u32, end: bool, whole_read: Option<&Bytes>,
+) -> Result<(), Fault> {
+    let fault = |code, why| Err(Fault::stream(id, code, why));
+    let incoming = &mut stream.incoming;
+    if incoming.ended {
+        return fault(Code::StreamClosed, "data follows the end of its stream");
+    }
+    if matches!(stream.expects, Expects::Head { .. }) {
+        return fault(Code::Protocol, "data comes before the answer's head");
+    }
+    incoming.window -= i64::from(flow);
+    if incoming.window < 0 {
+        return fault(Code::FlowControl, "data is over the stream's window");
+    }
+    if let Some(left) = &mut incoming.declared {
+        match left.checked_sub(data.len() as u64) {
+            Some(rest) if rest == 0 || !end => *left = rest,
+            Some(_) | None => return fault(Code::Protocol, LENGTH),
+        }
+    }
+    if incoming.wanted {
+        incoming.push(data, whole_read);
+    }
+    incoming.ended = end;
+    wake(&mut incoming.reader);
+    Ok(())
+}
+
+/// Something came on a stream that ended before its time, and is not forgotten yet.
+fn after_gone(stream: &Stream) -> Result<(), Fault> {
+    if stream.by_peer {
+        let why = "a frame follows the reset of its stream";
+        return Err(Fault::connection(Code::StreamClosed, why));
+    }
+    // it may have been on its way
+    Ok(())
+}
+
+const LENGTH: &str = "data is not as long as content-length says";
+
+/// Whether as much data came as was declared.
+fn whole(id: u32, stream: &Stream) -> Result<(), Fault> {
+    match stream.incoming.declared {
+        None | Some(0) => Ok(()),
+        Some(_) => Err(Fault::stream(id, Code::Protocol, LENGTH)),
+    }
+}
+
+/// Takes the head of an answer.
+fn answer(
+    id: u32, stream: &mut Stream, block: head::Block, end: bool, bodiless: bool,
+) -> Result<(), Fault> {
+    let fault = |why| Fault::stream(id, Code::Protocol, why);
+    let (head, declared) = head::response(block).map_err(fault)?;
+    if head.status.is_informational() {
+        if end || head.status == StatusCode::SWITCHING_PROTOCOLS {
+            return Err(fault("an interim response ends its stream, or is 101"));
+        }
+        let waiting_bytes: usize = stream.interim.iter().map(|head| head.fields.size()).sum();
+        if stream.interim.len() < INTERIM_WAITING_MAX && waiting_bytes <= HEAD_BYTES_MAX {
+            stream.interim.push(head);
+            wake(&mut stream.sender);
+        }
+        return Ok(());
+    }
+    let bodiless = bodiless || is_bodiless(&head);
+    stream.incoming.declared = if bodiless { Some(0) } else { declared };
+    stream.expects = Expects::Trailers;
+    if end {
+        whole(id, stream)?;
+        stream.incoming.ended = true;
+    }
+    stream.head = Some(Box::new(head));
+    wake(&mut stream.sender);
+    Ok(())
+}
+
+fn is_bodiless(head: &Response<()>) -> bool {
+    matches!(head.status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED)
+}

@@ -1,0 +1,282 @@
+//! What goes out on streams: heads, bodies within the windows, their end.
+
+use std::task::{Context, Poll};
+
+use bytes::{Bytes, BytesMut};
+use http::StatusCode;
+use tokio::time::Instant;
+
+use crate::http2::error::{Code, Fault};
+use crate::http2::frame;
+use crate::http2::frame::WINDOW_LIMIT;
+use crate::http2::head;
+use crate::http2::stream::{Expects, Gone, Stream, Streams, keep, wake};
+use super::{Over, State};
+use crate::limits::{FRAME_MAX, OWED_MAX, PAUSED_MAX, SHARE, WINDOW_GATHERED_MAX, WINDOW_GIVEN_LEAST, WINDOW_STALL};
+use crate::message::{Fields, Response};
+
+/// The head of an answer, and whether it is all of it.
+type Answered = (Box<Response<()>>, bool);
+
+impl State {
+    /// Opens a stream with a request whose head is `block`; its number.
+    pub(crate) fn open(&mut self, block: &[u8], end: bool, bodiless: bool) -> u32 {
+        let id = if self.last == 0 { 1 } else { self.last + 2 };
+        self.last = id;
+        let window = i64::from(self.peer_window);
+        let expects = Expects::Head { bodiless };
+        let mut stream = Stream::new(window, None, false, expects);
+        stream.sent = end;
+        self.streams.insert(id, stream);
+        self.live += 1;
+        self.out.put(|out| {
+            let at = frame::begin_headers(out);
+            out.extend_from_slice(block);
+            frame::end_headers(out, at, id, end);
+        });
+        id
+    }
+
+    /// Puts the head of an answer.
+    ///
+    /// # Errors
+    /// The stream is gone.
+    pub(crate) fn respond(&mut self, id: u32, head: &Response<()>, end: bool) -> Result<(), Gone> {
+        let fields = |out: &mut BytesMut| head::put_response(out, head.status, &head.fields);
+        self.put_fields(id, end, fields)?;
+        if let Some(stream) = self.streams.get_mut(&id) {
+            stream.answered = true;
+        }
+        self.budget.answer();
+        Ok(())
+    }
+
+    /// Puts an interim response, unless the final one was put or the client is behind with reading.
+    pub(crate) fn inform(&mut self, id: u32, status: StatusCode, fields: &Fields) {
+        let is_behind = self.out.len() > OWED_MAX;
+        if is_behind || self.streams.get(&id).is_none_or(|stream| stream.answered) {
+            return;
+        }
+        let fields = |out: &mut BytesMut| head::put_response(out, status, fields);
+        // one that is gone wants no body either
+        let _gone = self.put_fields(id, false, fields);
+    }
+
+    /// Puts trailers: the end of what is sent.
+    ///
+    /// # Errors
+    /// The stream is gone.
+    pub(crate) fn trailers(&mut self, id: u32, fields: &Fields) -> Result<(), Gone> {
+        self.put_fields(id, true, |out| head::put_fields(out, fields))
+    }
+
+    fn put_fields(
+        &mut self, id: u32, end: bool, fields: impl FnOnce(&mut BytesMut),
+    ) -> Result<(), Gone> {
+        let stream = self.alive(id)?;
+        stream.sent = end;
+        self.budget.message();
+        self.out.put(|out| {
+            let at = frame::begin_headers(out);
+            fields(out);
+            frame::end_headers(out, at, id, end);
+        });
+        Ok(())
+    }
+
+    fn alive(&mut self, id: u32) -> Result<&mut Stream, Gone> {
+        alive(&mut self.streams, self.over, id)
+    }
+
+    /// Puts `data` into frames as there is room; ready once all of it, and the `end`, was put.
+    pub(crate) fn poll_send(
+        &mut self, id: u32, data: &mut Bytes, end: bool, cx: &Context<'_>,
+    ) -> Poll<Result<(), Gone>> {
+        loop {
+            let (full, connection) = (self.out.is_full(), self.send_window);
+            let mut others = !self.queue.is_empty();
+            let granted = &mut self.granted;
+            let stream = match alive(&mut self.streams, self.over, id) {
+                Ok(stream) => stream,
+                Err(gone) => return Poll::Ready(Err(gone)),
+            };
+            if std::mem::take(&mut stream.granted) {
+                *granted -= 1;
+            }
+            others |= *granted > 0;
+            if stream.share == 0 && !others {
+                stream.share = SHARE;
+            }
+            if data.is_empty() && (!end || stream.sent) {
+                return Poll::Ready(Ok(()));
+            }
+            if stream.sent {
+                // an application that has answered in full wants no more of the request
+                return Poll::Ready(Err(Gone::Closed));
+            }
+            let window = usize::try_from(stream.window.min(connection)).unwrap_or(0);
+            let room = window.min(FRAME_MAX).min(stream.share);
+            if !data.is_empty() && (full || room == 0) {
+                keep(&mut stream.sender, cx);
+                if window == 0 {
+                    stream.stalled.get_or_insert_with(Instant::now);
+                }
+                let queues = stream.window > 0 && !stream.queued;
+                if queues {
+                    stream.queued = true;
+                    self.queue.push_back(id);
+                }
+                return Poll::Pending;
+            }
+            let part = data.split_to(room.min(data.len()));
+            stream.stalled = None;
+            stream.window -= part.len() as i64;
+            stream.given = stream.given.saturating_add(part.len());
+            stream.share -= part.len();
+            stream.sent = end && data.is_empty();
+            let last = stream.sent;
+            self.send_window -= part.len() as i64;
+            self.budget.message();
+            self.out.data(id, part, last);
+        }
+    }
+
+    /// Wakes those who wait for room, in their order, as many as get a share of it.
+    pub(crate) fn grant(&mut self) -> bool {
+        let mut granted = false;
+        let room = WINDOW_GATHERED_MAX.saturating_sub(self.out.len());
+        for _ in 0..room.div_ceil(SHARE) {
+            if !self.is_awaited() {
+                break;
+            }
+            let next = self.queue.pop_front().and_then(|id| self.streams.get_mut(&id));
+            let Some(stream) = next else { continue };
+            stream.queued = false;
+            stream.share = SHARE;
+            wake(&mut stream.sender);
+            granted = true;
+            if !std::mem::replace(&mut stream.granted, true) {
+                self.granted += 1;
+            }
+        }
+        granted
+    }
+
+    /// Whether somebody waits for room who may have it.
+    pub(super) fn is_awaited(&self) -> bool {
+        !self.queue.is_empty() && self.send_window > 0
+    }
+
+    pub(super) fn window_update(&mut self, id: u32, increment: u32) -> Result<(), Fault> {
+        let limit = i64::from(WINDOW_LIMIT);
+        if id == 0 {
+            self.send_window += i64::from(increment);
+            return if increment == 0 {
+                Err(super::protocol("a window grows by nothing"))
+            } else if self.send_window > limit {
+                Err(Fault::connection(Code::FlowControl, "a window is over 2^31-1"))
+            } else {
+                Ok(())
+            };
+        }
+        if self.is_idle(id) {
+            return Err(super::protocol("a window is of a stream that was not opened"));
+        }
+        let Some(stream) = self.streams.get_mut(&id).filter(|stream| stream.gone.is_none()) else {
+            return Ok(());
+        };
+        stream.window += i64::from(increment);
+        if increment == 0 {
+            return Err(Fault::stream(id, Code::Protocol, "a window grows by nothing"));
+        }
+        if stream.window > limit {
+            return Err(Fault::stream(id, Code::FlowControl, "a window is over 2^31-1"));
+        }
+        wake(&mut stream.sender);
+        Ok(())
+    }
+
+    /// Ends a stream before its time and tells the other side.
+    pub(crate) fn reset(&mut self, id: u32, code: Code, gone: Gone) {
+        self.out.put(|out| frame::put_reset(out, id, code));
+        let Some(stream) = self.streams.get_mut(&id) else { return self.remember(id, true) };
+        if stream.gone.is_none() {
+            stream.end(gone);
+            self.live -= 1;
+        }
+    }
+
+    /// Gives a request up that broke off, unless its stream ended before.
+    pub(crate) fn cancel(&mut self, id: u32) {
+        if self.alive(id).is_ok() {
+            self.reset(id, Code::Cancel, Gone::Reset(Code::Cancel));
+        }
+    }
+
+    /// Whoever answered a stream, or asked on it, is done with it: what was not ended is reset.
+    pub(crate) fn finish(&mut self, id: u32, code: Code) {
+        let Some(stream) = self.streams.get(&id) else { return };
+        let incoming = &stream.incoming;
+        // all that was declared came, and its end is on its way: some clients take a reset for a
+        // failure, whole as the answer is
+        let came = incoming.ended || (code == Code::No && incoming.declared == Some(0));
+        let reset = stream.gone.is_none() && !(stream.sent && came);
+        // more may be on its way
+        let cut = if stream.gone.is_some() { !stream.by_peer } else { !incoming.ended };
+        let by_us = reset || cut;
+        if reset && self.over.is_none() {
+            self.out.put(|out| frame::put_reset(out, id, code));
+        }
+        self.forget(id, by_us);
+    }
+
+    /// Waits for a stream to end before its time.
+    pub(crate) fn watch(&mut self, id: u32, cx: &Context<'_>) -> Result<(), Gone> {
+        self.alive(id).map(|stream| keep(&mut stream.sender, cx))
+    }
+
+    /// Takes the head of the answer on a stream, and says whether it is all of the answer. The interim
+    /// responses before it are moved to `interim`.
+    pub(crate) fn poll_head(
+        &mut self, id: u32, interim: &mut Vec<Response<()>>, cx: &Context<'_>,
+    ) -> Poll<Result<Answered, Gone>> {
+        let taken = self.streams.get_mut(&id).and_then(|stream| {
+            std::mem::swap(interim, &mut stream.interim);
+            let head = stream.head.take()?;
+            Some((head, stream.incoming.is_over()))
+        });
+        match taken {
+            Some(taken) => Poll::Ready(Ok(taken)),
+            None => match self.watch(id, cx) {
+                Ok(()) => Poll::Pending,
+                Err(gone) => Poll::Ready(Err(gone)),
+            },
+        }
+    }
+
+    /// Ends streams that wait for too long for the other side to make room.
+    pub(crate) fn end_stalled(&mut self, now: Instant) {
+        let late = |stream: &Stream| {
+            // where the connection has no room another stream may be to blame
+            let is_slow = stream.given >= WINDOW_GIVEN_LEAST || stream.window > 0;
+            let most = if is_slow { PAUSED_MAX } else { WINDOW_STALL };
+            let stalled = stream.stalled.filter(|_| stream.gone.is_none());
+            stalled.is_some_and(|since| now.duration_since(since) >= most)
+        };
+        let ids: Vec<u32> =
+            self.streams.iter().filter(|(_, stream)| late(stream)).map(|(id, _)| *id).collect();
+        for id in ids {
+            self.reset(id, Code::Cancel, Gone::Reset(Code::Cancel));
+        }
+    }
+}
+
+/// A stream that something may be sent on.
+fn alive(streams: &mut Streams, over: Option<Over>, id: u32) -> Result<&mut Stream, Gone> {
+    match streams.get_mut(&id) {
+        None => Err(Gone::Closed),
+        Some(Stream { gone: Some(gone), .. }) => Err(*gone),
+        Some(_) if over.is_some() => Err(Gone::Closed),
+        Some(stream) => Ok(stream),
+    }
+}

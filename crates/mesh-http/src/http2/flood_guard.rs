@@ -1,0 +1,144 @@
+//! [`Budget`]: how much of what carries no message a connection may send.
+
+use tokio::time::Instant;
+
+use super::error::{Code, Fault};
+use crate::limits::{FAULT_RESETS, IDLE_FRAMES_A_FRAME, IDLE_FRAMES_A_SECOND, IDLE_FRAMES_MAX, RESETS_A_SECOND, RESETS_MAX};
+
+/// Two buckets, filled by time: one also by frames that carry messages, one by answers.
+#[derive(Debug)]
+pub(super) struct Budget {
+    frames: Bucket,
+    resets: Bucket,
+}
+
+#[derive(Debug)]
+struct Bucket {
+    left: u32,
+    most: u32,
+    a_second: u32,
+    /// Since when time has not filled it.
+    since: Instant,
+}
+
+impl Default for Budget {
+    fn default() -> Self {
+        let since = Instant::now();
+        let bucket = |most, a_second| Bucket { left: most, most, a_second, since };
+        Self {
+            frames: bucket(IDLE_FRAMES_MAX, IDLE_FRAMES_A_SECOND),
+            resets: bucket(RESETS_MAX, RESETS_A_SECOND),
+        }
+    }
+}
+
+impl Budget {
+    /// A frame came or went that carries a message.
+    pub(super) fn message(&mut self) {
+        let left = self.frames.left.saturating_add(IDLE_FRAMES_A_FRAME);
+        self.frames.left = left.min(self.frames.most);
+    }
+
+    /// A call was answered.
+    pub(super) fn answer(&mut self) {
+        self.resets.left = self.resets.most.min(self.resets.left + 1);
+    }
+
+    /// A frame came that carries none.
+    ///
+    /// # Errors
+    /// Too many of them did.
+    pub(super) fn frame(&mut self) -> Result<(), Fault> {
+        let took = self.frames.take(1, Instant::now);
+        took.ok_or(Fault::connection(Code::Calm, "too many frames without a message"))
+    }
+
+    /// The other side gave a stream up before its answer, as soon as it was opened.
+    ///
+    /// # Errors
+    /// Too many ended before their answer.
+    pub(super) fn reset(&mut self) -> Result<(), Fault> {
+        self.end(1)
+    }
+
+    /// A stream ended by what the other side did wrong.
+    ///
+    /// # Errors
+    /// Too many ended before their answer.
+    pub(super) fn fault(&mut self) -> Result<(), Fault> {
+        self.end(FAULT_RESETS)
+    }
+
+    fn end(&mut self, resets: u32) -> Result<(), Fault> {
+        let took = self.resets.take(resets, Instant::now);
+        took.ok_or(Fault::connection(Code::Calm, "too many streams end before they are answered"))
+    }
+}
+
+impl Bucket {
+    /// Takes `count`; the clock is asked only once there are not as many.
+    fn take(&mut self, count: u32, now: impl Fn() -> Instant) -> Option<()> {
+        if self.left < count {
+            let now = now();
+            let passed = now.duration_since(self.since).as_millis();
+            let earned = u32::try_from(passed * u128::from(self.a_second) / 1000);
+            let earned = earned.unwrap_or(u32::MAX);
+            if earned > 0 {
+                self.left = self.left.saturating_add(earned).min(self.most);
+                self.since = now;
+            }
+        }
+        self.left = self.left.checked_sub(count)?;
+        Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+    use std::time::Duration;
+
+    use super::*;
+
+    /// Time stands still, unless it is told to pass.
+    #[tokio::test(start_paused = true)]
+    async fn a_budget_ends_and_comes_back() {
+        let mut budget = Budget::default();
+        for _ in 0..RESETS_MAX {
+            budget.reset().unwrap();
+        }
+        assert!(budget.reset().is_err());
+        for _ in 0..IDLE_FRAMES_MAX {
+            budget.frame().unwrap();
+        }
+        assert!(budget.frame().is_err());
+        budget.message();
+        for _ in 0..IDLE_FRAMES_A_FRAME {
+            budget.frame().unwrap();
+        }
+        assert!(budget.frame().is_err());
+        assert!(budget.reset().is_err(), "messages pay for no resets");
+        budget.answer();
+        assert!(budget.reset().is_ok() && budget.reset().is_err());
+        tokio::time::advance(Duration::from_millis(100)).await;
+        assert!((0..RESETS_A_SECOND / 10).all(|_| budget.reset().is_ok()));
+        assert!(budget.reset().is_err());
+    }
+
+    #[test]
+    fn time_fills_a_bucket_from_the_beginning_and_no_further_than_it_was() {
+        let start = Instant::now();
+        let mut bucket = Bucket { left: 1, most: 10, a_second: 5, since: start };
+        assert_eq!([bucket.take(1, || start), bucket.take(1, || start)], [Some(()), None]);
+        assert_eq!(bucket.take(1, || start + Duration::from_millis(100)), None);
+        let later = start + Duration::from_millis(400);
+        assert_eq!(
+            [bucket.take(1, || later), bucket.take(1, || later), bucket.take(1, || later)],
+            [Some(()), Some(()), None]
+        );
+        let much_later = start + Duration::from_secs(3600);
+        assert_eq!(bucket.take(4, || much_later), Some(()));
+        let taken = (0..20).filter(|_| bucket.take(1, || much_later).is_some()).count();
+        assert_eq!(taken, 6);
+    }
+}

@@ -1,0 +1,140 @@
+//! [`Calls`]: the calls under way on one connection. Each has a place of some KiB, in which a later
+//! one runs again.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use tokio::time::{Instant, Sleep, sleep};
+
+use crate::http1::{Kept, Places};
+use crate::limits::PAUSE;
+
+/// See the module. Empty, it still takes memory: have none while there is nothing under way.
+pub(super) struct Calls<'a, F> {
+    running: FuturesUnordered<Running<'a, F>>,
+    /// Places of calls that are over.
+    spare: Vec<(Pin<Box<F>>, Kept<'a>)>,
+    places: &'a Places,
+    /// Gives spare places back that none was taken of for a while.
+    timer: Option<Pin<Box<Sleep>>>,
+    taken: bool,
+}
+
+impl<'a, F: Future<Output = ()>> Calls<'a, F> {
+    /// None yet; of their places those are kept that `places` has room for.
+    pub(super) fn new(places: &'a Places) -> Self {
+        let (running, spare) = (FuturesUnordered::new(), Vec::new());
+        Self { running, spare, places, timer: None, taken: false }
+    }
+
+    /// Begins one more.
+    pub(super) fn push(&mut self, call: F) {
+        let running = match self.spare.pop() {
+            Some((mut place, kept)) => {
+                place.set(call);
+                self.taken = true;
+                Running { place: Some(place), kept: Some(kept) }
+            }
+            None => Running { place: Some(Box::pin(call)), kept: None },
+        };
+        self.running.push(running);
+    }
+
+    /// Works on all of them; ready once there is neither a call nor a spare place.
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        while let Poll::Ready(Some(over)) = self.running.poll_next_unpin(cx) {
+            let Running { place, kept } = over;
+            self.spare.extend(place.zip(kept.or_else(|| self.places.keep())));
+        }
+        if !self.spare.is_empty() {
+            ready!(self.poll_unused(cx));
+            self.spare = Vec::new();
+        }
+        if self.running.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Ready once no spare place was taken for a while, and for twice that at most.
+    fn poll_unused(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(PAUSE)));
+        loop {
+            ready!(timer.as_mut().poll(cx));
+            timer.as_mut().reset(Instant::now() + PAUSE);
+            if !std::mem::take(&mut self.taken) {
+                return Poll::Ready(());
+            }
+        }
+    }
+}
+
+/// A call in its place, which it gives back when it is over.
+struct Running<'a, F> {
+    place: Option<Pin<Box<F>>>,
+    kept: Option<Kept<'a>>,
+}
+
+impl<'a, F: Future<Output = ()>> Future for Running<'a, F> {
+    type Output = Self;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self> {
+        let this = self.get_mut();
+        if let Some(call) = &mut this.place {
+            ready!(call.as_mut().poll(cx));
+        }
+        Poll::Ready(Running { place: this.place.take(), kept: this.kept.take() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::limits::PLACES_MAX;
+
+    #[tokio::test(start_paused = true)]
+    async fn b_limits_places_are_used_again_and_given_back() {
+        let places = Places::new();
+        let mut calls = Calls::new(&places);
+        for round in 0..10 {
+            for _ in 0..5 {
+                calls.push(sleep(Duration::from_millis(1)));
+            }
+            poll_fn(|cx| {
+                let over = calls.poll(cx);
+                assert!(over.is_pending(), "its places wait for more");
+                if calls.running.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+            })
+            .await;
+            assert_eq!((places.kept(), calls.spare.len()), (5, 5), "after round {round}");
+        }
+        let began = Instant::now();
+        poll_fn(|cx| calls.poll(cx)).await;
+        assert!(began.elapsed() <= PAUSE * 2);
+        assert_eq!((places.kept(), calls.spare.capacity()), (0, 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn b_limits_few_places_are_kept_and_none_behind_a_call_that_lasts() {
+        let places = Places::new();
+        let mut calls = Calls::new(&places);
+        let most = PLACES_MAX + 20;
+        for at in 0..=most {
+            let long = if at == 0 { PAUSE * 5 } else { Duration::from_millis(1) };
+            calls.push(sleep(long));
+        }
+        let mut until = async |running, spare| {
+            poll_fn(|cx| {
+                let _over = calls.poll(cx);
+                let now = (calls.running.len(), calls.spare.len());
+                if now == (running, spare) { Poll::Ready(()) } else { Poll::Pending }
+            })
+            .await;
+        };
+        until(1, PLACES_MAX).await;
+        until(1, 0).await;
+        assert_eq!(places.kept(), 0);
+    }
+}

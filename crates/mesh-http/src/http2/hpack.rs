@@ -1,0 +1,234 @@
+//! Fields as bytes (RFC 7541), on libraries: their tables and forms, our bounds.
+//!
+//! `loona-hpack` keeps the tables, but builds a new Huffman table for every string (tens of
+//! microseconds each, so a hundred bytes would buy milliseconds), takes a change of its table's
+//! size within a block, and knows no bound of what it decodes. So a block is looked through first:
+//! what is not allowed ends there, and strings in Huffman's code are replaced by plain ones with
+//! the tables of `octets`.
+//!
+//! What is sent uses the static table and literals only: on loopback bytes cost next to nothing,
+//! a search through a dynamic table does, and a block stays the same on every connection.
+
+use std::borrow::Cow;
+
+use bytes::{BufMut, BytesMut};
+use loona_hpack::encoder::encode_integer_into;
+use octets::Octets;
+
+use crate::limits::{STRING_BYTES_MAX, TABLE_BYTES_MAX};
+
+/// Reads blocks of fields, one after another.
+pub(super) struct Decoder(loona_hpack::Decoder<'static>);
+
+impl Decoder {
+    pub(super) fn new() -> Self {
+        let mut inner = loona_hpack::Decoder::new();
+        inner.set_max_allowed_table_size(TABLE_BYTES_MAX);
+        Self(inner)
+    }
+
+    /// Gives every field of `block` to `take`, in order.
+    ///
+    /// # Errors
+    /// What is no block of fields: nothing can be read with these tables any more.
+    pub(super) fn decode(
+        &mut self, block: &[u8], mut take: impl FnMut(&[u8], &[u8]),
+    ) -> Result<(), &'static str> {
+        let plain = plain(block)?;
+        let decoded = self.0.decode_with_cb(&plain, |name, value| take(&name, &value));
+        decoded.map_err(|_| "a field is in no table")
+    }
+}
+
+/// A part of a block that is being looked through.
+struct Reader<'a> {
+    block: &'a [u8],
+    at: usize,
+    /// The block with plain strings, up to `copied`; empty as long as there were no others.
+    plain: Vec<u8>,
+    copied: usize,
+}
+
+/// `block` with every string in plain.
+fn plain(block: &[u8]) -> Result<Cow<'_, [u8]>, &'static str> {
+    let mut reader = Reader { block, at: 0, plain: Vec::new(), copied: 0 };
+    let (mut fields, mut resized) = (0, 0);
+    while let Some(&first) = block.get(reader.at) {
+        if first & 0xe0 == 0x20 {
+            resized += 1;
+            // RFC 7541 §4.2: at the beginning, and twice if it shrank in between
+            if fields > 0 || resized > 2 {
+                return Err("the table's size changes within a block");
+            }
+            if reader.integer(5)? > TABLE_BYTES_MAX {
+                return Err("the table's size is over what was agreed");
+            }
+            continue;
+        }
+        fields += 1;
+        if first & 0x80 != 0 {
+            reader.integer(7)?;
+            continue;
+        }
+        let prefix = if first & 0x40 != 0 { 6 } else { 4 };
+        if reader.integer(prefix)? == 0 {
+            reader.string()?;
+        }
+        reader.string()?;
+    }
+    if fields == 0 && resized > 0 {
+        return Err("a block ends with a change of the table's size");
+    }
+    if reader.copied == 0 {
+        return Ok(Cow::Borrowed(block));
+    }
+    reader.copy(block.len());
+    Ok(Cow::Owned(reader.plain))
+}
+
+impl Reader<'_> {
+    /// An integer behind a prefix of so many bits (RFC 7541 §5.1).
+    fn integer(&mut self, prefix: u32) -> Result<usize, &'static str> {
+        const CUT: &str = "an integer ends within its block";
+        let mask = (1_usize << prefix) - 1;
+        let first = self.block.get(self.at).ok_or(CUT)?;
+        self.at += 1;
+        let mut value = usize::from(*first) & mask;
+        if value < mask {
+            return Ok(value);
+        }
+        for shift in [0, 7, 14] {
+            let byte = self.block.get(self.at).ok_or(CUT)?;
+            self.at += 1;
+            value += (usize::from(*byte) & 0x7f) << shift;
+            if byte & 0x80 == 0 {
+                return Ok(value);
+            }
+        }
+        Err("an integer is too large")
+    }
+
+    fn string(&mut self) -> Result<(), &'static str> {
+        const CUT: &str = "a string ends within its block";
+        let begin = self.at;
+        let first = self.block.get(begin).ok_or(CUT)?;
+        let len = self.integer(7)?;
+        let coded = self.block.get(self.at..).and_then(|rest| rest.get(..len)).ok_or(CUT)?;
+        self.at += len;
+        if first & 0x80 != 0 {
+            let decoded = Octets::with_slice(coded)
+                .get_huffman_decoded_with_max_length(STRING_BYTES_MAX)
+                .map_err(|_| "a string is not in Huffman's code")?;
+            self.copy(begin);
+            put_integer(&mut self.plain, decoded.len(), 7, 0);
+            self.plain.extend_from_slice(&decoded);
+            self.copied = self.at;
+        }
+        Ok(())
+    }
+
+    /// Copies what is plain already, up to `end`.
+    fn copy(&mut self, end: usize) {
+        if self.plain.is_empty() {
+            self.plain.reserve(self.block.len() * 2);
+        }
+        self.plain.extend_from_slice(self.block.get(self.copied..end).unwrap_or_default());
+    }
+}
+
+fn put_integer(out: &mut impl std::io::Write, value: usize, prefix: u8, first: u8) {
+    let put = encode_integer_into(value, prefix, first, out);
+    debug_assert!(put.is_ok(), "memory takes all");
+}
+
+/// Puts a field that stands in the static table as a whole.
+pub(super) fn put_indexed(out: &mut BytesMut, index: u8) {
+    out.put_u8(0x80 | index);
+}
+
+/// Puts a field whose name has this index in the static table, in no table itself.
+pub(super) fn put_named(out: &mut BytesMut, index: u8, value: &[u8]) {
+    put_index(out, index);
+    put_string(out, value);
+}
+
+/// Puts a field, in no table.
+pub(super) fn put_field(out: &mut BytesMut, name: &[u8], value: &[u8]) {
+    match static_name(name) {
+        Some(index) => put_index(out, index),
+        None => {
+            out.put_u8(0);
+            put_string(out, name);
+        }
+    }
+    put_string(out, value);
+}
+
+/// A name of the static table, which has 61: behind a prefix of 4 bits one more byte holds any.
+fn put_index(out: &mut BytesMut, index: u8) {
+    match index.checked_sub(15) {
+        None => out.extend_from_slice(&[index]),
+        Some(more) => out.extend_from_slice(&[15, more]),
+    }
+}
+
+fn put_string(out: &mut BytesMut, text: &[u8]) {
+    match u8::try_from(text.len()) {
+        // the short way to say what is nearly always said
+        Ok(len @ ..0x7f) => out.extend_from_slice(&[len]),
+        Ok(_) | Err(_) => put_integer(&mut out.writer(), text.len(), 7, 0),
+    }
+    out.extend_from_slice(text);
+}
+
+/// Where a name stands in the static table (RFC 7541, appendix A).
+fn static_name(name: &[u8]) -> Option<u8> {
+    Some(match name {
+        b"accept" => 19,
+        b"accept-charset" => 15,
+        b"accept-encoding" => 16,
+        b"accept-language" => 17,
+        b"accept-ranges" => 18,
+        b"access-control-allow-origin" => 20,
+        b"age" => 21,
+        b"allow" => 22,
+        b"authorization" => 23,
+        b"cache-control" => 24,
+        b"content-disposition" => 25,
+        b"content-encoding" => 26,
+        b"content-language" => 27,
+        b"content-length" => 28,
+        b"content-location" => 29,
+        b"content-range" => 30,
+        b"content-type" => 31,
+        b"cookie" => 32,
+        b"date" => 33,
+        b"etag" => 34,
+        b"expect" => 35,
+        b"expires" => 36,
+        b"from" => 37,
+        b"if-match" => 39,
+        b"if-modified-since" => 40,
+        b"if-none-match" => 41,
+        b"if-range" => 42,
+        b"if-unmodified-since" => 43,
+        b"last-modified" => 44,
+        b"link" => 45,
+        b"location" => 46,
+        b"max-forwards" => 47,
+        b"range" => 50,
+        b"referer" => 51,
+        b"retry-after" => 53,
+        b"server" => 54,
+        b"set-cookie" => 55,
+        b"strict-transport-security" => 56,
+        b"user-agent" => 58,
+        b"vary" => 59,
+        b"via" => 60,
+        b"www-authenticate" => 61,
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,158 @@
+//! One connection of a client: all its requests at once, in one task.
+
+use std::future::{Future, poll_fn};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::task::Poll;
+
+use http::{Method, StatusCode};
+use tokio_util::sync::CancellationToken;
+
+use super::body::{Broken, Informer, Receiver, Upload};
+use super::handlers::Calls;
+use super::timeouts::Timing;
+use super::conn::{Accepted, Accepts, Conn, Role};
+use super::error::Code;
+use super::driver::{Ended, Pump};
+use crate::framing::length_of;
+use crate::http1::{Config, Served};
+use crate::{RecvBody, Service, Transport};
+use crate::message::{Body, Fields, Response, name};
+
+/// Serves `io` until the client leaves, or `closing` is cancelled and what is under way is done.
+pub async fn serve<IO: Transport, S: Service>(
+    io: IO, service: &S, config: &Config<'_>, closing: &CancellationToken,
+) -> Served {
+    let timing = Timing { rest: config.rest, head: config.head };
+    let accepts =
+        Accepts { header_bytes: service.max_header_bytes(), streams: service.max_streams() };
+    let mut pump = Pump::new(io, Role::Server, timing, accepts);
+    let conn = Arc::clone(&pump.conn);
+    let mut calls = None;
+    let mut closed = pin!(closing.cancelled());
+    let mut is_open = true;
+    let ended = poll_fn(|cx| {
+        if is_open && closed.as_mut().poll(cx).is_ready() {
+            is_open = false;
+            pump.drain();
+        }
+        pump.poll(cx, |cx| {
+            loop {
+                let next = conn.lock().accept();
+                let Some((id, accepted)) = next else { break };
+                let calls = calls.get_or_insert_with(|| Calls::new(config.places));
+                calls.push(exchange(&conn, service, id, accepted));
+            }
+            if calls.as_mut().is_some_and(|calls| calls.poll(cx).is_ready()) {
+                calls = None;
+            }
+        })
+    });
+    match ended.await {
+        Ended::Resting => Served::Done,
+        Ended::Gone => Served::Gone,
+        Ended::Refused => Served::Refused,
+    }
+}
+
+/// One request and its answer.
+async fn exchange<S: Service>(conn: &Arc<Conn>, service: &S, id: u32, accepted: Accepted) {
+    let (method, answer) = match accepted {
+        Accepted::Refused(reject) => (Method::GET, Some(service.refuse(&reject))),
+        Accepted::Request { head, ended } => {
+            let expects = head.fields.contains(name::EXPECT);
+            let continues = expects.then(|| Arc::new(AtomicBool::new(true)));
+            let body = if ended {
+                RecvBody::empty()
+            } else {
+                let receiver = Receiver::new(Arc::clone(conn), id, continues.clone());
+                RecvBody::new(Arc::new(receiver), id.into(), None)
+            };
+            let method = head.method.clone();
+            let informer = Informer { conn, stream: id, continues };
+            let call = pin!(service.call_with(head.map(|()| body), &informer));
+            (method, unless_gone(conn, id, call).await)
+        }
+    };
+    let code = match answer {
+        Some(answer) => respond(conn, id, &method, answer).await,
+        None => Code::No,
+    };
+    conn.with(|state| state.finish(id, code));
+}
+
+/// What `call` gives, unless its stream ends before.
+async fn unless_gone<F: Future>(
+    conn: &Conn, id: u32, mut call: std::pin::Pin<&mut F>,
+) -> Option<F::Output> {
+    poll_fn(|cx| {
+        if let Poll::Ready(answer) = call.as_mut().poll(cx) {
+            return Poll::Ready(Some(answer));
+        }
+        match conn.lock().watch(id, cx) {
+            Ok(()) => Poll::Pending,
+            Err(_) => Poll::Ready(None),
+        }
+    })
+    .await
+}
+
+/// Sends an answer to its end; the code to end the stream with if it has not ended by itself.
+async fn respond<B>(conn: &Conn, id: u32, method: &Method, answer: Response<B>) -> Code
+where
+    B: Body,
+{
+    let Response { status, mut fields, body } = answer;
+    if status.is_informational() {
+        tracing::debug!(%status, "answer is no answer");
+        return Code::Internal;
+    }
+    let Ending { length, bodiless } = ending(method, status, &mut fields, &body);
+    // Trailers may follow an empty body.
+    let ended = bodiless || (length == Some(0) && (body.is_end() || body.length() == Some(0)));
+    let head = Response { status, fields, body: () };
+    if conn.with(|state| state.respond(id, &head, ended)).is_err() {
+        return Code::No;
+    }
+    let mut upload = Upload::new(body, length, ended, false);
+    match poll_fn(|cx| upload.poll(conn, id, cx)).await {
+        Ok(()) | Err(Broken::Gone(_)) => Code::No,
+        Err(Broken::Body(why)) => {
+            tracing::debug!(%why, "answer could not be sent to its end");
+            Code::Internal
+        }
+    }
+}
+
+/// How an answer's body ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Ending {
+    length: Option<u64>,
+    /// There is none, whatever the head says.
+    bodiless: bool,
+}
+
+/// Decides how the body ends and makes the head say so.
+fn ending(method: &Method, status: StatusCode, fields: &mut Fields, body: &impl Body) -> Ending {
+    let mut declared = fields.get_all(name::CONTENT_LENGTH);
+    let length = match (declared.next(), declared.next()) {
+        (Some(only), None) => length_of(only),
+        _ => None,
+    };
+    drop(declared);
+    if length.is_none() || status == StatusCode::NO_CONTENT {
+        fields.remove(name::CONTENT_LENGTH);
+    }
+    if *method == Method::HEAD
+        || matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED)
+    {
+        return Ending { length: None, bodiless: true };
+    }
+    let known = if body.is_end() { Some(0) } else { body.length() };
+    // the head of one that is empty ends the stream
+    if let (None, Some(known @ 1..)) = (length, known) {
+        fields.set_number(name::CONTENT_LENGTH, known);
+    }
+    Ending { length: length.or(known), bodiless: false }
+}

@@ -1,0 +1,173 @@
+//! Bodies for tests.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+
+use crate::RecvBody;
+use crate::message::{Body, Fields, Part};
+
+/// A body of these parts, at once; or one that never ends.
+#[derive(Debug, Default)]
+pub(crate) struct Parts {
+    parts: VecDeque<Result<Part, &'static str>>,
+    /// Whether its length, and so its end, is known beforehand.
+    sized: bool,
+    open: bool,
+}
+
+impl Parts {
+    pub(crate) fn empty() -> Self {
+        Self { sized: true, ..Self::default() }
+    }
+
+    pub(crate) fn full(data: impl Into<Bytes>) -> Self {
+        let data = Some(data.into()).filter(|data| !data.is_empty());
+        let parts = data.into_iter().map(|data| Ok(Part::Data(data))).collect();
+        Self { parts, sized: true, open: false }
+    }
+
+    /// A body whose length nobody knows beforehand.
+    pub(crate) fn stream(parts: impl IntoIterator<Item = Part>) -> Self {
+        let parts = parts.into_iter().map(Ok).collect();
+        Self { parts, sized: false, open: false }
+    }
+
+    /// One that gives nothing and does not end.
+    pub(crate) fn open() -> Self {
+        Self { open: true, ..Self::default() }
+    }
+
+    /// The same that does not end behind its parts.
+    pub(crate) fn unended(self) -> Self {
+        Self { open: true, ..self }
+    }
+
+    /// The same that breaks off behind its parts.
+    pub(crate) fn broken(mut self, why: &'static str) -> Self {
+        self.parts.push_back(Err(why));
+        self
+    }
+}
+
+impl Body for Parts {
+    type Error = &'static str;
+
+    fn poll_part(&mut self, _: &mut Context<'_>) -> Poll<Option<Result<Part, &'static str>>> {
+        match self.parts.pop_front() {
+            Some(part) => Poll::Ready(Some(part)),
+            None if self.open => Poll::Pending,
+            None => Poll::Ready(None),
+        }
+    }
+
+    fn is_end(&self) -> bool {
+        self.sized && self.parts.is_empty() && !self.open
+    }
+
+    fn length(&self) -> Option<u64> {
+        let lens = self.parts.iter().map(|part| match part {
+            Ok(Part::Data(data)) => data.len() as u64,
+            Ok(Part::Trailers(_)) | Err(_) => 0,
+        });
+        self.sized.then(|| lens.sum())
+    }
+}
+
+/// A body of one part that is there when it is given, and not before.
+pub(crate) struct Late(Option<oneshot::Receiver<Bytes>>);
+
+impl Late {
+    pub(crate) fn new(given: oneshot::Receiver<Bytes>) -> Self {
+        Self(Some(given))
+    }
+}
+
+impl Body for Late {
+    type Error = &'static str;
+
+    fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Part, &'static str>>> {
+        let Some(given) = &mut self.0 else { return Poll::Ready(None) };
+        let data = ready!(Pin::new(given).poll(cx));
+        self.0 = None;
+        Poll::Ready(Some(data.map(Part::Data).map_err(|_| "it was never given")))
+    }
+
+    fn is_end(&self) -> bool {
+        false
+    }
+
+    fn length(&self) -> Option<u64> {
+        None
+    }
+}
+
+/// The body of an application's answer: what came to it, or what it made.
+pub(crate) enum AppBody {
+    Came(RecvBody),
+    Made(Parts),
+}
+
+impl From<RecvBody> for AppBody {
+    fn from(body: RecvBody) -> Self {
+        Self::Came(body)
+    }
+}
+
+impl From<Parts> for AppBody {
+    fn from(body: Parts) -> Self {
+        Self::Made(body)
+    }
+}
+
+impl Body for AppBody {
+    type Error = String;
+
+    fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Part, String>>> {
+        match self {
+            Self::Came(body) => body.poll_part(cx).map_err(|why| why.to_string()),
+            Self::Made(body) => body.poll_part(cx).map_err(str::to_owned),
+        }
+    }
+
+    fn is_end(&self) -> bool {
+        match self {
+            Self::Came(body) => body.is_end(),
+            Self::Made(body) => body.is_end(),
+        }
+    }
+
+    fn length(&self) -> Option<u64> {
+        match self {
+            Self::Came(body) => body.length(),
+            Self::Made(body) => body.length(),
+        }
+    }
+}
+
+/// All of a body.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Whole {
+    pub(crate) data: Vec<u8>,
+    pub(crate) trailers: Option<Fields>,
+}
+
+/// Reads `body` to its end.
+pub(crate) async fn collect<B: Body>(mut body: B) -> Result<Whole, B::Error> {
+    let mut whole = Whole::default();
+    while let Some(part) = poll_fn(|cx| body.poll_part(cx)).await {
+        assert!(whole.trailers.is_none(), "a part follows trailers");
+        match part? {
+            Part::Data(data) => whole.data.extend_from_slice(&data),
+            Part::Trailers(fields) => whole.trailers = Some(fields),
+        }
+    }
+    Ok(whole)
+}
+
+/// For connections in tests.
+pub(crate) static PLACES: crate::http1::Places = crate::http1::Places::new();

@@ -1,0 +1,87 @@
+//! Which trailer fields are forwarded.
+//!
+//! Some recipients merge trailers into the headers, so a trailer must not say what only a header that
+//! the proxy has checked may say (RFC 9110 §6.5.1).
+
+use mesh_core::resource::is_forwarding_header;
+
+use crate::message::{Fields, alias_of, is_hop_by_hop};
+
+/// The trailers that may be forwarded in either direction, if any: none that frames or routes a message
+/// or that only the mesh may set, in any spelling.
+pub(crate) fn forwarded(trailers: Fields) -> Option<Fields> {
+    without(trailers, is_reserved)
+}
+
+/// The trailers that may reach an application, if any: also none that authenticates a request or says
+/// how to process it.
+pub(crate) fn of_request(trailers: Fields) -> Option<Fields> {
+    without(trailers, |name| is_reserved(name) || controls_request(name))
+}
+
+fn without(mut trailers: Fields, drops: impl Fn(&[u8]) -> bool) -> Option<Fields> {
+    trailers.retain(|name, _| !drops(alias_of(name).as_deref().unwrap_or(name)));
+    Some(trailers).filter(|passed| !passed.is_empty())
+}
+
+fn is_reserved(name: &[u8]) -> bool {
+    is_hop_by_hop(name)
+        || matches!(name, b"content-length" | b"host" | b"trailer" | b"mesh-error" | b"mesh-rule")
+        || name.starts_with(b"x-mesh-")
+        || is_forwarding_header(name)
+}
+
+fn controls_request(name: &[u8]) -> bool {
+    matches!(
+        name,
+        b"authorization"
+            | b"content-encoding"
+            | b"content-range"
+            | b"content-type"
+            | b"cookie"
+            | b"expect"
+            | b"max-forwards"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn b_smug_trailers_frame_route_and_claim_nothing() {
+        let dropped = [
+            "content-length",
+            "transfer-encoding",
+            "host",
+            "connection",
+            "x-mesh-caller",
+            "x-forwarded-for",
+            "x_forwarded_for",
+            "content_length",
+            "x-mesh_caller",
+            "forwarded",
+            "mesh-error",
+            "mesh-rule",
+            "te",
+            "trailer",
+            "upgrade",
+        ];
+        for name in dropped {
+            assert_eq!(forwarded([(name, "1")].into_iter().collect()), None, "{name}");
+        }
+        for name in ["authorization", "cookie", "content_type"] {
+            let trailers: Fields = [(name, "1")].into_iter().collect();
+            assert_eq!(
+                (of_request(trailers.clone()), forwarded(trailers.clone())),
+                (None, Some(trailers))
+            );
+        }
+        let kept: Fields =
+            [("grpc-status", "0"), ("grpc-status", "1"), ("user_id", "7")].into_iter().collect();
+        let mut mixed = kept.clone();
+        mixed.set("host", b"evil");
+        assert_eq!(forwarded(mixed), Some(kept));
+        assert_eq!(forwarded(Fields::new()), None);
+    }
+}

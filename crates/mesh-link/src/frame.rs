@@ -1,0 +1,362 @@
+//! Frames: the 8-byte header, the kinds, encoding, and a decoder that takes any chunking.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+use crate::error::{Code, LinkError};
+use crate::head::{Open, Opening, ResponseHead, decode_trailers, encode_trailers};
+use crate::limits::ENTRIES_MAX;
+use crate::settings::{ENTRY, Settings};
+use mesh_http::message::Fields;
+
+/// One frame. `end` says that its sender sends no more on the stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Frame {
+    /// What the sender takes; the first frame of each side, once.
+    Settings(Settings),
+    /// The client starts a stream.
+    Open { stream: u32, end: bool, open: Open },
+    /// The server's head of an answer; several if the first are informational.
+    Head { stream: u32, end: bool, head: ResponseHead },
+    /// Bytes of a body; empty only with `end`.
+    Data { stream: u32, end: bool, data: Bytes },
+    /// The fields after a body; always the end.
+    Trailers { stream: u32, trailers: Fields },
+    /// Both directions of the stream are over.
+    Reset { stream: u32, code: Code },
+    /// The sender takes `credit` more bytes, on a stream or (0) all together.
+    Window { stream: u32, credit: u32 },
+    /// To be answered with [`Frame::Pong`] of the same value, in order.
+    Ping(u64),
+    /// The answer.
+    Pong(u64),
+    /// No stream above `last` was or will be looked at; with a code other than
+    /// [`Code::DONE`] the link ends here.
+    GoAway { last: u32, code: Code },
+    /// A kind that may be skipped.
+    Ignored,
+}
+
+/// Bytes before each payload: length u16, kind u8, flags u8, stream u32.
+pub const HEADER: usize = 8;
+
+pub(crate) const SETTINGS: u8 = 0x01;
+pub(crate) const OPEN: u8 = 0x02;
+pub(crate) const HEAD: u8 = 0x03;
+pub(crate) const DATA: u8 = 0x04;
+pub(crate) const TRAILERS: u8 = 0x05;
+pub(crate) const RESET: u8 = 0x06;
+pub(crate) const WINDOW: u8 = 0x07;
+pub(crate) const PING: u8 = 0x08;
+pub(crate) const PONG: u8 = 0x09;
+pub(crate) const GOAWAY: u8 = 0x0a;
+/// A leading part of the block of the next OPEN, HEAD or TRAILERS frame.
+pub(crate) const PREFIX: u8 = 0x0b;
+
+/// Kinds from here on may be skipped by who does not know them.
+pub(crate) const IGNORABLE: u8 = 0xc0;
+
+/// The one flag: this frame is its sender's last on the stream.
+pub(crate) const END: u8 = 0x01;
+
+/// Appends a frame header. The payload's length was checked by whoever made it.
+pub(crate) fn put_header(out: &mut BytesMut, kind: u8, end: bool, stream: u32, len: usize) {
+    debug_assert!(len <= usize::from(u16::MAX), "payloads are bounded by the settings");
+    let [high, low] = u16::try_from(len).unwrap_or(u16::MAX).to_be_bytes();
+    let [a, b, c, d] = stream.to_be_bytes();
+    out.extend_from_slice(&[high, low, kind, if end { END } else { 0 }, a, b, c, d]);
+}
+
+/// Appends a frame with `block`, after as many PREFIX frames as a peer with settings `to` needs.
+pub(crate) fn put_block(
+    out: &mut BytesMut, (kind, end, stream): (u8, bool, u32), mut block: &[u8], to: &Settings,
+) {
+    while let Some((prefix, rest @ [_, ..])) = block.split_at_checked(to.head_max as usize) {
+        put(out, PREFIX, false, stream, prefix);
+        block = rest;
+    }
+    put(out, kind, end, stream, block);
+}
+
+/// [`put_block`] of the block that `payload` appends, mostly in place; nothing if that fails.
+pub(crate) fn put_with(
+    out: &mut BytesMut, (kind, end, stream): (u8, bool, u32), to: &Settings,
+    payload: impl FnOnce(&mut BytesMut) -> Result<(), LinkError>,
+) -> Result<(), LinkError> {
+    let begin = out.len();
+    put_header(out, kind, end, stream, 0);
+    if let Err(why) = payload(out) {
+        out.truncate(begin);
+        return Err(why);
+    }
+    let len = out.len() - begin - HEADER;
+    if len > to.head_max as usize {
+        let block = out.get(begin + HEADER..).unwrap_or_default().to_vec();
+        out.truncate(begin);
+        put_block(out, (kind, end, stream), &block, to);
+    } else if let Some(place) = out.get_mut(begin..begin + 2) {
+        place.copy_from_slice(&u16::try_from(len).unwrap_or(u16::MAX).to_be_bytes());
+    }
+    Ok(())
+}
+
+impl Frame {
+    /// Appends the frame as a peer with settings `to` takes it.
+    ///
+    /// # Errors
+    /// If such a peer would refuse it.
+    pub fn encode(&self, out: &mut BytesMut, to: &Settings) -> Result<(), LinkError> {
+        match self {
+            Self::Settings(settings) => {
+                put_header(out, SETTINGS, false, 0, Settings::LEN);
+                settings.encode(out);
+            }
+            Self::Open { stream, end, open } => {
+                put_with(out, (OPEN, *end, *stream), to, |out| Opening::from(open).put(out, to))?;
+            }
+            Self::Head { stream, end, head } => {
+                put_with(out, (HEAD, *end, *stream), to, |out| head.put(out, to))?;
+            }
+            Self::Data { stream, end, data } => {
+                let (found, max) = (data.len(), to.data_max as usize);
+                if found > max {
+                    return Err(LinkError::Oversized { kind: DATA, found, max });
+                }
+                put(out, DATA, *end, *stream, data);
+            }
+            Self::Trailers { stream, trailers } => {
+                put_block(out, (TRAILERS, true, *stream), &encode_trailers(trailers, to)?, to);
+            }
+            Self::Reset { stream, code } => {
+                put(out, RESET, false, *stream, &code.0.to_be_bytes());
+            }
+            Self::Window { stream, credit } => {
+                put(out, WINDOW, false, *stream, &credit.to_be_bytes());
+            }
+            Self::Ping(value) => put(out, PING, false, 0, &value.to_be_bytes()),
+            Self::Pong(value) => put(out, PONG, false, 0, &value.to_be_bytes()),
+            Self::GoAway { last, code } => {
+                put_header(out, GOAWAY, false, 0, 8);
+                out.put_u32(*last);
+                out.put_u32(code.0);
+            }
+            Self::Ignored => put(out, IGNORABLE, false, 0, &[]),
+        }
+        Ok(())
+    }
+
+    /// Reads a payload of the length and kind that `header` announced.
+    fn decode(header: Header, payload: &[u8], ours: &Settings) -> Result<Self, LinkError> {
+        let (stream, end) = (header.stream, header.flags & END != 0);
+        Ok(match header.kind {
+            SETTINGS => Self::Settings(Settings::decode(payload)?),
+            OPEN => Self::Open { stream, end, open: Open::decode(payload, ours)? },
+            HEAD => Self::Head { stream, end, head: ResponseHead::decode(payload, ours)? },
+            DATA => Self::Data { stream, end, data: Bytes::copy_from_slice(payload) },
+            TRAILERS => Self::Trailers { stream, trailers: decode_trailers(payload, ours)? },
+            RESET => Self::Reset { stream, code: Code(number(payload)) },
+            WINDOW => Self::Window { stream, credit: number(payload) },
+            PING => Self::Ping(wide(payload)),
+            PONG => Self::Pong(wide(payload)),
+            GOAWAY => {
+                let both = wide(payload).to_be_bytes();
+                Self::GoAway { last: number(&both[..4]), code: Code(number(&both[4..])) }
+            }
+            _ => Self::Ignored,
+        })
+    }
+}
+
+fn put(out: &mut BytesMut, kind: u8, end: bool, stream: u32, payload: &[u8]) {
+    put_header(out, kind, end, stream, payload.len());
+    out.put_slice(payload);
+}
+
+/// The number that is the payload; its length was checked with the header.
+fn number(mut payload: &[u8]) -> u32 {
+    payload.try_get_u32().unwrap_or_default()
+}
+
+fn wide(mut payload: &[u8]) -> u64 {
+    payload.try_get_u64().unwrap_or_default()
+}
+
+#[derive(Clone, Copy)]
+struct Header {
+    len: usize,
+    kind: u8,
+    flags: u8,
+    stream: u32,
+}
+
+impl Header {
+    /// Reads a header and refuses what no payload could make right, before any is buffered.
+    fn parse(bytes: [u8; HEADER], ours: &Settings) -> Result<Self, LinkError> {
+        let [a, b, kind, flags, stream @ ..] = bytes;
+        let len = usize::from(u16::from_be_bytes([a, b]));
+        let header = Self { len, kind, flags, stream: u32::from_be_bytes(stream) };
+        header.check_length(ours)?;
+        header.check_stream()?;
+        Ok(header)
+    }
+
+    fn check_length(self, ours: &Settings) -> Result<(), LinkError> {
+        let Self { len, kind, .. } = self;
+        let at_most = |max| {
+            if len <= max { Ok(()) } else { Err(LinkError::Oversized { kind, found: len, max }) }
+        };
+        let exactly = |want, expected| {
+            if len == want { Ok(()) } else { Err(LinkError::Length { kind, found: len, expected }) }
+        };
+        match kind {
+            SETTINGS => at_most(ENTRIES_MAX * ENTRY),
+            OPEN | HEAD | TRAILERS => at_most(ours.head_max as usize),
+            PREFIX if ours.is_extended() => exactly(ours.head_max as usize, "head_max"),
+            DATA => at_most(ours.data_max as usize),
+            RESET | WINDOW => exactly(4, "4"),
+            PING | PONG | GOAWAY => exactly(8, "8"),
+            IGNORABLE.. => at_most(ours.data_max as usize),
+            _ => Err(LinkError::UnknownKind { found: kind }),
+        }
+    }
+
+    fn check_stream(self) -> Result<(), LinkError> {
+        let Self { len, kind, flags, stream } = self;
+        let own = match kind {
+            OPEN | HEAD | DATA | TRAILERS => END,
+            IGNORABLE.. => u8::MAX,
+            _ => 0,
+        };
+        if flags & !own != 0 || (kind == TRAILERS && flags != END) {
+            return Err(LinkError::Flags { kind, found: flags });
+        }
+        if kind == DATA && len == 0 && flags & END == 0 {
+            return Err(LinkError::Length { kind, found: 0, expected: "1 or more without end" });
+        }
+        match kind {
+            OPEN | HEAD | DATA | TRAILERS | RESET | PREFIX if stream == 0 => {
+                Err(LinkError::StreamId { kind, found: 0, expected: "1 or more" })
+            }
+            SETTINGS | PING | PONG | GOAWAY if stream != 0 => {
+                Err(LinkError::StreamId { kind, found: stream, expected: "0" })
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Turns bytes, however they are cut, into frames; holds at most one unfinished frame and block.
+#[derive(Debug, Default)]
+pub struct Decoder {
+    partial: BytesMut,
+    /// The stream of the PREFIX frames that came last, and their payload.
+    prefix: Option<Box<(u32, Vec<u8>)>>,
+}
+
+impl Decoder {
+    /// Takes the next frame off `input`; none once all of it is consumed.
+    ///
+    /// # Errors
+    /// At the first byte that proves a frame wrong. The decoder must not be used after that.
+    pub fn next(&mut self, input: &mut &[u8], ours: &Settings) -> Result<Option<Frame>, LinkError> {
+        loop {
+            match self.step(input, ours)? {
+                None if !input.is_empty() => {}
+                frame => return Ok(frame),
+            }
+        }
+    }
+
+    /// Like [`Self::next`], but also gives none after a PREFIX frame.
+    fn step(&mut self, input: &mut &[u8], ours: &Settings) -> Result<Option<Frame>, LinkError> {
+        if !self.partial.is_empty() {
+            return self.resume(input, ours);
+        }
+        let Some((bytes, rest)) = input.split_first_chunk::<HEADER>() else {
+            self.keep(input);
+            return Ok(None);
+        };
+        let header = Header::parse(*bytes, ours)?;
+        if rest.len() < header.len {
+            self.partial.reserve(HEADER + header.len);
+            self.keep(input);
+            return Ok(None);
+        }
+        let (payload, rest) = rest.split_at(header.len);
+        *input = rest;
+        self.decode(header, payload, ours)
+    }
+
+    #[inline]
+    fn decode(
+        &mut self, header: Header, payload: &[u8], ours: &Settings,
+    ) -> Result<Option<Frame>, LinkError> {
+        if header.kind == PREFIX || self.prefix.is_some() {
+            return self.join(header, payload, ours);
+        }
+        Frame::decode(header, payload, ours).map(Some)
+    }
+
+    /// Adds a frame to a block that comes in several.
+    #[cold]
+    fn join(
+        &mut self, header: Header, payload: &[u8], ours: &Settings,
+    ) -> Result<Option<Frame>, LinkError> {
+        let Header { kind, stream, .. } = header;
+        let (first, mut block) = self.prefix.take().map_or((stream, Vec::new()), |begun| *begun);
+        if stream != first || !matches!(kind, PREFIX | OPEN | HEAD | TRAILERS) {
+            return Err(LinkError::State { kind, stream });
+        }
+        let (found, max) = (block.len() + payload.len(), ours.block_max());
+        if found > max {
+            return Err(LinkError::Oversized { kind, found, max });
+        }
+        block.extend_from_slice(payload);
+        if kind == PREFIX {
+            self.prefix = Some(Box::new((stream, block)));
+            return Ok(None);
+        }
+        Frame::decode(header, &block, ours).map(Some)
+    }
+
+    /// Bytes that it has memory for.
+    #[cfg(test)]
+    pub(crate) fn held(&self) -> usize {
+        self.partial.capacity()
+    }
+
+    fn resume(&mut self, input: &mut &[u8], ours: &Settings) -> Result<Option<Frame>, LinkError> {
+        if !self.fill(input, HEADER) {
+            return Ok(None);
+        }
+        let Some((bytes, _)) = self.partial.split_first_chunk::<HEADER>() else {
+            return Ok(None);
+        };
+        let header = Header::parse(*bytes, ours)?;
+        if !self.fill(input, HEADER + header.len) {
+            return Ok(None);
+        }
+        let whole = std::mem::take(&mut self.partial); // gives its memory back
+        if header.kind == DATA && self.prefix.is_none() {
+            let (stream, end) = (header.stream, header.flags & END != 0);
+            return Ok(Some(Frame::Data { stream, end, data: whole.freeze().split_off(HEADER) }));
+        }
+        self.decode(header, &whole[HEADER..], ours)
+    }
+
+    /// Moves bytes until `partial` has `want` of them; says whether it has.
+    fn fill(&mut self, input: &mut &[u8], want: usize) -> bool {
+        let missing = want.saturating_sub(self.partial.len()).min(input.len());
+        let (bytes, rest) = input.split_at(missing);
+        self.partial.extend_from_slice(bytes);
+        *input = rest;
+        self.partial.len() >= want
+    }
+
+    fn keep(&mut self, input: &mut &[u8]) {
+        self.partial.extend_from_slice(input);
+        *input = &[];
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,472 @@
+//! The heads of exchanges: what OPEN, HEAD and TRAILERS carry, encoded and strictly decoded.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use http::{Method, StatusCode};
+
+use crate::error::LinkError;
+use crate::settings::Settings;
+use mesh_http::message::{Fields, is_authority, is_name, is_path, is_target, is_value, name, split};
+
+/// Where at the destination service a stream goes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Target {
+    /// The instance the caller chose; empty leaves the choice to the destination.
+    /// At most 255 bytes of visible ASCII.
+    pub instance: String,
+    /// The declared port of the service; 0 is its only or first one.
+    pub port: u16,
+}
+
+/// The head of an HTTP request, canonical: framing and hop-by-hop fields have no place in it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RequestHead {
+    /// Where it goes.
+    pub target: Target,
+    /// At most 255 bytes.
+    pub method: Method,
+    /// Begins with `/`, or is `*`; none only for CONNECT.
+    pub path: Option<String>,
+    /// What was `Host` or `:authority`; never with user information.
+    pub authority: Option<String>,
+    /// The protocols that the client offers to switch to, such as `websocket`; empty for none.
+    /// Response status 101 then says that the stream's bytes are of one of them.
+    pub upgrade: String,
+    /// Without `host`, `connection`, `upgrade` and the like; `te` is `trailers` or absent.
+    pub fields: Fields,
+}
+
+/// The opening of a raw TCP stream.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TcpOpen {
+    /// Where it goes.
+    pub target: Target,
+    /// What the destination may want to know, such as trace context.
+    pub fields: Fields,
+}
+
+/// What a stream is for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Open {
+    /// One HTTP exchange.
+    Http(RequestHead),
+    /// One TCP connection.
+    Tcp(TcpOpen),
+}
+
+/// [`Open`], borrowed.
+#[derive(Clone, Copy, Debug)]
+pub enum Opening<'a> {
+    /// One HTTP exchange.
+    Http(&'a RequestHead),
+    /// One TCP connection.
+    Tcp(&'a TcpOpen),
+}
+
+impl<'a> From<&'a Open> for Opening<'a> {
+    fn from(open: &'a Open) -> Self {
+        match open {
+            Open::Http(head) => Self::Http(head),
+            Open::Tcp(open) => Self::Tcp(open),
+        }
+    }
+}
+
+/// The head of an answer. On a TCP stream it is [`ResponseHead::connected`]: the instance took
+/// the connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ResponseHead {
+    /// 100 to 999; 1xx other than 101 are informational, another head follows.
+    pub status: StatusCode,
+    /// As in [`RequestHead::fields`].
+    pub fields: Fields,
+}
+
+impl Open {
+    /// The fields or metadata it carries.
+    pub fn fields(&self) -> &Fields {
+        match self {
+            Self::Http(head) => &head.fields,
+            Self::Tcp(open) => &open.fields,
+        }
+    }
+
+    /// About how many bytes it holds.
+    pub(crate) fn size(&self) -> usize {
+        let texts: usize = match self {
+            Self::Http(head) => {
+                [&head.path, &head.authority].into_iter().flatten().map(String::len).sum()
+            }
+            Self::Tcp(_) => 0,
+        };
+        self.fields().size() + texts
+    }
+
+    /// Where it goes.
+    pub fn target(&self) -> &Target {
+        match self {
+            Self::Http(head) => &head.target,
+            Self::Tcp(open) => &open.target,
+        }
+    }
+
+    /// Reads the payload of an OPEN frame of at most `ours.head_max` bytes.
+    pub(crate) fn decode(payload: &[u8], ours: &Settings) -> Result<Self, LinkError> {
+        let mut reader = Reader(payload);
+        let kind = reader.u8()?;
+        let target = Target::decode(&mut reader)?;
+        let open = match kind {
+            HTTP => Self::Http(decode_request(&mut reader, target, ours)?),
+            TCP => Self::Tcp(TcpOpen {
+                target,
+                fields: get_fields(&mut reader, Section::Request, ours)?,
+            }),
+            _ => return Err(LinkError::Malformed("stream kind is neither http nor tcp")),
+        };
+        reader.end().map(|()| open)
+    }
+}
+
+impl Opening<'_> {
+    /// Appends the payload of its OPEN frame.
+    ///
+    /// # Errors
+    /// [`LinkError::BadHead`], [`LinkError::HeadTooLarge`] or [`LinkError::TooManyHeaders`] if
+    /// a peer with settings `to` would refuse it; part of it may be there then.
+    pub(crate) fn put(self, out: &mut BytesMut, to: &Settings) -> Result<(), LinkError> {
+        let begin = out.len();
+        let fields = match self {
+            Self::Http(head) => {
+                out.put_u8(HTTP);
+                head.target.encode(out)?;
+                put_short(out, head.method.as_str().as_bytes())?;
+                put_long(out, head.path.as_deref().unwrap_or_default().as_bytes())?;
+                put_long(out, head.authority.as_deref().unwrap_or_default().as_bytes())?;
+                put_short(out, head.upgrade.as_bytes())?;
+                head.check(to).map_err(LinkError::BadHead)?;
+                &head.fields
+            }
+            Self::Tcp(open) => {
+                out.put_u8(TCP);
+                open.target.encode(out)?;
+                &open.fields
+            }
+        };
+        put_fields(out, fields, Section::Request, to)?;
+        bounded(out, begin, to)
+    }
+}
+
+impl ResponseHead {
+    /// A head without fields.
+    pub fn new(status: StatusCode) -> Self {
+        Self { status, fields: Fields::new() }
+    }
+
+    /// The head of every TCP stream: status 200 and no fields.
+    pub fn connected() -> Self {
+        Self::new(StatusCode::OK)
+    }
+
+    /// Whether another head follows.
+    pub fn informational(&self) -> bool {
+        self.status.is_informational() && self.status != StatusCode::SWITCHING_PROTOCOLS
+    }
+
+    /// Appends the payload of its HEAD frame.
+    ///
+    /// # Errors
+    /// As [`Opening::put`].
+    pub(crate) fn put(&self, out: &mut BytesMut, to: &Settings) -> Result<(), LinkError> {
+        let begin = out.len();
+        out.put_u16(self.status.as_u16());
+        put_fields(out, &self.fields, Section::Response, to)?;
+        bounded(out, begin, to)
+    }
+
+    pub(crate) fn decode(payload: &[u8], ours: &Settings) -> Result<Self, LinkError> {
+        let mut reader = Reader(payload);
+        let status = StatusCode::from_u16(reader.u16()?)
+            .map_err(|_| LinkError::Malformed("status is not 100 to 999"))?;
+        let fields = get_fields(&mut reader, Section::Response, ours)?;
+        reader.end().map(|()| Self { status, fields })
+    }
+}
+
+/// The payload of a TRAILERS frame.
+pub(crate) fn encode_trailers(trailers: &Fields, to: &Settings) -> Result<Bytes, LinkError> {
+    let mut out = BytesMut::with_capacity(128);
+    put_fields(&mut out, trailers, Section::Trailers, to)?;
+    bounded(&out, 0, to)?;
+    Ok(out.freeze())
+}
+
+/// Reads the payload of a TRAILERS frame.
+pub(crate) fn decode_trailers(payload: &[u8], ours: &Settings) -> Result<Fields, LinkError> {
+    let mut reader = Reader(payload);
+    let trailers = get_fields(&mut reader, Section::Trailers, ours)?;
+    reader.end().map(|()| trailers)
+}
+
+impl RequestHead {
+    /// What types alone do not hold, for a `receiver` with these settings.
+    fn check(&self, receiver: &Settings) -> Result<(), &'static str> {
+        match self.path.as_deref() {
+            None if self.method != Method::CONNECT => return Err("path is missing"),
+            None | Some("*") => {}
+            Some(path) if !path.starts_with('/') => return Err("path begins with neither / nor *"),
+            Some(path) if receiver.is_extended() && is_target(path.as_bytes()) => {}
+            Some(path) if path.contains('#') => return Err("path has a fragment"),
+            Some(path) if !is_path(path) => return Err("path does not parse"),
+            Some(_) => {}
+        }
+        match self.authority.as_deref() {
+            Some(text) if text.contains('@') => return Err("authority has user information"),
+            Some(text) if !is_authority(text) => return Err("authority does not parse"),
+            None | Some(_) => {}
+        }
+        let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-._/+".contains(&byte);
+        let is_list = |byte: u8| receiver.is_extended() && (b' '..=b'~').contains(&byte);
+        if !self.upgrade.bytes().all(|byte| is_name(byte) || is_list(byte)) {
+            return Err("upgrade is not a protocol name");
+        }
+        Ok(())
+    }
+}
+
+fn decode_request(
+    reader: &mut Reader<'_>, target: Target, ours: &Settings,
+) -> Result<RequestHead, LinkError> {
+    let method = Method::from_bytes(reader.short()?)
+        .map_err(|_| LinkError::Malformed("method is not a token"))?;
+    let path = Some(reader.long_text()?).filter(|text| !text.is_empty());
+    let authority = Some(reader.long_text()?).filter(|text| !text.is_empty());
+    let upgrade = reader.short_text()?;
+    let fields = get_fields(reader, Section::Request, ours)?;
+    let head = RequestHead { target, method, path, authority, upgrade, fields };
+    head.check(ours).map_err(LinkError::Malformed)?;
+    Ok(head)
+}
+
+impl Target {
+    fn encode(&self, out: &mut BytesMut) -> Result<(), LinkError> {
+        if !self.instance.bytes().all(|b| b.is_ascii_graphic()) {
+            return Err(LinkError::BadHead(INSTANCE));
+        }
+        put_short(out, self.instance.as_bytes())?;
+        out.put_u16(self.port);
+        Ok(())
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, LinkError> {
+        let instance = reader.short_text()?;
+        if !instance.bytes().all(|b| b.is_ascii_graphic()) {
+            return Err(LinkError::Malformed(INSTANCE));
+        }
+        Ok(Self { instance, port: reader.u16()? })
+    }
+}
+
+/// Which part of an exchange a block of fields belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Section {
+    Request,
+    Response,
+    Trailers,
+}
+
+fn put_fields(
+    out: &mut BytesMut, fields: &Fields, section: Section, to: &Settings,
+) -> Result<(), LinkError> {
+    let (found, max) = (fields.len(), to.headers_max as usize);
+    let count = u16::try_from(found).ok().filter(|_| found <= max);
+    out.put_u16(count.ok_or(LinkError::TooManyHeaders { found, max })?);
+    for (name, value) in fields {
+        check_field(name, value, section, to).map_err(LinkError::BadHead)?;
+    }
+    check_length(fields).map_err(LinkError::BadHead)?;
+    out.put_slice(fields.block());
+    if let Some(style) = fields.style().filter(|_| to.is_extended()) {
+        let names = Some(&style.names).filter(|names| !names.is_empty());
+        for (tag, value) in [(REASON, style.reason.as_ref()), (NAMES, names)] {
+            let Some(value) = value else { continue };
+            out.put_u8(tag);
+            out.put_u32(u32::try_from(value.len()).unwrap_or(u32::MAX));
+            out.put_slice(value);
+        }
+    }
+    Ok(())
+}
+
+/// Reads the extensions that follow `fields`, to the end of the block.
+fn get_extensions(reader: &mut Reader<'_>, fields: &mut Fields) -> Result<(), LinkError> {
+    let max_names = Settings::CEILING.headers_max as usize + 1;
+    while !reader.0.is_empty() {
+        let (tag, high, low) = (reader.u8()?, reader.u16()?, reader.u16()?);
+        let value = reader.take(usize::from(high) << 16 | usize::from(low))?;
+        match tag {
+            REASON | NAMES if !is_value(value) => {
+                return Err(LinkError::Malformed("extension has control bytes"));
+            }
+            REASON => fields.style_mut().reason = Some(value.to_vec()),
+            NAMES if value.split(|byte| *byte == b' ').count() > max_names => {
+                return Err(LinkError::Malformed("extension has too many names"));
+            }
+            NAMES => fields.style_mut().names = value.to_vec(),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+fn get_fields(
+    reader: &mut Reader<'_>, section: Section, ours: &Settings,
+) -> Result<Fields, LinkError> {
+    let (count, max) = (reader.u16()?, ours.headers_max as usize);
+    let found = usize::from(count);
+    if found > max {
+        return Err(LinkError::TooManyHeaders { found, max });
+    }
+    let block = reader.0;
+    for _ in 0..count {
+        let (name, value, rest) = split(reader.0).ok_or(CUT)?;
+        if !is_name(name) {
+            let is_upper = name.iter().any(u8::is_ascii_uppercase);
+            return Err(LinkError::Malformed(match is_upper {
+                true => "field name has upper case",
+                false => "field name is not a token",
+            }));
+        }
+        if !is_value(value) {
+            return Err(LinkError::Malformed("field value has control bytes"));
+        }
+        check_field(name, value, section, ours).map_err(LinkError::Malformed)?;
+        reader.0 = rest;
+    }
+    let block = block.get(..block.len() - reader.0.len()).unwrap_or_default();
+    let mut fields = Fields::from_block(block, count);
+    check_length(&fields).map_err(LinkError::Malformed)?;
+    if ours.is_extended() {
+        get_extensions(reader, &mut fields)?;
+    }
+    Ok(fields)
+}
+
+/// Refuses fields that say how a message was framed on another hop (RFC 9110 §7.6.1), or that
+/// have a place of their own here: two answers to one question are how smuggling starts.
+fn check_field(
+    name: &[u8], value: &[u8], section: Section, receiver: &Settings,
+) -> Result<(), &'static str> {
+    let hop_by_hop = matches!(
+        name,
+        b"host"
+            | b"connection"
+            | b"transfer-encoding"
+            | b"upgrade"
+            | b"keep-alive"
+            | b"proxy-connection"
+            | b"http2-settings"
+    );
+    // In a response `host` means nothing to a proxy, and some servers send it.
+    if hop_by_hop && !(name == b"host" && section == Section::Response && receiver.is_extended()) {
+        return Err("hop-by-hop field");
+    }
+    if name == b"te" && value != b"trailers" {
+        return Err("te is not trailers");
+    }
+    if section == Section::Trailers && matches!(name, b"content-length" | b"te" | b"trailer") {
+        return Err("framing field in trailers");
+    }
+    let blank = |byte: Option<&u8>| matches!(byte, Some(b' ' | b'\t'));
+    if blank(value.first()) || blank(value.last()) {
+        return Err("field value has outer blanks");
+    }
+    Ok(())
+}
+
+/// At most one length, of 1 to 19 digits.
+fn check_length(fields: &Fields) -> Result<(), &'static str> {
+    let mut lengths = fields.get_all(name::CONTENT_LENGTH);
+    let Some(digits) = lengths.next() else { return Ok(()) };
+    let number = (1..=19).contains(&digits.len()) && digits.iter().all(u8::is_ascii_digit);
+    if !number || lengths.next().is_some() {
+        return Err("content-length is not one number");
+    }
+    Ok(())
+}
+
+fn bounded(out: &BytesMut, begin: usize, to: &Settings) -> Result<(), LinkError> {
+    let (found, max) = (out.len() - begin, to.block_max());
+    if found > max {
+        return Err(LinkError::HeadTooLarge { found, max });
+    }
+    Ok(())
+}
+
+fn put_short(out: &mut BytesMut, text: &[u8]) -> Result<(), LinkError> {
+    let too_long = |_| LinkError::BadHead("text of more than 255 bytes");
+    out.put_u8(u8::try_from(text.len()).map_err(too_long)?);
+    out.put_slice(text);
+    Ok(())
+}
+
+fn put_long(out: &mut BytesMut, text: &[u8]) -> Result<(), LinkError> {
+    let too_long = |_| LinkError::BadHead("text of more than 65535 bytes");
+    out.put_u16(u16::try_from(text.len()).map_err(too_long)?);
+    out.put_slice(text);
+    Ok(())
+}
+
+/// Takes a payload apart.
+struct Reader<'a>(&'a [u8]);
+
+impl<'a> Reader<'a> {
+    fn u8(&mut self) -> Result<u8, LinkError> {
+        self.take(1).map(|bytes| bytes.first().copied().unwrap_or_default())
+    }
+
+    fn u16(&mut self) -> Result<u16, LinkError> {
+        let (bytes, rest) = self.0.split_first_chunk().ok_or(CUT)?;
+        self.0 = rest;
+        Ok(u16::from_be_bytes(*bytes))
+    }
+
+    fn take(&mut self, len: usize) -> Result<&'a [u8], LinkError> {
+        let (bytes, rest) = self.0.split_at_checked(len).ok_or(CUT)?;
+        self.0 = rest;
+        Ok(bytes)
+    }
+
+    fn short(&mut self) -> Result<&'a [u8], LinkError> {
+        let len = self.u8()?;
+        self.take(usize::from(len))
+    }
+
+    fn short_text(&mut self) -> Result<String, LinkError> {
+        self.short().and_then(text)
+    }
+
+    fn long_text(&mut self) -> Result<String, LinkError> {
+        let len = self.u16()?;
+        self.take(usize::from(len)).and_then(text)
+    }
+
+    fn end(self) -> Result<(), LinkError> {
+        if self.0.is_empty() { Ok(()) } else { Err(LinkError::Malformed("bytes after the block")) }
+    }
+}
+
+fn text(bytes: &[u8]) -> Result<String, LinkError> {
+    let text = str::from_utf8(bytes).map_err(|_| LinkError::Malformed("text is not UTF-8"))?;
+    Ok(text.to_owned())
+}
+
+const CUT: LinkError = LinkError::Malformed("block is cut short");
+const INSTANCE: &str = "instance is not visible ASCII";
+const HTTP: u8 = 1;
+const TCP: u8 = 2;
+/// Tags of extensions: the reason phrase, and the spelling of field names.
+const REASON: u8 = 1;
+const NAMES: u8 = 2;
+
+#[cfg(test)]
+mod tests;

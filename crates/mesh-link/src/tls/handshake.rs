@@ -1,0 +1,170 @@
+//! The handshake, by rustls' unbuffered API.
+//!
+//! rustls is given one record after the other, so that it opens none that follows the handshake.
+
+use std::sync::Arc;
+use std::{fmt, io};
+
+use rustls_pki_types::{CertificateDer, ServerName};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio_rustls::rustls::client::{ClientConnectionData, UnbufferedClientConnection};
+use tokio_rustls::rustls::server::{ServerConnectionData, UnbufferedServerConnection};
+use tokio_rustls::rustls::unbuffered::{
+    ConnectionState, EncodeError, EncodeTlsData, UnbufferedStatus,
+};
+use tokio_rustls::rustls::{ClientConfig, CommonState, Error, InvalidMessage, ServerConfig};
+
+use super::record::{self, Records};
+use super::to_io;
+use crate::ALPN;
+use crate::limits::{HANDSHAKE_BYTES_MAX, HANDSHAKE_READ_SIZE};
+
+/// What a handshake leaves, in which both sides agreed on [`ALPN`].
+pub struct Shaken {
+    /// The peer's certificates, which the configuration's verifier took.
+    pub chain: Option<Vec<CertificateDer<'static>>>,
+    pub(super) records: Box<Records>,
+    /// What came behind it.
+    pub(super) rest: Vec<u8>,
+}
+
+/// Shakes hands as the caller of `name`. Put a deadline around it.
+///
+/// # Errors
+/// Those of `io`; or one that holds a [`rustls::Error`](Error), of which the peer was told.
+pub async fn connect(
+    io: &mut (impl AsyncRead + AsyncWrite + Unpin), config: Arc<ClientConfig>,
+    name: ServerName<'static>,
+) -> io::Result<Shaken> {
+    let mut config = Arc::unwrap_or_clone(config);
+    config.enable_secret_extraction = true;
+    let side = UnbufferedClientConnection::new(Arc::new(config), name).map_err(to_io)?;
+    shake(io, side, Vec::new()).await
+}
+
+/// Shakes hands as the callee; `read` is all that was read of `io`. Put a deadline around it.
+///
+/// # Errors
+/// As [`connect`].
+pub async fn accept(
+    io: &mut (impl AsyncRead + AsyncWrite + Unpin), config: Arc<ServerConfig>, read: Vec<u8>,
+) -> io::Result<Shaken> {
+    let mut config = Arc::unwrap_or_clone(config);
+    config.enable_secret_extraction = true;
+    shake(io, UnbufferedServerConnection::new(Arc::new(config)).map_err(to_io)?, read).await
+}
+
+async fn shake(
+    io: &mut (impl AsyncRead + AsyncWrite + Unpin), mut side: impl Side, mut rest: Vec<u8>,
+) -> io::Result<Shaken> {
+    let (mut given, mut all) = (Vec::new(), 0);
+    loop {
+        let mut out = Vec::new();
+        let stepped = step(&mut side, &mut given, &mut out);
+        let written = io.write_all(&out).await;
+        stepped.map_err(to_io).and(written)?;
+        if !side.state().is_handshaking() {
+            break;
+        }
+        let len = next_record(io, &mut rest, HANDSHAKE_BYTES_MAX - all).await?;
+        all += len;
+        given.extend(rest.drain(..len));
+    }
+    if side.state().alpn_protocol() != Some(ALPN) {
+        return Err(to_io(Error::NoApplicationProtocol));
+    }
+    let chain = side.state().peer_certificates().map(<[_]>::to_vec);
+    Ok(Shaken { chain, records: Box::new(side.into_records().map_err(to_io)?), rest })
+}
+
+/// Reads until `rest` begins with a whole record, of `max` bytes at most; how many it has.
+async fn next_record(
+    io: &mut (impl AsyncRead + Unpin), rest: &mut Vec<u8>, max: usize,
+) -> io::Result<usize> {
+    loop {
+        match record::length(rest) {
+            Some(len) if len > max => {
+                return Err(to_io(InvalidMessage::HandshakePayloadTooLarge.into()));
+            }
+            Some(len) if len <= rest.len() => return Ok(len),
+            Some(_) | None => rest.reserve(HANDSHAKE_READ_SIZE),
+        }
+        if io.read_buf(rest).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+}
+
+/// Has rustls work until it wants more than it was `given`. `out` gets what it says, an alert too.
+fn step(side: &mut impl Side, given: &mut Vec<u8>, out: &mut Vec<u8>) -> Result<(), Error> {
+    let mut outcome = Ok(());
+    while outcome.is_ok() || side.state().wants_write() {
+        let UnbufferedStatus { discard, state } = side.process(given);
+        let mut waits = false;
+        match state {
+            Ok(ConnectionState::EncodeTlsData(mut data)) => encode(&mut data, out)?,
+            _ if outcome.is_err() => break,
+            Ok(ConnectionState::TransmitTlsData(data)) => data.done(),
+            Ok(ConnectionState::BlockedHandshake | ConnectionState::WriteTraffic(_)) => {
+                waits = true
+            }
+            Ok(_) => outcome = Err(Error::HandshakeNotComplete),
+            Err(error) => outcome = Err(error),
+        }
+        given.drain(..discard.min(given.len()));
+        if waits {
+            break;
+        }
+    }
+    outcome
+}
+
+fn encode<D>(data: &mut EncodeTlsData<'_, D>, out: &mut Vec<u8>) -> Result<(), Error> {
+    let begin = out.len();
+    if let Err(EncodeError::InsufficientSize(size)) = data.encode(&mut []) {
+        out.resize(begin + size.required_size, 0);
+        data.encode(&mut out[begin..]).map_err(|error| Error::General(error.to_string()))?;
+    }
+    Ok(())
+}
+
+/// What rustls has for each side by the same name, and in no trait.
+trait Side {
+    type Data;
+
+    fn process<'c, 'i>(&'c mut self, input: &'i mut [u8]) -> UnbufferedStatus<'c, 'i, Self::Data>;
+    fn state(&self) -> &CommonState;
+    fn into_records(self) -> Result<Records, Error>;
+}
+
+macro_rules! side {
+    ($connection:ty, $data:ty) => {
+        impl Side for $connection {
+            type Data = $data;
+
+            fn process<'c, 'i>(
+                &'c mut self, input: &'i mut [u8],
+            ) -> UnbufferedStatus<'c, 'i, $data> {
+                self.process_tls_records(input)
+            }
+
+            fn state(&self) -> &CommonState {
+                self
+            }
+
+            fn into_records(self) -> Result<Records, Error> {
+                let (secrets, schedule) = self.dangerous_into_kernel_connection()?;
+                Records::new(secrets, schedule)
+            }
+        }
+    };
+}
+
+side!(UnbufferedClientConnection, ClientConnectionData);
+side!(UnbufferedServerConnection, ServerConnectionData);
+
+impl fmt::Debug for Shaken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Shaken").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,237 @@
+//! [`Records`]: the record protocol of TLS 1.3 after the handshake (RFC 8446 §5), without I/O.
+
+use std::io::IoSlice;
+use std::ops::Range;
+
+use aws_lc_rs::aead::{self, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use tokio_rustls::rustls::kernel::KernelConnection;
+use tokio_rustls::rustls::{AlertDescription, ConnectionTrafficSecrets, Error, ExtractedSecrets};
+
+use crate::limits::{FRUITLESS_RECORDS_MAX, RECORD_PLAIN_MAX, RECORDS_PER_KEY};
+
+/// The keys of both directions, and where the next ones come from.
+pub(super) struct Records {
+    schedule: Box<dyn Schedule>,
+    sending: Key,
+    receiving: Key,
+    /// Records after which the sending key is replaced.
+    pub(super) per_key: u64,
+    /// The peer asked for that.
+    owes_update: bool,
+    /// Records in a row that brought no data.
+    fruitless: u32,
+}
+
+/// What stands first in the input.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Opened {
+    /// No whole record.
+    Incomplete,
+    /// One of `len` bytes, whose data now lies at `plain`; it may have none.
+    Record { plain: Range<usize>, len: usize },
+    /// The peer sends no more.
+    Closed,
+}
+
+/// A key, and the number of its next record: none is used twice.
+struct Key {
+    key: LessSafeKey,
+    iv: [u8; NONCE_LEN],
+    sequence: u64,
+}
+
+/// A first sequence number, with key and IV.
+pub(super) type Secrets = (u64, ConnectionTrafficSecrets);
+
+/// rustls' key schedule (RFC 8446 §7.2), of either side.
+pub(super) trait Schedule: Send + 'static {
+    fn next_sending(&mut self) -> Result<Secrets, Error>;
+    fn next_receiving(&mut self) -> Result<Secrets, Error>;
+}
+
+impl<Side: Send + 'static> Schedule for KernelConnection<Side> {
+    fn next_sending(&mut self) -> Result<Secrets, Error> {
+        self.update_tx_secret()
+    }
+
+    fn next_receiving(&mut self) -> Result<Secrets, Error> {
+        self.update_rx_secret()
+    }
+}
+
+impl Records {
+    pub(super) fn new(secrets: ExtractedSecrets, schedule: impl Schedule) -> Result<Self, Error> {
+        Ok(Self {
+            schedule: Box::new(schedule),
+            sending: Key::new(secrets.tx)?,
+            receiving: Key::new(secrets.rx)?,
+            per_key: RECORDS_PER_KEY,
+            owes_update: false,
+            fruitless: 0,
+        })
+    }
+
+    /// Opens the first record of `input` where it lies. After an error nothing more may be opened.
+    pub(super) fn open(&mut self, input: &mut [u8]) -> Result<Opened, Error> {
+        let Some(len) = length(input) else { return Ok(Opened::Incomplete) };
+        if len > HEADER + RECORD_PLAIN_MAX + 1 + TAG {
+            return Err(Error::PeerSentOversizedRecord);
+        }
+        if !input.starts_with(&PROTECTED) {
+            return Err(unexpected("a record that is not protected"));
+        }
+        let Some(record) = input.get_mut(..len) else { return Ok(Opened::Incomplete) };
+        let data = match self.receiving.open(record)? {
+            (DATA, data) => data.len(),
+            (ALERT, [_, CLOSE_NOTIFY]) => return Ok(Opened::Closed),
+            (ALERT, [_, alert]) => return Err(Error::AlertReceived((*alert).into())),
+            (HANDSHAKE, [KEY_UPDATE, 0, 0, 1, asks @ (0 | 1)]) => {
+                self.owes_update |= *asks == 1;
+                self.receiving = Key::new(self.schedule.next_receiving()?)?;
+                0
+            }
+            // no agent gives tickets, or asks for a certificate twice
+            _ => return Err(unexpected("neither data, an alert nor a whole KeyUpdate")),
+        };
+        self.fruitless = if data == 0 { self.fruitless + 1 } else { 0 };
+        if self.fruitless > FRUITLESS_RECORDS_MAX {
+            return Err(unexpected("too many records without data"));
+        }
+        Ok(Opened::Record { plain: HEADER..HEADER + data, len })
+    }
+
+    /// Appends up to `max` bytes of `parts` as records, each full but the last; how many it took.
+    pub(super) fn seal(
+        &mut self, parts: &[IoSlice<'_>], max: usize, out: &mut Vec<u8>,
+    ) -> Result<usize, Error> {
+        let all = parts.iter().map(|part| part.len()).sum::<usize>().min(max);
+        let (mut parts, mut part) = (parts.iter(), &[][..]);
+        for from in (0..all).step_by(RECORD_PLAIN_MAX) {
+            self.update_if_due(out)?;
+            let mut left = RECORD_PLAIN_MAX.min(all - from);
+            self.sending.seal(DATA, out, |out| {
+                while left > part.len() {
+                    out.extend_from_slice(part);
+                    left -= part.len();
+                    let Some(next) = parts.next() else { return };
+                    part = next;
+                }
+                out.extend_from_slice(&part[..left]);
+                part = &part[left..];
+            })?;
+        }
+        Ok(all)
+    }
+
+    /// Appends the last record: close_notify, or the alert for what the peer did wrong.
+    pub(super) fn close(&mut self, why: Option<&Error>, out: &mut Vec<u8>) -> Result<(), Error> {
+        let alert = match why {
+            None => [WARNING, CLOSE_NOTIFY],
+            Some(Error::AlertReceived(_)) => return Ok(()),
+            Some(Error::DecryptError) => [FATAL, AlertDescription::BadRecordMac.into()],
+            Some(Error::PeerSentOversizedRecord) => {
+                [FATAL, AlertDescription::RecordOverflow.into()]
+            }
+            Some(_) => [FATAL, AlertDescription::UnexpectedMessage.into()],
+        };
+        self.put(ALERT, &alert, out)
+    }
+
+    /// Appends one record of `kind`.
+    pub(super) fn put(&mut self, kind: u8, content: &[u8], out: &mut Vec<u8>) -> Result<(), Error> {
+        self.sending.seal(kind, out, |out| out.extend_from_slice(content))
+    }
+
+    /// RFC 8446 §4.6.3: before the next data, if the peer asked or the key has done enough (§5.5).
+    fn update_if_due(&mut self, out: &mut Vec<u8>) -> Result<(), Error> {
+        if std::mem::take(&mut self.owes_update) || self.sending.sequence >= self.per_key {
+            self.put(HANDSHAKE, &[KEY_UPDATE, 0, 0, 1, 0], out)?;
+            self.sending = Key::new(self.schedule.next_sending()?)?;
+        }
+        Ok(())
+    }
+
+    /// Records that the sending key has sealed.
+    #[cfg(test)]
+    pub(super) fn sealed(&self) -> u64 {
+        self.sending.sequence
+    }
+}
+
+impl Key {
+    fn new((sequence, secrets): Secrets) -> Result<Self, Error> {
+        let unknown = || Error::General("cipher is neither AES-GCM nor ChaCha20-Poly1305".into());
+        let (cipher, key, iv) = match &secrets {
+            ConnectionTrafficSecrets::Aes128Gcm { key, iv } => (&aead::AES_128_GCM, key, iv),
+            ConnectionTrafficSecrets::Aes256Gcm { key, iv } => (&aead::AES_256_GCM, key, iv),
+            ConnectionTrafficSecrets::Chacha20Poly1305 { key, iv } => {
+                (&aead::CHACHA20_POLY1305, key, iv)
+            }
+            _ => return Err(unknown()),
+        };
+        let key = LessSafeKey::new(UnboundKey::new(cipher, key.as_ref()).map_err(|_| unknown())?);
+        Ok(Self { key, iv: iv.as_ref().try_into().map_err(|_| unknown())?, sequence })
+    }
+
+    /// The nonce of the next record (RFC 8446 §5.3); none once numbers would wrap.
+    fn nonce(&mut self) -> Option<Nonce> {
+        let mut nonce = self.iv;
+        for (byte, number) in nonce[NONCE_LEN - 8..].iter_mut().zip(self.sequence.to_be_bytes()) {
+            *byte ^= number;
+        }
+        self.sequence = self.sequence.checked_add(1)?;
+        Some(Nonce::assume_unique_for_key(nonce))
+    }
+
+    /// Appends a record of what `content` appends.
+    fn seal(
+        &mut self, kind: u8, out: &mut Vec<u8>, content: impl FnOnce(&mut Vec<u8>),
+    ) -> Result<(), Error> {
+        let (begin, nonce) = (out.len(), self.nonce().ok_or(Error::EncryptError)?);
+        out.extend_from_slice(&[0; HEADER]);
+        content(out);
+        out.push(kind);
+        let (header, inner) = out[begin..].split_at_mut(HEADER);
+        let len = u16::try_from(inner.len() + TAG).map_err(|_| Error::EncryptError)?;
+        header[..3].copy_from_slice(&PROTECTED);
+        header[3..].copy_from_slice(&len.to_be_bytes());
+        let tag = self.key.seal_in_place_separate_tag(nonce, Aad::from(header), inner);
+        out.extend_from_slice(tag.map_err(|_| Error::EncryptError)?.as_ref());
+        Ok(())
+    }
+
+    /// The kind and content of a whole `record`, without its padding (RFC 8446 §5.4).
+    fn open<'a>(&mut self, record: &'a mut [u8]) -> Result<(u8, &'a [u8]), Error> {
+        let (header, sealed) = record.split_at_mut(HEADER);
+        let nonce = self.nonce().ok_or(Error::DecryptError)?;
+        let inner = self.key.open_in_place(nonce, Aad::from(header), sealed);
+        let inner = inner.map_err(|_| Error::DecryptError)?;
+        let kind = inner.iter().rposition(|byte| *byte != 0);
+        let kind = kind.ok_or_else(|| unexpected("a record of padding alone"))?;
+        Ok((inner[kind], &inner[..kind]))
+    }
+}
+
+/// Bytes of the first record of `input` with its header, once that is there.
+pub(super) fn length(input: &[u8]) -> Option<usize> {
+    let [_, _, _, high, low] = *input.first_chunk::<HEADER>()?;
+    Some(HEADER + usize::from(u16::from_be_bytes([high, low])))
+}
+
+fn unexpected(what: &str) -> Error {
+    Error::General(format!("peer sent {what}"))
+}
+
+/// Bytes before and behind what a record protects.
+const HEADER: usize = 5;
+const TAG: usize = 16;
+/// What every protected record begins with: it poses as data of TLS 1.2.
+const PROTECTED: [u8; 3] = [DATA, 3, 3];
+
+pub(super) const ALERT: u8 = 21;
+pub(super) const HANDSHAKE: u8 = 22;
+pub(super) const DATA: u8 = 23;
+const KEY_UPDATE: u8 = 24;
+const WARNING: u8 = 1;
+const FATAL: u8 = 2;
+const CLOSE_NOTIFY: u8 = 0;

@@ -1,0 +1,226 @@
+//! Sessions against rustls' own record layer, and records that no agent would send.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+use mesh_core::identity::CaRole;
+use mesh_net::testing::TestCa;
+use mesh_net::tls::{self, ClientAuth, Expected, Resolver};
+use rustls_pki_types::ServerName;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+use tokio_rustls::rustls::crypto::CryptoProvider;
+use tokio_rustls::rustls::{ClientConfig, ServerConfig};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+use super::record::{ALERT, DATA, HANDSHAKE};
+use super::*;
+use crate::ALPN;
+use crate::limits::{FRUITLESS_RECORDS_MAX, RECORD_PLAIN_MAX};
+
+type Ours = Session<DuplexStream>;
+
+fn caller(ca: &TestCa, signer: &TestCa) -> Arc<ClientConfig> {
+    let (own, expected) = (signer.source(&ca.service_id("web")), ca.service_id("db"));
+    tls::client_config(Some(own), ca.trust(), Expected::Id(expected), &[ALPN]).unwrap()
+}
+
+fn identity(ca: &TestCa) -> Resolver {
+    Resolver::One(ca.source(&ca.service_id("db")))
+}
+
+fn callee(ca: &TestCa, protocols: &[&[u8]]) -> Arc<ServerConfig> {
+    let auth = ClientAuth::Required(&[CaRole::Service]);
+    tls::server_config(identity(ca), ca.trust(), auth, protocols).unwrap()
+}
+
+fn name() -> ServerName<'static> {
+    "db".try_into().unwrap()
+}
+
+async fn dial(mut io: DuplexStream, config: Arc<ClientConfig>) -> io::Result<Ours> {
+    connect(&mut io, config, name()).await.map(|shaken| Session::new(io, shaken))
+}
+
+async fn take(mut io: DuplexStream, config: Arc<ServerConfig>) -> io::Result<Ours> {
+    accept(&mut io, config, Vec::new()).await.map(|shaken| Session::new(io, shaken))
+}
+
+async fn pair(ca: &TestCa) -> (Ours, Ours) {
+    let (near, far) = duplex(1 << 20);
+    tokio::try_join!(dial(near, caller(ca, ca)), take(far, callee(ca, &[ALPN]))).unwrap()
+}
+
+/// Sends `len` bytes, in parts of all sizes, and sees them arrive.
+async fn pass(from: &mut (impl AsyncWrite + Unpin), to: &mut (impl AsyncRead + Unpin), len: usize) {
+    let sent: Vec<u8> = (0..len).map(|at| (at % 251) as u8).collect();
+    let write = async {
+        let mut left = &sent[..];
+        while !left.is_empty() {
+            let (first, second) = left.split_at(left.len() / 3);
+            let parts = [&[][..], first, &[], second].map(io::IoSlice::new);
+            left = &left[from.write_vectored(&parts).await?..];
+        }
+        from.flush().await
+    };
+    let mut came = vec![0; len];
+    tokio::try_join!(write, to.read_exact(&mut came)).unwrap();
+    assert!(came == sent, "{len} bytes");
+}
+
+/// What `session` reads to its end, and what it says of that end.
+async fn rest_of(session: &mut Ours) -> (Vec<u8>, String) {
+    let mut came = Vec::new();
+    let end = session.read_to_end(&mut came).await;
+    (came, end.map_or_else(|error| error.to_string(), |_| "closed".to_owned()))
+}
+
+const SIZES: [usize; 6] =
+    [1, 252, RECORD_PLAIN_MAX, RECORD_PLAIN_MAX + 1, BATCH_SIZE, 2 * BATCH_SIZE + 7];
+
+#[tokio::test]
+async fn rustls_reads_our_records_by_every_cipher_and_through_new_keys() {
+    let ca = TestCa::new("a.test");
+    let suites = tls::provider().cipher_suites.clone();
+    for suite in suites.into_iter().filter(|suite| suite.tls13().is_some()) {
+        let only = CryptoProvider { cipher_suites: vec![suite], ..(*tls::provider()).clone() };
+        let mut config = ServerConfig::builder_with_provider(Arc::new(only))
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .unwrap()
+            .with_no_client_auth()
+            .with_cert_resolver(Arc::new(identity(&ca)));
+        (config.alpn_protocols, config.send_tls13_tickets) = (vec![ALPN.to_vec()], 0);
+        let (near, far) = duplex(50_000);
+        let theirs = TlsAcceptor::from(Arc::new(config)).accept(far);
+        let (mut ours, mut theirs) =
+            tokio::try_join!(dial(near, caller(&ca, &ca)), theirs).unwrap();
+        ours.records.per_key = 3;
+        for len in SIZES {
+            pass(&mut ours, &mut theirs, len).await;
+            pass(&mut theirs, &mut ours, len).await;
+            assert!(ours.records.sealed() <= 3, "{suite:?}");
+        }
+        ours.shutdown().await.unwrap();
+        assert_eq!(theirs.read(&mut [0]).await.unwrap(), 0, "{suite:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_caller_of_rustls_is_served_however_its_bytes_are_cut_and_gets_new_keys() {
+    let ca = TestCa::new("a.test");
+    for room in [7, 1_000, 1 << 20] {
+        let (near, far) = duplex(room);
+        let theirs = TlsConnector::from(caller(&ca, &ca)).connect(name(), near);
+        let (mut theirs, mut ours) =
+            tokio::try_join!(theirs, take(far, callee(&ca, &[ALPN]))).unwrap();
+        for len in &SIZES[..4] {
+            pass(&mut ours, &mut theirs, *len).await;
+            theirs.get_mut().1.refresh_traffic_keys().unwrap();
+            pass(&mut theirs, &mut ours, *len).await;
+            pass(&mut ours, &mut theirs, 1).await;
+            assert_eq!(ours.records.sealed(), 1, "it asked for a new key");
+        }
+        let (shut, rest) = tokio::join!(theirs.shutdown(), rest_of(&mut ours));
+        assert_eq!((shut.ok(), rest.1.as_str()), (Some(()), "closed"));
+    }
+}
+
+#[tokio::test]
+async fn what_comes_with_the_end_of_the_handshake_is_not_lost() {
+    let (ca, (near, far)) = (TestCa::new("a.test"), duplex(1 << 20));
+    let early = async {
+        let mut near = dial(near, caller(&ca, &ca)).await?;
+        near.write_all(b"at once").await?;
+        near.shutdown().await.map(|()| near)
+    };
+    let (_near, mut far) = tokio::try_join!(early, take(far, callee(&ca, &[ALPN]))).unwrap();
+    assert!(!far.input.is_empty(), "it was read with the handshake");
+    assert_eq!(rest_of(&mut far).await, (b"at once".to_vec(), "closed".to_owned()));
+}
+
+#[tokio::test]
+async fn a_stranger_and_another_protocol_get_no_session() {
+    let (ca, (near, far)) = (TestCa::new("a.test"), duplex(1 << 20));
+    let stranger = caller(&ca, &TestCa::new("a.test"));
+    let (near, far) = tokio::join!(dial(near, stranger), take(far, callee(&ca, &[ALPN])));
+    assert!(far.unwrap_err().to_string().contains("certificate"));
+    assert!(rest_of(&mut near.unwrap()).await.1.contains("alert"));
+
+    let (near, far) = duplex(1 << 20);
+    let (near, far) = tokio::join!(dial(near, caller(&ca, &ca)), take(far, callee(&ca, &[])));
+    for end in [near, far] {
+        assert!(end.unwrap_err().to_string().contains("protocol"));
+    }
+}
+
+#[tokio::test]
+async fn nothing_is_read_of_a_record_that_was_changed_cut_repeated_or_moved() {
+    const LEN: usize = 5 + 3 + 1 + 16;
+    type Harm = Box<dyn Fn(&mut Vec<u8>)>;
+    let mut harms: Vec<Harm> = vec![
+        Box::new(|wire| wire.copy_within(..LEN, LEN)),
+        Box::new(|wire| wire[LEN..].rotate_left(LEN)),
+    ];
+    for at in LEN..2 * LEN {
+        harms.push(Box::new(move |wire| wire[at] ^= 0x10));
+        harms.push(Box::new(move |wire| wire.truncate(at)));
+    }
+    let ca = TestCa::new("a.test");
+    for (number, harm) in harms.iter().enumerate() {
+        let ((mut near, mut far), mut wire) = (pair(&ca).await, Vec::new());
+        for text in [b"one", b"two", b"six"] {
+            near.records.put(DATA, text, &mut wire).unwrap();
+        }
+        harm(&mut wire);
+        near.io.write_all(&wire).await.unwrap();
+        drop(near);
+        let (came, end) = rest_of(&mut far).await;
+        assert!(came == b"one" && end != "closed", "harm {number}: {came:?}, {end}");
+        assert_eq!(rest_of(&mut far).await, (Vec::new(), end), "harm {number}: for good");
+    }
+}
+
+#[tokio::test]
+async fn records_against_the_rules_end_the_session_with_an_alert() {
+    let flood = FRUITLESS_RECORDS_MAX + 1;
+    let cases: [(&str, u8, &[u8], u32, &str); 8] = [
+        ("too large", DATA, &[1; RECORD_PLAIN_MAX + 1], 1, "RecordOverflow"),
+        ("padding alone", 0, &[0; 9], 1, "UnexpectedMessage"),
+        ("change_cipher_spec", 20, &[1], 1, "UnexpectedMessage"),
+        ("half an alert", ALERT, &[1], 1, "UnexpectedMessage"),
+        ("a ticket", HANDSHAKE, &[4, 0, 0, 1, 0], 1, "UnexpectedMessage"),
+        ("an update that asks for 2", HANDSHAKE, &[24, 0, 0, 1, 2], 1, "UnexpectedMessage"),
+        ("the old key after an update", HANDSHAKE, &[24, 0, 0, 1, 0], 2, "BadRecordMac"),
+        ("empty ones", DATA, &[], flood, "UnexpectedMessage"),
+    ];
+    let ca = TestCa::new("a.test");
+    for (case, kind, content, times, alert) in cases {
+        let ((mut near, mut far), mut wire) = (pair(&ca).await, Vec::new());
+        near.records.put(0, &[b'a', DATA, 0, 0], &mut wire).unwrap();
+        (0..times).for_each(|_| near.records.put(kind, content, &mut wire).unwrap());
+        near.records.close(None, &mut wire).unwrap();
+        near.io.write_all(&wire).await.unwrap();
+        assert_eq!(rest_of(&mut far).await.0, b"a", "{case}: what is padded is read");
+        assert!(far.write_all(b"more").await.is_err(), "{case}");
+        far.shutdown().await.unwrap();
+        let (_, told) = rest_of(&mut near).await;
+        assert!(told.contains(alert), "{case}: {told}");
+    }
+}
+
+#[tokio::test]
+async fn sessions_that_share_a_buffer_keep_their_own_bytes_and_none_at_rest() {
+    let ca = TestCa::new("a.test");
+    let ((mut near, mut far), (mut other, mut its_peer)) = (pair(&ca).await, pair(&ca).await);
+    let (mut wire, mut came) = (Vec::new(), [0; 4]);
+    near.records.put(DATA, b"mine", &mut wire).unwrap();
+    near.io.write_all(&wire[..9]).await.unwrap();
+    assert!(far.read(&mut came).now_or_never().is_none());
+    pass(&mut other, &mut its_peer, BATCH_SIZE).await;
+    assert!(its_peer.read(&mut came).now_or_never().is_none());
+    let held = [&far.input, &other.output, &its_peer.input].map(Vec::capacity);
+    assert_eq!(held, [9, 0, 0]);
+    near.io.write_all(&wire[9..]).await.unwrap();
+    far.read_exact(&mut came).await.unwrap();
+    assert_eq!(&came, b"mine");
+}

@@ -1,0 +1,242 @@
+//! [`Replay`]: a request's body that may be sent more than once.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+
+use super::{BodyError, ProxyBody};
+use mesh_http::message::{Body, Part};
+
+/// Parts of a kept body up to this are copied, and count as this at least.
+const REPLAY_COPIED: usize = 1 << 10;
+const REPLAY_PART_MIN: usize = 64;
+
+/// Keeps what was read of a body, up to a bound, so that it can be read again from its beginning.
+#[derive(Debug)]
+pub(crate) struct Replay(Arc<Mutex<Kept>>);
+
+#[derive(Debug)]
+struct Kept {
+    body: ProxyBody,
+    /// What was read of it; nothing once that is more than may be kept.
+    parts: Vec<Part>,
+    /// Bytes that may still be kept; `None` once something was not.
+    room: Option<usize>,
+    /// The reading that may go on; those before it were given up.
+    current: u32,
+}
+
+/// One reading of a kept body.
+#[derive(Debug)]
+pub(super) struct Reading {
+    kept: Arc<Mutex<Kept>>,
+    number: u32,
+    /// Parts that this one has given.
+    at: usize,
+}
+
+impl Replay {
+    /// Keeps up to `max` bytes of `body`.
+    pub(crate) fn new(body: ProxyBody, max: usize) -> Self {
+        let kept = Kept { body, parts: Vec::new(), room: Some(max), current: 0 };
+        Self(Arc::new(Mutex::new(kept)))
+    }
+
+    /// Whether the body can be read from its beginning.
+    pub(crate) fn is_whole(&self) -> bool {
+        lock(&self.0).room.is_some()
+    }
+
+    /// The body from its beginning, if that was kept. Whoever read it before reads no further.
+    pub(crate) fn read(&self) -> Option<ProxyBody> {
+        let mut kept = lock(&self.0);
+        kept.room?;
+        kept.current += 1;
+        Some(ProxyBody::again(Reading { kept: Arc::clone(&self.0), number: kept.current, at: 0 }))
+    }
+}
+
+impl Replay {
+    /// All of the body beside whoever reads it now, if it has come to its end and was kept.
+    pub(crate) fn copy(&self) -> Option<ProxyBody> {
+        let kept = lock(&self.0);
+        kept.room.filter(|_| kept.body.is_end())?;
+        let data = |part: &Part| match part {
+            Part::Data(data) => Some(data.clone()),
+            Part::Trailers(_) => None,
+        };
+        let all: Vec<Bytes> = kept.parts.iter().map(data).collect::<Option<_>>()?;
+        Some(ProxyBody::own(all.concat()))
+    }
+}
+
+impl Kept {
+    fn keep(&mut self, part: &Part) {
+        let Some(room) = self.room else { return };
+        let (part, takes) = match part {
+            // a small part would hold the whole buffer that it was read into
+            Part::Data(data) if data.len() <= REPLAY_COPIED => {
+                let copied = Part::Data(Bytes::copy_from_slice(data));
+                (copied, data.len().max(REPLAY_PART_MIN))
+            }
+            Part::Data(data) => (part.clone(), data.len()),
+            Part::Trailers(_) => (part.clone(), 0),
+        };
+        self.room = room.checked_sub(takes);
+        match self.room {
+            Some(_) => self.parts.push(part),
+            None => self.forget(),
+        }
+    }
+
+    fn forget(&mut self) {
+        (self.room, self.parts) = (None, Vec::new());
+    }
+}
+
+impl Reading {
+    pub(super) fn poll_part(
+        &mut self, cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Part, BodyError>>> {
+        let mut kept = lock(&self.kept);
+        if kept.current != self.number {
+            return Poll::Ready(Some(Err(BodyError::SentAgain)));
+        }
+        if let Some(part) = kept.parts.get(self.at) {
+            self.at += 1;
+            return Poll::Ready(Some(Ok(part.clone())));
+        }
+        let next = ready!(kept.body.poll_part(cx));
+        match &next {
+            Some(Ok(part)) => kept.keep(part),
+            // after a failure a body may look like one that is over
+            Some(Err(_)) => kept.forget(),
+            None => {}
+        }
+        self.at = kept.parts.len();
+        Poll::Ready(next)
+    }
+
+    pub(super) fn is_end(&self) -> bool {
+        let kept = lock(&self.kept);
+        kept.current == self.number && self.at >= kept.parts.len() && kept.body.is_end()
+    }
+
+    pub(super) fn length(&self) -> Option<u64> {
+        let kept = lock(&self.kept);
+        let rest = kept.parts.get(self.at..).unwrap_or_default();
+        let length = |part: &Part| match part {
+            Part::Data(data) => data.len() as u64,
+            Part::Trailers(_) => 0,
+        };
+        Some(kept.body.length()? + rest.iter().map(length).sum::<u64>())
+    }
+}
+
+fn lock(kept: &Mutex<Kept>) -> MutexGuard<'_, Kept> {
+    kept.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+    use std::future::poll_fn;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    async fn all(body: &mut ProxyBody) -> Result<Vec<u8>, BodyError> {
+        let mut seen = Vec::new();
+        while let Some(part) = poll_fn(|cx| body.poll_part(cx)).await {
+            match part? {
+                Part::Data(data) => seen.extend_from_slice(&data),
+                Part::Trailers(_) => {}
+            }
+        }
+        Ok(seen)
+    }
+
+    #[tokio::test]
+    async fn a_body_is_read_again_as_long_as_it_is_kept() {
+        for (len, max, whole) in [(10, 64, true), (5_000, 5_000, true), (5_001, 5_000, false)] {
+            let sent: Vec<u8> = (0..len).map(|at| at as u8).collect();
+            let replay = Replay::new(ProxyBody::own(sent.clone()), max);
+            let mut first = replay.read().unwrap();
+            assert_eq!(first.length(), Some(len as u64));
+            assert_eq!(all(&mut first).await.unwrap(), sent);
+            assert!(first.is_end());
+            assert_eq!(replay.is_whole(), whole, "{len} of {max}");
+            let Some(mut second) = replay.read() else {
+                assert!(!whole);
+                continue;
+            };
+            assert!(!second.is_end() && second.length() == Some(len as u64));
+            assert_eq!(all(&mut second).await.unwrap(), sent);
+        }
+    }
+
+    #[tokio::test]
+    async fn who_was_given_up_reads_no_further() {
+        let replay = Replay::new(ProxyBody::own("abc"), 1 << 10);
+        let mut first = replay.read().unwrap();
+        let mut second = replay.read().unwrap();
+        assert!(!first.is_end(), "an end here would make half a body a whole one");
+        assert!(matches!(all(&mut first).await, Err(BodyError::SentAgain)));
+        assert_eq!(all(&mut second).await.unwrap(), b"abc");
+        assert!(!first.is_end());
+    }
+
+    #[tokio::test]
+    async fn a_copy_is_all_that_came_and_disturbs_nobody() {
+        let replay = Replay::new(ProxyBody::own("abc"), 1 << 10);
+        let mut first = replay.read().unwrap();
+        assert!(replay.copy().is_none(), "nobody has read it yet");
+        let part = poll_fn(|cx| first.poll_part(cx)).await;
+        assert!(part.is_some_and(|part| part.is_ok()));
+        assert_eq!(all(&mut replay.copy().unwrap()).await.unwrap(), b"abc");
+        assert_eq!(all(&mut first).await.unwrap(), b"", "the first goes on");
+        let large = Replay::new(ProxyBody::own(vec![0; 65]), 64);
+        all(&mut large.read().unwrap()).await.unwrap();
+        assert!(large.copy().is_none());
+    }
+
+    #[tokio::test]
+    async fn a_body_that_failed_is_not_read_again() {
+        let replay = Replay::new(ProxyBody::own("abc"), 1 << 10);
+        let failing = replay.read().unwrap();
+        let _current = replay.read();
+        let replay = Replay::new(failing, 1 << 10);
+        assert!(all(&mut replay.read().unwrap()).await.is_err());
+        assert!(!replay.is_whole() && replay.read().is_none());
+    }
+
+    proptest! {
+        /// However a body is cut: what is kept of it is all that was read, within its bound, or nothing,
+        /// and then it is never sent again.
+        #[test]
+        fn what_is_kept_is_all_or_nothing(lens in prop::collection::vec(0..3_000_usize, 0..20), max in 0..9_000_usize) {
+            let replay = Replay::new(ProxyBody::empty(), max);
+            let mut read = Vec::new();
+            for (at, len) in lens.iter().enumerate() {
+                let part = Bytes::from(vec![at as u8; *len]);
+                read.extend_from_slice(&part);
+                lock(&replay.0).keep(&Part::Data(part));
+                let kept = lock(&replay.0);
+                let bytes = |part: &Part| match part {
+                    Part::Data(data) => data.to_vec(),
+                    Part::Trailers(_) => Vec::new(),
+                };
+                let all: Vec<u8> = kept.parts.iter().flat_map(bytes).collect();
+                let is_whole = kept.room.is_some();
+                drop(kept);
+                prop_assert_eq!(replay.is_whole(), is_whole);
+                prop_assert_eq!(replay.read().is_some(), is_whole);
+                prop_assert!(read.len() <= max || !is_whole);
+                let want = if is_whole { &read[..] } else { &[] };
+                prop_assert_eq!(&all[..], want);
+            }
+        }
+    }
+}

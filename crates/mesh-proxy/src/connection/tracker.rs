@@ -1,0 +1,503 @@
+//! The registry of open connections: entered before they are decided, decided again when policy,
+//! revocation or identity changes. What is now denied is closed, and nothing else.
+
+use std::ptr;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use hashbrown::HashMap;
+use http::Method;
+use mesh_core::access::{AccessRequest, HttpRequest, decide};
+use mesh_core::identity::SpiffeId;
+use mesh_core::inspect::{Forward, Inspector};
+use mesh_core::name::ServiceName;
+use mesh_core::route::RouteRequest;
+use mesh_core::trust::Bundle;
+use mesh_net::tls::{PeerIdentity, TrustStore};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
+
+use crate::Proxy;
+use crate::http::normalize;
+use crate::http::normalize::Canonical;
+use super::close_signal::Close;
+use super::peer::Peer;
+use crate::error::Refusal;
+use mesh_http::http1::protocols;
+use crate::state::config_store::InForce;
+use mesh_http::message::{Fields, Target};
+
+/// How often idle connections to applications are looked through.
+const APP_PRUNE_EVERY: Duration = Duration::from_secs(4);
+
+/// After this without a call to a service, what was made to choose among its endpoints goes.
+const GROUP_IDLE: Duration = Duration::from_secs(600);
+
+/// What is open.
+#[derive(Debug)]
+pub(crate) struct Connections {
+    next: AtomicU64,
+    open: Mutex<HashMap<u64, Entry>>,
+    /// How many of them are links.
+    links: AtomicUsize,
+    idle: Notify,
+    /// What they were checked by last.
+    checked: Mutex<Option<Grounds>>,
+}
+
+/// What to check of an open connection.
+#[derive(Clone, Debug)]
+pub(crate) enum Check {
+    /// Accepted, and not yet known whose it is: a handshake, or a local caller.
+    Opening,
+    /// A link with another agent: its peer must not be revoked. Its streams check for themselves.
+    Link(Peer),
+    /// A TCP connection to a service of this host: its caller must be allowed.
+    Tcp {
+        /// Who called.
+        peer: Peer,
+        /// The service.
+        service: ServiceName,
+    },
+    /// An HTTP exchange with a service of this host, which may last: the same.
+    Http {
+        /// Who called.
+        peer: Peer,
+        /// The service.
+        service: ServiceName,
+        /// What is asked.
+        asked: Arc<Asked>,
+    },
+    /// A connection of a local caller that acts as this service, or as the node: that must still
+    /// be of this host. The rest the callee's agent decides.
+    Local(Option<ServiceName>),
+}
+
+impl Check {
+    /// How many links it is of.
+    fn links(&self) -> usize {
+        usize::from(matches!(self, Self::Link(_)))
+    }
+}
+
+/// The parts of a request that rules look at.
+#[derive(Debug)]
+pub(crate) struct Asked {
+    pub(crate) method: Method,
+    /// As the client sent it.
+    pub(crate) target: Target,
+    pub(crate) canonical: Canonical,
+    /// Whether the application gets the canonical path instead of the original.
+    pub(crate) is_normalized: AtomicBool,
+    /// The headers, with the canonical host and one `upgrade` for each offered protocol.
+    pub(crate) fields: Fields,
+    /// Bytes of its body that have passed.
+    pub(crate) sent: AtomicU64,
+}
+
+#[derive(Debug)]
+struct Entry {
+    check: Check,
+    close: Close,
+}
+
+/// What connections are decided by. As long as it is held, nothing else has its place in memory.
+#[derive(Debug)]
+struct Grounds {
+    in_force: Arc<InForce>,
+    trust: Arc<Bundle>,
+}
+
+impl Grounds {
+    /// Whether all that `check` is decided by is the very same as `before`.
+    fn are_those(&self, before: &Self, check: &Check) -> bool {
+        let trusts = Arc::ptr_eq(&self.trust, &before.trust);
+        let rules = |of: &Self, service| of.in_force.snapshot.rules(service).map(ptr::from_ref);
+        match check {
+            Check::Link(_) => trusts,
+            Check::Tcp { service, .. } | Check::Http { service, .. } => {
+                let same_options = Arc::ptr_eq(&self.in_force.options, &before.in_force.options);
+                trusts && same_options && rules(self, service) == rules(before, service)
+            }
+            // costs nothing to decide
+            Check::Opening | Check::Local(_) => false,
+        }
+    }
+}
+
+/// Keeps a connection in the registry until dropped.
+#[derive(Debug)]
+pub(crate) struct Registered {
+    id: u64,
+    connections: Arc<Connections>,
+    /// Said when the connection must close.
+    pub(crate) close: Close,
+}
+
+impl Connections {
+    pub(crate) fn new() -> Arc<Self> {
+        Arc::new(Self {
+            next: AtomicU64::new(0),
+            open: Mutex::default(),
+            links: AtomicUsize::new(0),
+            idle: Notify::new(),
+            checked: Mutex::default(),
+        })
+    }
+
+    /// Enters a connection. Enter it before deciding on it: a change in between is then seen by
+    /// the next check.
+    pub(crate) fn register(self: &Arc<Self>, check: Check) -> Registered {
+        let id = self.next.fetch_add(1, Ordering::Relaxed);
+        let close = Close::default();
+        self.links.fetch_add(check.links(), Ordering::Relaxed);
+        self.lock().insert(id, Entry { check, close: close.clone() });
+        Registered { id, connections: Arc::clone(self), close }
+    }
+
+    /// How many are open.
+    pub(crate) fn open(&self) -> usize {
+        self.lock().len()
+    }
+
+    /// How many are open besides links, which stay for hours whatever is asked on them.
+    pub(crate) fn passing(&self) -> usize {
+        self.open().saturating_sub(self.links.load(Ordering::Relaxed))
+    }
+
+    /// Frees the room that was made for many more than are open.
+    pub(crate) fn shrink(&self) {
+        let mut open = self.lock();
+        let room = open.len() * 2;
+        open.shrink_to(room);
+    }
+
+    /// How many calls are under way to this host's instance of `service` on `port`, or may yet go there.
+    pub(crate) fn serving(&self, service: &ServiceName, port: u16) -> usize {
+        let goes_there = |entry: &&Entry| match &entry.check {
+            Check::Tcp { service: of, .. } | Check::Http { service: of, .. } => {
+                of == service && [0, port].contains(&entry.close.port())
+            }
+            Check::Opening | Check::Link(_) | Check::Local(_) => false,
+        };
+        self.lock().values().filter(goes_there).count()
+    }
+
+    /// Waits until none is open. Cancel safe.
+    pub(crate) async fn idle(&self) {
+        self.none(|_| true).await;
+    }
+
+    /// Waits until no local caller is connected. Cancel safe.
+    pub(crate) async fn callers_gone(&self) {
+        self.none(|check| matches!(check, Check::Opening | Check::Local(_))).await;
+    }
+
+    async fn none(&self, counts: fn(&Check) -> bool) {
+        loop {
+            // from its creation on it hears of every change
+            let changed = self.idle.notified();
+            if !self.lock().values().any(|entry| counts(&entry.check)) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Closes what `in_force` and `trust` now deny; says how many.
+    ///
+    /// Most changes are of endpoints: what the same rules and the same trust decided stands. Who
+    /// entered since the last check was decided by what that went by, or by what came after it.
+    fn recheck(&self, in_force: &Arc<InForce>, trust: &TrustStore) -> usize {
+        let now = Grounds { in_force: Arc::clone(in_force), trust: trust.bundle() };
+        let mut checked = self.checked.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = checked.take();
+        let stands =
+            |check: &Check| before.as_ref().is_some_and(|before| now.are_those(before, check));
+        let open = self.lock();
+        let left = open.values().filter(|entry| !stands(&entry.check));
+        let denied = left.filter(|entry| is_denied(&entry.check, in_force, trust));
+        let closed = denied.inspect(|entry| entry.close.close()).count();
+        drop(open);
+        *checked = Some(now);
+        closed
+    }
+
+    /// Keeps everybody from entering, until dropped.
+    #[cfg(test)]
+    pub(crate) fn hold(&self) -> impl Sized {
+        self.lock()
+    }
+
+    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<u64, Entry>> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn is_denied(check: &Check, in_force: &InForce, trust: &TrustStore) -> bool {
+    match check {
+        Check::Opening => false,
+        Check::Link(peer) => trust.is_revoked(&peer.identity),
+        Check::Tcp { peer, service } => {
+            trust.is_revoked(&peer.identity) || !allows(in_force, service, &peer.identity, None)
+        }
+        Check::Http { peer, service, asked } => {
+            trust.is_revoked(&peer.identity)
+                || !allows(in_force, service, &peer.identity, Some(asked))
+        }
+        Check::Local(Some(service)) => in_force.snapshot.instances_of(service).next().is_none(),
+        Check::Local(None) => false,
+    }
+}
+
+/// Whether the access in force still lets the call through: the protocol too is decided anew.
+fn allows(
+    in_force: &InForce, service: &ServiceName, peer: &PeerIdentity, asked: Option<&Asked>,
+) -> bool {
+    let Some(access) = in_force.snapshot.rules(service) else { return false };
+    if access.protocol.unwrap_or_default().is_http() != asked.is_some() {
+        return false;
+    }
+    if let Some(asked) = asked {
+        // A route added since then is no reason to close anything.
+        let inspector = Inspector::new(Some(access), None, in_force.options.of(service));
+        let is_as_sent =
+            |forward| forward == Forward::Original || asked.is_normalized.load(Ordering::Relaxed);
+        if !asked.spelling(&inspector, &peer.id).is_ok_and(is_as_sent)
+            || !asked.may_upgrade(&inspector)
+        {
+            return false;
+        }
+    }
+    let headers = asked.map(Asked::headers);
+    let http = asked.zip(headers.as_deref()).map(|(asked, headers)| asked.request(headers));
+    decide(access, &AccessRequest { caller: &peer.id, http }).allowed
+}
+
+impl Asked {
+    /// The canonical path, without the query.
+    pub(crate) fn path(&self) -> &str {
+        self.canonical.path(&self.target.path_and_query)
+    }
+
+    /// See [`admit::is_unusual`].
+    pub(crate) fn is_unusual(&self) -> bool {
+        normalize::is_unusual(&self.method, &self.canonical)
+    }
+
+    /// Which spelling of its path `inspector` lets `caller` send to the application.
+    pub(crate) fn spelling(
+        &self, inspector: &Inspector<'_>, caller: &SpiffeId,
+    ) -> Result<Forward, Refusal> {
+        if !self.is_unusual() {
+            return Ok(Forward::Original);
+        }
+        let headers = self.headers();
+        let request =
+            RouteRequest { caller, http: self.request(&headers), query: self.target.parts().1 };
+        normalize::spelling(inspector, &self.target.path_and_query, &request)
+    }
+
+    /// Whether `inspector` allows all protocols that the application is offered.
+    pub(crate) fn may_upgrade(&self, inspector: &Inspector<'_>) -> bool {
+        protocols(&self.fields).all(|protocol| inspector.allows_upgrade(protocol))
+    }
+
+    /// The headers as rules see them.
+    pub(crate) fn headers(&self) -> Vec<(&str, &[u8])> {
+        self.fields.pairs().collect()
+    }
+
+    /// The request as rules see it.
+    pub(crate) fn request<'a>(&'a self, headers: &'a [(&'a str, &'a [u8])]) -> HttpRequest<'a> {
+        HttpRequest { method: self.method.as_str(), path: self.path(), headers }
+    }
+}
+
+impl Registered {
+    /// A second entry with the same check, for a part of the call that may outlive this one.
+    pub(crate) fn duplicate(&self) -> Self {
+        let connections = Arc::clone(&self.connections);
+        let (id, close) = (connections.next.fetch_add(1, Ordering::Relaxed), Close::default());
+        close.reaches(self.close.port());
+        // A check closes entries under this lock, so it closes both or has closed this one.
+        let mut open = self.connections.lock();
+        match open
+            .get(&self.id)
+            .filter(|_| !self.close.is_closed())
+            .map(|entry| entry.check.clone())
+        {
+            Some(check) => {
+                connections.links.fetch_add(check.links(), Ordering::Relaxed);
+                open.insert(id, Entry { check, close: close.clone() });
+            }
+            None => close.close(),
+        }
+        Self { id, connections, close }
+    }
+
+    /// Changes what is checked, now that more is known of the connection.
+    pub(crate) fn becomes(&self, check: Check) {
+        if let Some(entry) = self.connections.lock().get_mut(&self.id) {
+            let links = &self.connections.links;
+            links.fetch_add(check.links(), Ordering::Relaxed);
+            links.fetch_sub(entry.check.links(), Ordering::Relaxed);
+            entry.check = check;
+        }
+        self.connections.idle.notify_waiters();
+    }
+}
+
+impl Drop for Registered {
+    fn drop(&mut self) {
+        let entry = self.connections.lock().remove(&self.id);
+        let links = entry.map_or(0, |entry| entry.check.links());
+        self.connections.links.fetch_sub(links, Ordering::Relaxed);
+        self.connections.idle.notify_waiters();
+    }
+}
+
+impl Proxy {
+    /// Enters a call, and only then loads the snapshot that it is decided by: a change is in that
+    /// snapshot, or is seen by the next check.
+    pub(crate) fn enter(&self, check: Check) -> (Registered, Arc<InForce>) {
+        let registered = self.connections.register(check);
+        (registered, self.live.in_force())
+    }
+}
+
+/// Checks what is open at every change of the snapshot, until the proxy ends; prunes what is idle.
+pub(crate) async fn recheck(workers: Arc<[Arc<Proxy>]>, changed: watch::Receiver<u64>) {
+    let prune = || {
+        let snapshot = workers[0].load();
+        workers[0].names.reconcile(&snapshot);
+        workers[0].bound_apps.prune();
+        for worker in &*workers {
+            worker.apps.prune();
+            worker.h2_apps.prune();
+            worker.outsides.prune(&snapshot);
+            worker.hands.prune();
+            worker.endpoints.prune(GROUP_IDLE, &snapshot);
+        }
+    };
+    follow(changed, || check(&workers), prune).await;
+}
+
+/// Checks at every change and prunes now and then, however often it changes.
+async fn follow(mut changed: watch::Receiver<u64>, check: impl Fn(), prune: impl Fn()) {
+    let mut prunings = interval_at(Instant::now() + APP_PRUNE_EVERY, APP_PRUNE_EVERY);
+    prunings.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            changed = changed.changed() => match changed {
+                Ok(()) => check(),
+                Err(_) => return,
+            },
+            _ = prunings.tick() => prune(),
+        }
+    }
+}
+
+/// Closes what the snapshot in force denies, at all workers.
+fn check(workers: &[Arc<Proxy>]) {
+    let in_force = workers[0].live.in_force();
+    let snapshot = &in_force.snapshot;
+    let all = snapshot.endpoints.values().flat_map(|of| &of.endpoints);
+    let addresses = all.map(|endpoint| endpoint.address).collect();
+    let trust = workers[0].identities.trust();
+    workers[0].limiter.reconcile(snapshot);
+    let mut closed = 0;
+    for worker in workers {
+        worker.endpoints.reconcile(snapshot);
+        worker.links.reconcile(&addresses);
+        closed += worker.connections.recheck(&in_force, &trust);
+    }
+    if closed > 0 {
+        tracing::info!(closed, revision = %snapshot.revision, "closed connections that are now denied");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::time::Duration;
+
+    use mesh_core::catalog::KeyHash;
+    use mesh_core::identity::SpiffeId;
+    use mesh_core::policy::AccessMode;
+    use mesh_core::resource::ServiceAccess;
+    use mesh_core::revision::Revision;
+    use mesh_core::time::UnixMillis;
+
+    use crate::connection::peer::{Verified, Way};
+    use super::*;
+    use crate::state::config_store::tests::empty;
+
+    #[test]
+    fn what_the_same_rules_and_trust_decided_is_not_decided_again() {
+        let id: SpiffeId = "spiffe://td/ns/default/dc/dc1/svc/orders".parse().unwrap();
+        let service: ServiceName = "orders".parse().unwrap();
+        let peer = PeerIdentity {
+            id: id.clone(),
+            key: KeyHash([1; 32]),
+            serial: "1".to_owned(),
+            not_after: UnixMillis(0),
+            expired: false,
+            beside: Vec::new(),
+        };
+        let access = ServiceAccess {
+            service: service.clone(),
+            id,
+            revision: Revision::ZERO,
+            protocol: None,
+            mode: AccessMode::Enforce,
+            version: 1,
+            rules: Vec::new(),
+            limits: Vec::new(),
+            path_allows: Default::default(),
+        };
+        let mut next = empty();
+        next.access.insert(service.clone(), Arc::new(access.clone()));
+        let first = Arc::new(next.clone());
+        next.revision = Revision::new(1, 1);
+        let endpoints = Arc::new(next.clone());
+        next.access.insert(service.clone(), Arc::new(access));
+        let rules = Arc::new(next);
+        let (trust, denies) = (TrustStore::empty(), TrustStore::empty());
+        let connections = Connections::new();
+        let peer = Verified::new(peer, Way::Plain);
+        let _open = connections.register(Check::Tcp { peer, service });
+        // nobody may call, so that whoever decides counts one
+        let cases = [
+            ("at first", &first, &trust, 1),
+            ("other endpoints", &endpoints, &trust, 0),
+            ("other rules", &rules, &trust, 1),
+            ("another deny list", &rules, &denies, 1),
+            ("nothing new", &rules, &denies, 0),
+        ];
+        let options = Arc::default();
+        for (case, snapshot, trust, want) in cases {
+            let in_force =
+                Arc::new(InForce { snapshot: Arc::clone(snapshot), options: Arc::clone(&options) });
+            assert_eq!(connections.recheck(&in_force, trust), want, "{case}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn what_is_idle_is_pruned_however_often_the_snapshot_changes() {
+        let (sender, changed) = watch::channel(0);
+        let (checks, prunings) = (Cell::new(0), Cell::new(0));
+        let count = |of: &Cell<u32>| of.set(of.get() + 1);
+        let changing = async move {
+            for revision in 1..=30 {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                sender.send_replace(revision);
+            }
+        };
+        tokio::join!(changing, follow(changed, || count(&checks), || count(&prunings)));
+        // the last change may come with the end
+        assert!((29..=30).contains(&checks.get()), "{} checks", checks.get());
+        assert_eq!(prunings.get(), 7, "in 30 s, every 4 s");
+    }
+}

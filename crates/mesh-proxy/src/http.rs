@@ -1,0 +1,6 @@
+//! TODO
+
+pub(crate) mod normalize;
+pub(crate) mod grpc;
+pub(crate) mod headers;
+

@@ -1,0 +1,343 @@
+//! Which headers cross the proxy.
+//!
+//! All do, except hop-by-hop fields (RFC 9110 §7.6.1), fields that only the mesh or a trusted proxy may
+//! set, and other spellings that an application could take for one of those.
+
+use std::time::Duration;
+
+use http::{StatusCode, Version};
+use mesh_core::inspect::Inspector;
+use mesh_core::resource::is_forwarding_header;
+
+use crate::body::ProxyBody;
+use crate::error::{ERROR_HEADER, RULE_HEADER};
+use mesh_http::Interim;
+use mesh_http::message::{Body, Fields, Response, alias_of, is_hop_by_hop, name};
+use mesh_telemetry::trace::TraceId;
+
+/// Tells the application who calls. Only the proxy writes it.
+pub(crate) const CALLER: &str = "x-mesh-caller";
+
+/// Marks the copy of a request, for logs and applications. Only the proxy writes it.
+pub(crate) const MIRROR: &str = "x-mesh-mirror";
+
+/// Tells the caller's agent how long the application took, in microseconds. It ends there.
+const APP_TOOK: &str = "x-mesh-app-us";
+
+/// Names the client connection of a request that is bound to it. It ends at the callee's agent.
+pub(crate) const CONNECTION_ID: &str = "x-mesh-connection";
+
+/// Tells the callee's agent that the named client connection has closed.
+pub(crate) const CONNECTION_CLOSED: &str = "x-mesh-connection-closed";
+
+/// Gives both access logs one id for a request without `traceparent`. It ends at the callee's agent.
+pub(crate) const TRACE_ID: &str = "x-mesh-trace";
+
+/// Carries the `Upgrade` header of a 101 response to the caller's agent.
+const UPGRADED_TO: &str = "x-mesh-upgrade";
+
+/// The prefix of all fields that only the mesh may set.
+const RESERVED: &[u8] = b"x-mesh-";
+
+/// What the caller's agent says of a request.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Annotations {
+    /// A mirror made it.
+    pub(crate) is_copy: bool,
+    /// See [`CONNECTION_ID`].
+    pub(crate) connection: Option<u128>,
+    /// See [`TRACE_ID`].
+    pub(crate) trace: Option<TraceId>,
+}
+
+/// Has an answer say how long the application took.
+pub(crate) fn tell_app_took(fields: &mut Fields, took: Duration) {
+    fields.set_number(APP_TOOK, u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
+}
+
+/// What an answer of the callee's agent says of that.
+pub(crate) fn app_took(fields: &Fields) -> Option<u64> {
+    str::from_utf8(fields.get(APP_TOOK)?).ok()?.parse().ok()
+}
+
+/// Prepares the fields of a request for the link. Host travels as the authority. Forwarding headers
+/// stay: the callee's agent decides whom to trust with them.
+pub(crate) fn from_caller(fields: &mut Fields) {
+    let named = named(fields);
+    // Of TE only `trailers` concerns the application: it says what the client can take.
+    let is_trailers = |token: &[u8]| token.trim_ascii().eq_ignore_ascii_case(b"trailers");
+    let takes_trailers = tokens(fields, name::TE).any(is_trailers);
+    fields.retain(|name, _| {
+        let ends_here = is_hop_by_hop(name) || named.iter().any(|named| **named == *name);
+        (!ends_here || takes_trailers && name == b"te")
+            && name != b"host"
+            && !name.starts_with(RESERVED)
+            && !is_reserved_alias(name)
+    });
+    if takes_trailers {
+        fields.set(name::TE, b"trailers");
+    }
+}
+
+/// Leaves the answer to `Expect: 100-continue` to the application. The proxy answers it for a request
+/// that offers an `upgrade`, whose body it reads first. HTTP/1.0 has no such thing (RFC 9110 §10.1.1).
+pub(crate) fn pass_expectation(
+    fields: &mut Fields, version: Version, upgrade: &str, client: &dyn Interim,
+) {
+    if !fields.contains(name::EXPECT) {
+        return;
+    }
+    if version == Version::HTTP_10 || !upgrade.is_empty() {
+        fields.remove(name::EXPECT);
+    } else {
+        client.defer_continue();
+    }
+}
+
+/// Prepares the fields of a request for the application, which learns who the `caller` is.
+/// `trusts_proxy` is asked only if there is a forwarding header.
+pub(crate) fn to_app(
+    fields: &mut Fields, caller: &str, trusts_proxy: impl Fn() -> bool,
+) -> Annotations {
+    let (mut said, mut is_trusted) = (Annotations::default(), None);
+    fields.retain(|name, value| {
+        if !name.starts_with(RESERVED) {
+            let is_forged =
+                is_forwarding_header(name) && !*is_trusted.get_or_insert_with(&trusts_proxy);
+            return !is_forged
+                && (!is_hop_by_hop(name) || name == b"te")
+                && !is_reserved_alias(name);
+        }
+        if name == TRACE_ID.as_bytes() {
+            said.trace = TraceId::parse(value);
+        } else if name == CONNECTION_ID.as_bytes() {
+            said.connection = connection_id(value);
+        }
+        said.is_copy |= name == MIRROR.as_bytes();
+        name == MIRROR.as_bytes()
+    });
+    fields.set(CALLER, caller.as_bytes());
+    said
+}
+
+/// Reads the value of [`CONNECTION_ID`] or [`CONNECTION_CLOSED`].
+pub(crate) fn connection_id(value: &[u8]) -> Option<u128> {
+    u128::from_str_radix(str::from_utf8(value).ok()?, 16).ok()
+}
+
+/// Drops what an application could take for a header that the policy of `inspector` names, although
+/// policy did not see it: other spellings of the name, and trailers.
+///
+/// gRPC servers keep `a_b` and `a-b` apart, so the headers of a service that `is_grpc` all stay.
+pub(crate) fn screen(
+    fields: &mut Fields, body: &mut ProxyBody, inspector: &Inspector<'_>, is_grpc: bool,
+) {
+    let named: Vec<&[u8]> = inspector.header_names().map(str::as_bytes).collect();
+    if named.is_empty() {
+        return;
+    }
+    let hyphenated = |name: &[u8]| alias_of(name).unwrap_or_else(|| name.to_vec());
+    let screened: Vec<Vec<u8>> = named.iter().map(|name| hyphenated(name)).collect();
+    if !is_grpc {
+        fields.retain(|name, _| named.contains(&name) || !is_any_of(&screened, name));
+    }
+    if !body.is_end() {
+        body.drop_trailers(screened);
+    }
+}
+
+/// Whether an application could take `name` for one of the `hyphenated` names.
+pub(crate) fn is_any_of(hyphenated: &[Vec<u8>], name: &[u8]) -> bool {
+    let alias = alias_of(name);
+    hyphenated.iter().any(|one| one == alias.as_deref().unwrap_or(name))
+}
+
+/// Adds the `Connection` header that HTTP/1.1 requires for the hop-by-hop fields of a request.
+pub(crate) fn declare_hop_by_hop(fields: &mut Fields) {
+    let options: &[u8] = match (fields.contains(name::UPGRADE), fields.contains(name::TE)) {
+        (false, false) => return,
+        (true, false) => b"Upgrade",
+        (false, true) => b"TE",
+        (true, true) => b"Upgrade, TE",
+    };
+    fields.set(name::CONNECTION, options);
+}
+
+/// [`from_app`] for a 101 response, whose protocol has to reach the client.
+pub(crate) fn switching_from_app(fields: &mut Fields) {
+    let chosen = fields.get_all(name::UPGRADE).collect::<Vec<_>>().join(&b", "[..]);
+    from_app(fields);
+    if let Err(error) = fields.append(UPGRADED_TO.as_bytes(), &chosen) {
+        tracing::debug!(%error, "the protocol of a 101 response does not fit");
+    }
+}
+
+/// [`of_answer`] for a 101 response. An older agent does not name the protocol: it is the `offered` one.
+pub(crate) fn switching_to_client(fields: &mut Fields, offered: &str) {
+    let chosen = fields.get(UPGRADED_TO).unwrap_or(offered.as_bytes()).to_vec();
+    of_answer(fields);
+    fields.set(name::CONNECTION, b"Upgrade");
+    fields.set(name::UPGRADE, &chosen);
+}
+
+/// Prepares the fields of an application's answer: what proxies say of a call is not for it.
+pub(crate) fn from_app(fields: &mut Fields) {
+    let is_verdict =
+        |name: &[u8]| name == ERROR_HEADER.as_bytes() || name == RULE_HEADER.as_bytes();
+    pass_answer(fields, is_verdict);
+}
+
+/// Passes the interim responses of an application to a client of this agent.
+pub(crate) struct FromApp<'a>(pub(crate) &'a dyn Interim);
+
+impl Interim for FromApp<'_> {
+    fn send(&self, status: StatusCode, mut fields: Fields) {
+        from_app(&mut fields);
+        self.0.send(status, fields);
+    }
+}
+
+/// Prepares an answer's fields for the next hop.
+pub(crate) fn of_answer(fields: &mut Fields) {
+    pass_answer(fields, |_| false);
+}
+
+/// How long an application asks to be left alone, if it says so in seconds (RFC 9110 §10.2.3). What
+/// a proxy says is about one caller, and no reason to keep others away.
+pub(crate) fn retry_after<B>(answer: &Response<B>) -> Option<Duration> {
+    let busy =
+        matches!(answer.status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
+    if !busy || answer.fields.contains(ERROR_HEADER) {
+        return None;
+    }
+    let value = str::from_utf8(answer.fields.get("retry-after")?).ok()?;
+    let digits = value.bytes().all(|byte| byte.is_ascii_digit());
+    value.parse().ok().filter(|_| digits).map(Duration::from_secs)
+}
+
+/// Leaves of an answer's fields what is forwarded, without those that `drops` names.
+fn pass_answer(fields: &mut Fields, drops: impl Fn(&[u8]) -> bool) {
+    let named = named(fields);
+    fields.retain(|name, _| {
+        !is_hop_by_hop(name)
+            && !named.iter().any(|named| **named == *name)
+            && !name.starts_with(RESERVED)
+            && !drops(name)
+    });
+}
+
+/// Whether `name` is another spelling of a field that frames a message or that clients may not set.
+fn is_reserved_alias(name: &[u8]) -> bool {
+    alias_of(name).is_some_and(|alias| {
+        is_hop_by_hop(&alias)
+            || alias == b"content-length"
+            || alias.starts_with(RESERVED)
+            || is_forwarding_header(&alias)
+    })
+}
+
+fn tokens<'a>(fields: &'a Fields, name: &'a str) -> impl Iterator<Item = &'a [u8]> {
+    fields.get_all(name).flat_map(|value| value.split(|byte| *byte == b','))
+}
+
+/// The fields that `Connection` names: they are of one connection too, but not those that say
+/// whom a message is for and how long it is.
+fn named(fields: &Fields) -> Vec<Box<[u8]>> {
+    let tokens =
+        tokens(fields, name::CONNECTION).map(|token| token.trim_ascii().to_ascii_lowercase());
+    // those go whoever names them
+    let usual = |token: &[u8]| matches!(token, b"" | b"keep-alive" | b"upgrade");
+    let kept = |token: &[u8]| matches!(token, b"host" | b"content-length");
+    tokens.filter(|token| !usual(token) && !kept(token)).map(Vec::into_boxed_slice).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+    use super::*;
+
+    fn map(pairs: &[(&str, &str)]) -> Fields {
+        pairs.iter().copied().collect()
+    }
+
+    #[test]
+    fn hop_by_hop_fields_and_those_named_by_connection_end_here() {
+        let mut headers = map(&[
+            ("connection", "close, X-Secret"),
+            ("x-secret", "1"),
+            ("close", "1"),
+            ("te", "gzip"),
+            ("upgrade", "h2c"),
+            ("accept", "*/*"),
+        ]);
+        from_caller(&mut headers);
+        assert_eq!(headers, map(&[("accept", "*/*")]));
+    }
+
+    #[test]
+    fn an_application_cannot_speak_for_the_proxy() {
+        let said = [("mesh-error", "denied"), ("mesh-rule", "x"), ("x-mesh-a", "1")];
+        let mut headers = map(&said);
+        from_app(&mut headers);
+        assert_eq!(headers, map(&[]));
+        let mut headers = map(&said);
+        of_answer(&mut headers);
+        assert_eq!(headers, map(&said[..2]), "the callee's proxy can");
+    }
+
+    #[test]
+    fn an_answer_may_ask_to_be_left_alone() {
+        let cases = [
+            (429, "50", Some(50)),
+            (503, "0", Some(0)),
+            (200, "50", None),
+            (503, "+5", None),
+            (503, "", None),
+            (503, "Fri, 31 Dec 1999 23:59:59 GMT", None),
+            (503, "99999999999999999999", None),
+        ];
+        for (status, value, want) in cases {
+            let mut answer = Response::new(StatusCode::from_u16(status).unwrap(), ());
+            answer.fields = map(&[("retry-after", value)]);
+            assert_eq!(retry_after(&answer), want.map(Duration::from_secs), "{status} {value}");
+            answer.fields.set(ERROR_HEADER, b"limited");
+            assert_eq!(retry_after(&answer), None, "{status} {value} of a proxy");
+        }
+    }
+
+    #[test]
+    fn underscores_stay_unless_the_name_is_an_alias_of_a_reserved_one() {
+        let kept = [
+            ("user_id", "7"),
+            ("x-amz-meta-my_key", "1"),
+            ("a.b", "2"),
+            ("expect", "100-continue"),
+        ];
+        let aliases = [
+            "x_mesh_caller",
+            "x-forwarded_for",
+            "x.real.ip",
+            "transfer_encoding",
+            "content_length",
+        ];
+        let both = [&kept[..], &aliases.map(|name| (name, "x"))].concat();
+        let mut headers = map(&both);
+        from_caller(&mut headers);
+        assert_eq!(headers, map(&kept));
+        let mut headers = map(&both);
+        to_app(&mut headers, "web", || true);
+        assert_eq!(headers, map(&[&kept[..], &[(CALLER, "web")]].concat()));
+    }
+
+    #[test]
+    fn a_caller_cannot_claim_to_be_another() {
+        let forwarding =
+            [("x-forwarded-for", "1.2.3.4"), ("x-real-ip", "1.2.3.4"), ("forwarded", "for=a")];
+        let claims = [(CALLER, "spiffe://td/dc/dc1/node/root"), ("x_mesh_caller", "x")];
+        for (is_trusted, kept) in [(false, &[][..]), (true, &forwarding[..])] {
+            let mut headers = map(&[&claims[..], &forwarding].concat());
+            to_app(&mut headers, "web", || is_trusted);
+            assert_eq!(headers, map(&[kept, &[(CALLER, "web")]].concat()));
+        }
+    }
+}

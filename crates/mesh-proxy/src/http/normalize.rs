@@ -1,0 +1,337 @@
+//! Admission: finds the host, path and method of a request before it is routed.
+//!
+//! [`crate::edge`] decides which bytes are valid and where a body ends. A request keeps the spelling
+//! that its client chose; policy sees its [`Canonical`] form.
+
+use std::borrow::Cow;
+
+use http::{Method, Version};
+use mesh_core::inspect::{Forward, Inspector, path_of, visible_path};
+use mesh_core::name::ServiceName;
+use mesh_core::path;
+use mesh_core::resource::Protocol;
+use mesh_core::route::RouteRequest;
+
+use super::grpc;
+use crate::error::Refusal;
+use mesh_http::message::{Fields, Request, is_authority, name};
+
+/// The longest method.
+const METHOD_BYTES_MAX: usize = 32;
+
+/// The target and the authority of an admitted request.
+#[derive(Debug)]
+pub(crate) struct Admitted {
+    /// The path and the query, as sent.
+    pub(crate) target: String,
+    /// The host and perhaps a port, as sent.
+    pub(crate) authority: String,
+    pub(crate) canonical: Canonical,
+}
+
+/// The path and the authority as policy, logs and metrics see them. `None` stands for the original.
+#[derive(Debug, Default)]
+pub(crate) struct Canonical {
+    /// `None` only if the path is canonical under every policy.
+    path: Option<String>,
+    authority: Option<String>,
+}
+
+impl Canonical {
+    /// The canonical form of a request for `target` on `authority`. Every path has one, for logs at
+    /// least; a host without one is rejected.
+    pub(crate) fn of(target: &str, authority: &str) -> Result<Self, Refusal> {
+        // An empty port is no port (RFC 3986 §3.2.3).
+        let bare =
+            authority.strip_suffix(':').filter(|host| host.ends_with(']') || !host.contains(':'));
+        let (host, port) = path::host_and_port(bare.unwrap_or(authority))
+            .map_err(|why| Refusal::BadRequest(format!("Host: {why}")))?;
+        let is_same = |rest: &str| matches!(rest.as_bytes(), [] | [b':', b'1'..=b'9', ..]);
+        let authority = match port {
+            _ if authority.strip_prefix(&*host).is_some_and(is_same) => None,
+            Some(port) => Some(format!("{host}:{port}")),
+            None => Some(host.into_owned()),
+        };
+        let mut canonical = Self { path: None, authority };
+        canonical.set_target(target);
+        Ok(canonical)
+    }
+
+    /// Follows a change of the request's target.
+    pub(crate) fn set_target(&mut self, target: &str) {
+        let is_plain = path::is_plain(path_of(target)) && !target.contains('#');
+        self.path = (!is_plain).then(|| visible_path(target).into_owned());
+    }
+
+    /// Follows a change of the request's authority to one that is canonical.
+    pub(crate) fn clear_authority(&mut self) {
+        self.authority = None;
+    }
+
+    /// The path of the request for `target`, without its query.
+    pub(crate) fn path<'a>(&'a self, target: &'a str) -> &'a str {
+        self.path.as_deref().unwrap_or_else(|| path_of(target))
+    }
+
+    /// The authority, if it differs from the original.
+    pub(crate) fn authority(&self) -> Option<&str> {
+        self.authority.as_deref()
+    }
+
+    /// Whether no policy can object to the spelling of the path.
+    pub(crate) fn has_plain_path(&self) -> bool {
+        self.path.is_none()
+    }
+
+    /// `target` with its canonical path.
+    pub(crate) fn target(&self, target: &str) -> String {
+        let query = target.get(path_of(target).len()..).unwrap_or_default();
+        [self.path(target), query].concat()
+    }
+}
+
+/// Admits the head of a request, or rejects it with 400. Takes the target out of it.
+///
+/// On the port of one `service`, a request that names no usable host is for that service: some health
+/// checks send none, and gRPC clients send their whole list of addresses.
+pub(crate) fn admit<B>(
+    request: &mut Request<B>, service: Option<&ServiceName>,
+) -> Result<Admitted, Refusal> {
+    let Request { method, target, version, fields, .. } = request;
+    if !matches!(*version, Version::HTTP_10 | Version::HTTP_11 | Version::HTTP_2) {
+        return Err(Refusal::BadRequest("version is not HTTP/1.0, HTTP/1.1 or HTTP/2".to_owned()));
+    }
+    check_request_line(method, &target.path_and_query)?;
+    let named = host(target.authority.as_deref(), *version, fields)?;
+    let is_usable = || is_authority(named) && Canonical::of("/", named).is_ok();
+    let authority = match service {
+        Some(service) if named.is_empty() || grpc::is_call(fields) && !is_usable() => {
+            service.as_str()
+        }
+        None if named.is_empty() => return Err(Refusal::BadRequest("Host is missing".to_owned())),
+        Some(_) | None => named,
+    };
+    let canonical = Canonical::of(&target.path_and_query, authority)?;
+    let authority = authority.to_owned();
+    Ok(Admitted { target: std::mem::take(&mut target.path_and_query), authority, canonical })
+}
+
+/// Rejects a method or a target that is forwarded to no service.
+pub(crate) fn check_request_line(method: &Method, target: &str) -> Result<(), Refusal> {
+    let name = method.as_str();
+    let why = if name.eq_ignore_ascii_case("CONNECT") {
+        "CONNECT is not served here"
+    } else if name.len() > METHOD_BYTES_MAX {
+        "method has more than 32 characters"
+    } else if name.eq_ignore_ascii_case("HEAD") && *method != Method::HEAD {
+        // The application and the proxy could disagree on whether the response has a body.
+        "method HEAD must be in upper case"
+    } else if !target.starts_with('/') && (target != "*" || *method != Method::OPTIONS) {
+        "path does not start with '/'"
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::BadRequest(why.to_owned()))
+}
+
+/// Whether a request needs [`spelling`]. Nearly none does.
+pub(crate) fn is_unusual(method: &Method, canonical: &Canonical) -> bool {
+    !canonical.has_plain_path() || !is_plain(method.as_str())
+}
+
+/// Which spelling of the path in `target` to forward under the policy of `inspector`. Rejects a
+/// spelling that could bypass that policy.
+pub(crate) fn spelling(
+    inspector: &Inspector<'_>, target: &str, request: &RouteRequest<'_>,
+) -> Result<Forward, Refusal> {
+    if !is_plain(request.http.method) && inspector.inspects_methods() {
+        let why = "method must be upper-case letters, because policy matches on methods";
+        return Err(Refusal::BadRequest(why.to_owned()));
+    }
+    inspector.forward(target, request).map_err(|why| Refusal::BadRequest(why.to_string()))
+}
+
+/// The host of a canonical `authority`, without its port.
+pub(crate) fn host_of(authority: &str) -> Cow<'_, str> {
+    path::canonical_host(authority).unwrap_or(Cow::Borrowed(authority))
+}
+
+/// The host that a CONNECT is for, in canonical form.
+///
+/// Its target is a host and a port, and nothing else (RFC 9112 §3.2.3). A service has one port,
+/// whatever number it is called by.
+pub(crate) fn tunnel<B>(request: &Request<B>) -> Result<String, Refusal> {
+    let Request { target, version, fields, .. } = request;
+    let bad = |why: &str| Refusal::BadRequest(why.to_owned());
+    if fields.contains(name::CONTENT_LENGTH) || fields.contains(name::TRANSFER_ENCODING) {
+        return Err(bad("CONNECT has a body"));
+    }
+    let target = target.authority.as_deref().filter(|_| target.path_and_query.is_empty());
+    let target = target.ok_or_else(|| bad("CONNECT is not for HOST:PORT"))?;
+    match path::host_and_port(host(Some(target), *version, fields)?) {
+        Ok((host, Some(_))) => Ok(host.into_owned()),
+        Ok((_, None)) => Err(bad("CONNECT is not for HOST:PORT")),
+        Err(why) => Err(Refusal::BadRequest(format!("Host: {why}"))),
+    }
+}
+
+/// Whether a rule can name `method`.
+pub(crate) fn is_plain(method: &str) -> bool {
+    method.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'-')
+}
+
+/// The host that a request names, or nothing (RFC 9112 §3.2): one Host, equal to the target's.
+fn host<'a>(
+    target: Option<&'a str>, version: Version, fields: &'a Fields,
+) -> Result<&'a str, Refusal> {
+    let bad = |why: &str| Refusal::BadRequest(why.to_owned());
+    let mut hosts = fields.get_all(name::HOST);
+    let (first, second) = (hosts.next(), hosts.next());
+    if second.is_some() {
+        return Err(bad("Host is given more than once"));
+    }
+    let host = match first {
+        Some(value) => Some(str::from_utf8(value).map_err(|_| bad("Host is not ASCII"))?),
+        None if version == Version::HTTP_10 => None,
+        // its place is `:authority` (RFC 9113 §8.3.1)
+        None if version == Version::HTTP_2 => None,
+        None => return Err(bad("Host is missing")),
+    };
+    if let (Some(target), Some(host)) = (target, host)
+        && !target.eq_ignore_ascii_case(host)
+    {
+        return Err(bad("Host differs from the request target's"));
+    }
+    Ok(target.or(host).unwrap_or_default())
+}
+
+#[cfg(feature = "fuzzing")]
+impl mesh_agent::fuzzing::Fuzzing {
+    /// The canonical form of an admitted request, under a policy that matches on paths and methods.
+    pub fn admit<B>(request: &Request<B>) -> Option<mesh_agent::fuzzing::Admitted> {
+        let mut taken = Request::new(request.method.clone(), request.target.clone(), ());
+        (taken.version, taken.fields) = (request.version, request.fields.clone());
+        let Admitted { target, authority, canonical } = admit(&mut taken, None).ok()?;
+        path::canonical(path_of(&target)).ok().filter(|_| is_plain(request.method.as_str()))?;
+        let authority = canonical.authority().map_or(authority, str::to_owned);
+        Some(mesh_agent::fuzzing::Admitted {
+            path: canonical.path(&target).to_owned(),
+            host: host_of(&authority).into_owned(),
+            path_and_query: canonical.target(&target),
+            authority,
+        })
+    }
+}
+
+/// Whether a service that declares `declared` takes HTTP calls, of gRPC or not. How they came, by
+/// HTTP/1.1 or HTTP/2, ends at the agent.
+pub(crate) fn speaks(
+    service: &ServiceName, declared: Protocol, is_grpc: bool,
+) -> Result<(), Refusal> {
+    match (declared, is_grpc) {
+        (Protocol::Http, false) | (Protocol::Http2, _) | (Protocol::Grpc, true) => Ok(()),
+        (Protocol::Tcp | Protocol::Http, true) => Err(mismatch(service, declared, "grpc")),
+        (Protocol::Tcp | Protocol::Grpc, false) => Err(mismatch(service, declared, "http")),
+    }
+}
+
+/// What the service declares, and what came.
+pub(crate) fn mismatch(service: &ServiceName, declared: Protocol, found: &'static str) -> Refusal {
+    Refusal::Protocol { service: service.to_string(), declared: declared.as_str(), found }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+    use super::*;
+    use mesh_http::message::Target;
+
+    fn request(method: &str, target: &str, pairs: &[(&str, &str)]) -> Request<()> {
+        let target = match target.strip_prefix("http://").and_then(|rest| rest.split_once('/')) {
+            Some((host, path)) => {
+                Target { authority: Some(host.to_owned()), path_and_query: format!("/{path}") }
+            }
+            None => Target::path(target),
+        };
+        let mut request = Request::new(method.parse().unwrap(), target, ());
+        request.fields = pairs.iter().copied().collect();
+        request
+    }
+
+    fn get(target: &str, pairs: &[(&str, &str)]) -> Result<Admitted, Refusal> {
+        admit(&mut request("GET", target, pairs), None)
+    }
+
+    #[test]
+    fn a_request_keeps_its_spelling_and_policy_sees_the_canonical_one() {
+        let admitted = get("/a/./b//c?x=\"<1>\"", &[("host", "Orders.mesh:80")]).unwrap();
+        let Admitted { target, authority, canonical } = admitted;
+        assert_eq!((&*target, &*authority), ("/a/./b//c?x=\"<1>\"", "Orders.mesh:80"));
+        assert_eq!(canonical.path(&target), "/a/b/c");
+        assert_eq!(canonical.target(&target), "/a/b/c?x=\"<1>\"");
+        assert_eq!(canonical.authority(), Some("orders.mesh:80"));
+    }
+
+    #[test]
+    fn an_ambiguous_host_is_rejected() {
+        let host = ("host", "orders");
+        type Case<'a> = (&'a str, &'a str, &'a [(&'a str, &'a str)]);
+        let cases: &[Case<'_>] = &[
+            ("no host", "/", &[]),
+            ("empty host", "/", &[("host", "")]),
+            ("two hosts", "/", &[host, ("host", "orders")]),
+            ("absolute target differs", "http://a/", &[host]),
+            ("user information", "/", &[("host", "a@orders")]),
+            ("host with a path", "/", &[("host", "a/../b")]),
+        ];
+        for (name, target, pairs) in cases {
+            let got = get(target, pairs);
+            assert!(matches!(got, Err(Refusal::BadRequest(_))), "case: {name}: {got:?}");
+        }
+    }
+
+    #[test]
+    fn the_port_of_one_service_takes_any_grpc_authority() {
+        let service = "orders".parse().unwrap();
+        let grpc = ("content-type", "application/grpc");
+        let cases = [
+            ("127.0.0.1:9003,127.0.0.1:9004", "orders"),
+            ("#initially=[127.0.0.1:2379]", "orders"),
+            ("", "orders"),
+            ("Other.example:443", "Other.example:443"),
+        ];
+        for (host, forwarded) in cases {
+            let mut call = request("POST", "/a.B/C", &[("host", host), grpc]);
+            assert_eq!(admit(&mut call, Some(&service)).unwrap().authority, forwarded);
+        }
+    }
+
+    #[test]
+    fn any_method_is_admitted_but_connect_and_other_spellings_of_head() {
+        let (longest, longer) = ("A".repeat(32), "A".repeat(33));
+        let admitted = ["get", "G3T", "VERSION-CONTROL", "HEAD", &longest];
+        let rejected = ["CONNECT", "connect", "Head", &longer];
+        let is_admitted = |method| admit(&mut request(method, "/", &[("host", "a")]), None).is_ok();
+        assert!(admitted.into_iter().all(is_admitted));
+        assert!(!rejected.into_iter().any(is_admitted));
+        assert!(admit(&mut request("OPTIONS", "*", &[("host", "a")]), None).is_ok());
+        assert!(get("*", &[("host", "a")]).is_err());
+    }
+
+    #[test]
+    fn b_host_policy_sees_one_spelling() {
+        let cases = [
+            ("orders:80", None),
+            ("10.0.0.1:8080", None),
+            ("ORDERS", Some("orders")),
+            ("orders:", Some("orders")),
+            ("orders.mesh.", Some("orders.mesh")),
+            ("orders:0080", Some("orders:80")),
+            ("Orders.:0080", Some("orders:80")),
+            ("[0::1]:80", Some("[::1]:80")),
+        ];
+        for (host, canonical) in cases {
+            assert_eq!(get("/", &[("host", host)]).unwrap().canonical.authority(), canonical);
+        }
+    }
+}

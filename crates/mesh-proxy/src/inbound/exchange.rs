@@ -1,0 +1,151 @@
+//! One HTTP exchange that arrives over a link.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+
+use http::StatusCode;
+use mesh_core::name::ServiceName;
+use tokio::time::timeout;
+
+use crate::http::normalize::{Canonical, check_request_line};
+use crate::body::ProxyBody;
+use crate::connection::peer::Peer;
+use crate::error::Refusal;
+use crate::Proxy;
+use crate::http::headers;
+use super::{APPLICATION, Answer, Arrival};
+use mesh_http::http1::Upgrade;
+use mesh_http::{Interim, UPGRADE_BODY_MAX, declared_length};
+use mesh_link::{Incoming, LinkBody, LinkError, Open, RequestHead, Responder, ResponseHead, SendBodyError};
+use mesh_http::message;
+use mesh_http::message::{Body, Fields, Part, Request, Response, name};
+
+impl Interim for Responder {
+    fn send(&self, status: StatusCode, mut fields: Fields) {
+        // An older agent has answered `Expect` by itself, and takes few interim responses.
+        if self.is_extended() {
+            headers::from_app(&mut fields);
+            if let Err(error) = self.inform(&ResponseHead { status, fields }) {
+                tracing::debug!(%error, "interim response was not forwarded");
+            }
+        }
+    }
+}
+
+impl Proxy {
+    pub(super) async fn serve_exchange(
+        self: &Arc<Self>, incoming: Incoming, peer: &Peer, service: &ServiceName,
+    ) {
+        let Incoming { open, mut body, mut responder } = incoming;
+        let Open::Http(head) = open else { return };
+        if let Some(closed) = head.fields.get(headers::CONNECTION_CLOSED) {
+            if let Some(owner) = headers::connection_id(closed) {
+                self.release(&peer.uri, owner, service, &head.target);
+            }
+            return respond(responder, Response::new(StatusCode::NO_CONTENT, ProxyBody::empty()))
+                .await;
+        }
+        // After the body of an upgrade the stream stays open for the new protocol.
+        let (body, switched) = if head.upgrade.is_empty() {
+            (ProxyBody::requested(body, &head.fields), None)
+        } else {
+            let read = Box::pin(timeout(self.limits.head, upgrade_body(&head, &mut body))).await;
+            let Ok(Some(whole)) = read else {
+                let why =
+                    "an upgrade has a body that is not allowed, or not of its declared length";
+                return respond(responder, Refusal::BadRequest(why.to_owned()).response()).await;
+            };
+            (ProxyBody::own(whole), Some(body))
+        };
+        let RequestHead { target, method, path, authority, upgrade, fields } = head;
+        let mut request =
+            Request::new(method, message::Target::path(path.unwrap_or_default()), body);
+        request.fields = fields;
+        let answer = match admit(&mut request, &authority.unwrap_or_default()) {
+            Err(refusal) => Ok(Answer::Http(refusal.response())),
+            Ok(canonical) => {
+                let arrival = Arrival {
+                    peer,
+                    service,
+                    target: &target,
+                    upgrade: &upgrade,
+                    interim: &responder,
+                    link: Some(&responder),
+                };
+                // Pinned first: `select!` would copy all of its state.
+                let answering = pin!(self.answer(&arrival, request, canonical));
+                tokio::select! {
+                    biased;
+                    _ = poll_fn(|cx| responder.poll_cancelled(cx)) => return,
+                    answer = answering => answer,
+                }
+            }
+        };
+        match answer {
+            Ok(Answer::Http(response)) => respond(responder, response).await,
+            Ok(Answer::Switched(mut response)) => match switched {
+                Some(body) => {
+                    adapt(&mut response.fields, &responder);
+                    self.switch(responder, body, response);
+                }
+                None => debug_assert!(false, "nobody asked for another protocol"),
+            },
+            // The application saw nothing, so the caller's agent may try another instance.
+            Err(refusal) => responder.reset(refusal.link_code()),
+        }
+    }
+}
+
+/// Checks a request for `authority` that another agent sent, and gives it its Host.
+pub(crate) fn admit<B>(
+    request: &mut Request<B>, authority: &str,
+) -> Result<Canonical, Refusal> {
+    check_request_line(&request.method, &request.target.path_and_query)?;
+    let canonical = Canonical::of(&request.target.path_and_query, authority)?;
+    request.fields.set(name::HOST, authority.as_bytes());
+    Ok(canonical)
+}
+
+/// Reads the body of the upgrade request with `head`. `None` if it is not one that an agent sends.
+async fn upgrade_body(head: &RequestHead, body: &mut LinkBody) -> Option<Vec<u8>> {
+    let length = declared_length(&head.fields).unwrap_or(0);
+    let is_websocket =
+        head.upgrade.split(',').any(|protocol| Upgrade::named(protocol.trim()).is_some());
+    if length > UPGRADE_BODY_MAX || is_websocket && (length > 0 || head.method != http::Method::GET)
+    {
+        return None;
+    }
+    let mut whole = Vec::new();
+    while (whole.len() as u64) < length {
+        let Part::Data(data) = poll_fn(|cx| body.poll_part(cx)).await?.ok()? else { return None };
+        whole.extend_from_slice(&data);
+    }
+    (whole.len() as u64 == length).then_some(whole)
+}
+
+/// Removes from the `fields` of a response what an older agent would reject.
+fn adapt(fields: &mut Fields, responder: &Responder) {
+    if fields.contains(name::HOST) && !responder.is_extended() {
+        fields.remove(name::HOST);
+    }
+}
+
+/// Sends a response over the link.
+async fn respond(mut responder: Responder, response: Response<ProxyBody>) {
+    let Response { status, mut fields, body } = response;
+    adapt(&mut fields, &responder);
+    match responder.try_send(&ResponseHead { status, fields }, body).await {
+        Ok(()) => {}
+        Err(SendBodyError::Link(
+            LinkError::HeadTooLarge { .. } | LinkError::TooManyHeaders { .. },
+        )) => {
+            let why = "its headers are larger than the caller's agent takes; upgrade that agent";
+            let Response { status, fields, body } =
+                Refusal::rejected_response(APPLICATION, why).response();
+            // Boxed, because it is rare. If this fails too, the stream is reset.
+            drop(Box::pin(responder.send(&ResponseHead { status, fields }, body)).await);
+        }
+        Err(error) => tracing::debug!(%error, "response was not sent to its end"),
+    }
+}

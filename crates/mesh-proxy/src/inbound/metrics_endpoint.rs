@@ -1,0 +1,134 @@
+//! Who asks for the agent itself: Prometheus, for its metrics. It verifies the node's certificate by
+//! name, and shows one of its own.
+
+use std::fmt;
+use std::sync::Arc;
+
+use http::{Method, StatusCode};
+use mesh_core::identity::SpiffeId;
+use mesh_core::snapshot::HostIdentity;
+use mesh_core::trust::{Permission, Principal, permits};
+use mesh_net::metrics::{Page, PageError};
+use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
+use tokio_rustls::server::TlsStream;
+
+use crate::body::ProxyBody;
+use crate::connection::tracker::{Check, Registered};
+use crate::error::Refusal;
+use crate::Proxy;
+use crate::upstream::pool;
+use super::{Peer, native_client};
+use mesh_http::{RecvBody, Reject, Service};
+use mesh_link::ReadAhead;
+use mesh_http::message::{Request, Response, name};
+
+/// Pages of metrics that are made at once for readers from other hosts.
+const PAGES_AT_ONCE: usize = 2;
+
+/// Makes the agent's page of metrics, in the form that a reader accepts.
+#[derive(Clone)]
+pub struct MakePage {
+    make: Arc<Make>,
+    /// Pages that are made at once: one by one they are small, many of them would be the host's memory.
+    turns: Arc<Semaphore>,
+}
+
+type Make = dyn Fn(&str) -> Result<Page, PageError> + Send + Sync;
+
+impl MakePage {
+    /// `make` is given what `Accept` says.
+    pub fn new(make: impl Fn(&str) -> Result<Page, PageError> + Send + Sync + 'static) -> Self {
+        Self { make: Arc::new(make), turns: Arc::new(Semaphore::new(PAGES_AT_ONCE)) }
+    }
+}
+
+impl fmt::Debug for MakePage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("MakePage")
+    }
+}
+
+/// Serves one connection, until it ends, its peer is revoked, or a certificate of either side ends.
+pub(super) async fn serve(
+    proxy: Arc<Proxy>, tls: TlsStream<ReadAhead<TcpStream>>, peer: Peer, registered: Registered,
+) {
+    registered.becomes(Check::Link(Arc::clone(&peer)));
+    // after it is registered: what is revoked from now on closes it
+    if proxy.identities.trust().is_revoked(&peer.identity) {
+        return;
+    }
+    let own_end = proxy.identities.node().current().not_after;
+    let life = pool::remaining(own_end.min(peer.identity.not_after));
+    let own = Own { proxy: &proxy, reads: reads_metrics(&proxy.load().host, peer.id()), peer };
+    let leaving = native_client::Leaving::with(&proxy);
+    tokio::select! {
+        _ = native_client::converse(&proxy, tls, &own, &leaving) => {}
+        () = registered.close.closed() => {}
+        () = tokio::time::sleep(life) => {}
+    }
+}
+
+/// Whether `caller` may read the metrics of `host`: the same as at the servers.
+fn reads_metrics(host: &HostIdentity, caller: &SpiffeId) -> bool {
+    let here = caller.as_service().filter(|(dc, _)| **dc == host.datacenter);
+    here.is_some_and(|(_, service)| {
+        permits(&Principal::Service(service.clone()), Permission::Metrics)
+    })
+}
+
+/// The requests of one connection.
+struct Own<'a> {
+    proxy: &'a Arc<Proxy>,
+    peer: Peer,
+    /// Whether it may read metrics.
+    reads: bool,
+}
+
+impl Service for Own<'_> {
+    type Body = ProxyBody;
+
+    async fn call(&self, request: Request<RecvBody>) -> Response<ProxyBody> {
+        if !self.reads {
+            let why =
+                format!("{} may not read metrics, expected the service prometheus", self.peer.name);
+            return text(StatusCode::FORBIDDEN, why);
+        }
+        if request.method != Method::GET || request.target.parts().0 != "/metrics" {
+            return text(StatusCode::NOT_FOUND, "expected GET /metrics".to_owned());
+        }
+        let accept = request.fields.get(name::ACCEPT).unwrap_or_default();
+        let accept = String::from_utf8_lossy(accept).into_owned();
+        let MakePage { make, turns } = self.proxy.page.clone();
+        // held by the thread, which goes on when the reader has left
+        let turn = turns.acquire_owned().await;
+        let making = move || {
+            let _turn = turn;
+            make(&accept)
+        };
+        // on a thread of its own: calls of this worker do not wait for it
+        match tokio::task::spawn_blocking(making).await {
+            Ok(Ok(Page { kind, body })) => {
+                let mut response = Response::new(StatusCode::OK, ProxyBody::own(body));
+                response.fields.set(name::CONTENT_TYPE, kind.as_bytes());
+                response
+            }
+            Ok(Err(why)) => text(StatusCode::INTERNAL_SERVER_ERROR, why.to_string()),
+            Err(why) => text(StatusCode::INTERNAL_SERVER_ERROR, why.to_string()),
+        }
+    }
+
+    fn refuse(&self, reject: &Reject) -> Response<ProxyBody> {
+        Refusal::Rejected(reject.clone()).response()
+    }
+
+    fn refuse_called(&self, reject: &Reject) -> Response<ProxyBody> {
+        self.refuse(reject)
+    }
+}
+
+fn text(status: StatusCode, why: String) -> Response<ProxyBody> {
+    let mut response = Response::new(status, ProxyBody::own(why + "\n"));
+    response.fields.set(name::CONTENT_TYPE, b"text/plain; charset=utf-8");
+    response
+}

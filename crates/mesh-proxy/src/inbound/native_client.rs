@@ -1,0 +1,261 @@
+//! mTLS clients that are no agents: HTTP/1.1 or HTTP/2 by someone who holds a certificate of the
+//! mesh. They pass the same stages as a call over a link, and are admitted like a local caller.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use mesh_core::name::{InstanceId, ServiceName};
+use mesh_core::resource::EndpointState;
+use mesh_core::snapshot::{Health, HostedInstance, ProxySnapshot};
+use tokio::net::TcpStream;
+use tokio::time::sleep;
+use tokio_rustls::server::TlsStream;
+use tokio_util::sync::CancellationToken;
+
+use crate::http::normalize::{Admitted, Canonical, admit};
+use crate::upstream::binding::Binding;
+use crate::body::ProxyBody;
+use crate::connection::tracker::{Check, Registered};
+use crate::telemetry::metrics::{Record, Side};
+use crate::error::Refusal;
+use crate::{Proxy, tcp};
+use crate::http::{grpc, headers};
+use super::{Answer, Arrival, Peer, Taken, life};
+use mesh_http::{Interim, NoInterim, RecvBody, Reject, Service, Spoken, Transport, http1, http2, detect};
+use mesh_link::ReadAhead;
+use mesh_http::message::{Body, Request, Response, Target, name};
+use crate::connection::close_signal::PARTING;
+
+impl Transport for TlsStream<ReadAhead<TcpStream>> {
+    fn abort(&self) {
+        // without the end that TLS asks for, which tells the client that it has not seen all
+        self.get_ref().0.get_ref().abort();
+    }
+}
+
+/// What ends a connection in good order.
+pub(super) struct Leaving {
+    /// Cancelled once its client is to come back by another one ...
+    told: CancellationToken,
+    /// ... and once nobody waits any more for a client of HTTP/1.1 that asks nothing.
+    parting: CancellationToken,
+}
+
+impl Leaving {
+    /// With the agent's own end.
+    pub(super) fn with(proxy: &Proxy) -> Self {
+        Self { told: proxy.closing.child_token(), parting: proxy.parting.child_token() }
+    }
+
+    /// The same once `service` takes no new calls on this host, of which agents are told otherwise.
+    /// Never returns.
+    async fn or_drained(&self, proxy: &Proxy, service: &ServiceName) {
+        let mut changed = proxy.live.changed();
+        if is_drained(&proxy.load(), service) {
+            // who comes all the same is served first
+            sleep(PARTING).await;
+        }
+        while !is_drained(&proxy.load(), service) {
+            if changed.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+        self.told.cancel();
+        sleep(PARTING).await;
+        self.parting.cancel();
+        std::future::pending().await
+    }
+}
+
+/// Whether an instance of `service` here is drained, by this host or by a server, and no other takes new
+/// calls.
+fn is_drained(snapshot: &ProxySnapshot, service: &ServiceName) -> bool {
+    let known = snapshot.endpoints.get(service).into_iter().flat_map(|of| &of.endpoints);
+    let drained =
+        known.filter(|one| one.node == snapshot.host.node && one.state == EndpointState::Draining);
+    let drained: BTreeSet<&InstanceId> = drained.map(|one| &one.instance).collect();
+    let leaves =
+        |one: &Arc<HostedInstance>| one.health == Health::Draining || drained.contains(&one.id);
+    let takes = |one: &Arc<HostedInstance>| one.health == Health::Passing && !leaves(one);
+    snapshot.instances_of(service).any(leaves) && !snapshot.instances_of(service).any(takes)
+}
+
+/// Serves one connection, until it ends, its peer is revoked, or a certificate of either side ends.
+pub(super) async fn serve(
+    proxy: Arc<Proxy>, tls: TlsStream<ReadAhead<TcpStream>>, peer: Peer, service: ServiceName,
+    registered: Registered,
+) {
+    registered.becomes(Check::Link(Arc::clone(&peer)));
+    // after it is registered: what is revoked from now on closes it
+    if proxy.identities.trust().is_revoked(&peer.identity) {
+        return;
+    }
+    let life = life(&proxy, &peer.identity, &service);
+    let leaving = Leaving::with(&proxy);
+    let (binding, switched) = Default::default();
+    let plain = Plain { proxy: &proxy, peer, service, leaving: &leaving, binding, switched };
+    let serving = async {
+        let Some(mut client) = converse(&proxy, tls, &plain, &leaving).await else { return };
+        let taken = plain.switched.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(taken) = taken
+            && Box::pin(proxy.carry(*taken, &mut client)).await != tcp::Ended::Done
+        {
+            client.abort();
+        }
+    };
+    tokio::select! {
+        () = serving => {}
+        () = registered.close.closed() => {}
+        () = sleep(life) => {}
+        () = leaving.or_drained(&proxy, &plain.service) => {}
+    }
+}
+
+/// Has `service` answer what comes by HTTP/1.1 or HTTP/2, until the connection ends. Returns
+/// the connection if it was upgraded.
+pub(super) async fn converse<S: Service>(
+    proxy: &Arc<Proxy>, tls: TlsStream<ReadAhead<TcpStream>>, service: &S, leaving: &Leaving,
+) -> Option<impl tcp::End + Transport + use<S>> {
+    let limits = &proxy.limits;
+    let (tls, moved) = tcp::counted(tls);
+    let conversing = async {
+        let config = http1::Config { rest: limits.rest, head: limits.head, places: &proxy.places };
+        let sniffing = Box::pin(sniff(tls, &config, &leaving.parting));
+        let (spoken, tls) = sniffing.await?;
+        match spoken {
+            Spoken::Http1 => match http1::serve(tls, service, &config, &leaving.parting).await {
+                http1::Outcome::Switched(client, _) => Some(client),
+                http1::Outcome::Ended(_) => None,
+            },
+            Spoken::Http2 => {
+                http2::serve(tls, service, &config, &leaving.told).await;
+                None
+            }
+        }
+    };
+    tokio::select! {
+        upgraded = conversing => upgraded,
+        () = moved.stalled(limits.idle) => None,
+    }
+}
+
+/// The requests of one connection.
+struct Plain<'a> {
+    proxy: &'a Arc<Proxy>,
+    peer: Peer,
+    service: ServiceName,
+    leaving: &'a Leaving,
+    binding: Binding,
+    /// The application's end, once it has accepted an upgrade.
+    switched: Mutex<Option<Box<Taken>>>,
+}
+
+impl Drop for Plain<'_> {
+    fn drop(&mut self) {
+        if let Some(bound) = self.binding.take() {
+            self.proxy.release(&self.peer.uri, bound.id, &self.service, &mesh_link::Target::default());
+        }
+    }
+}
+
+impl Service for Plain<'_> {
+    type Body = ProxyBody;
+
+    async fn call(&self, request: Request<RecvBody>) -> Response<ProxyBody> {
+        self.call_with(request, &NoInterim).await
+    }
+
+    async fn call_with(
+        &self, request: Request<RecvBody>, interim: &dyn Interim,
+    ) -> Response<ProxyBody> {
+        let is_grpc = grpc::asks(&request);
+        let is_shed = !self.proxy.gate.takes_calls();
+        let request = if is_shed { Err(Refusal::Shed) } else { self.admitted(request, interim) };
+        let answered = match request {
+            Ok((request, canonical, upgrade)) => {
+                let (peer, service, target) = (&self.peer, &self.service, &mesh_link::Target::default());
+                let arrival = Arrival {
+                    peer,
+                    service,
+                    target,
+                    upgrade: &upgrade,
+                    interim: &headers::FromApp(interim),
+                    link: None,
+                };
+                self.proxy.answer(&arrival, request, canonical).await
+            }
+            Err(refusal) => {
+                self.refused(&refusal);
+                Err(refusal)
+            }
+        };
+        let mut response = match answered {
+            Ok(Answer::Http(response)) => response,
+            Ok(Answer::Switched(Response { status, mut fields, body })) => {
+                *self.switched.lock().unwrap_or_else(PoisonError::into_inner) =
+                    Some(Box::new(body));
+                headers::switching_to_client(&mut fields, "");
+                return Response { status, fields, body: ProxyBody::empty() };
+            }
+            Err(refusal) => refusal.response_to(is_grpc),
+        };
+        if is_shed || self.proxy.gate.closes() || self.leaving.told.is_cancelled() {
+            // fewer connections are less load, and the next one is for who is there then
+            response.fields.set(name::CONNECTION, b"close");
+        }
+        response
+    }
+
+    fn max_header_bytes(&self) -> usize {
+        self.proxy.live.read_options(|all| all.of(&self.service).max_header_bytes())
+    }
+
+    fn max_streams(&self) -> usize {
+        self.proxy.live.read_options(|all| all.of(&self.service).max_streams())
+    }
+
+    fn preserves_header_case(&self) -> bool {
+        self.proxy.live.read_options(|all| all.of(&self.service).preserve_header_case)
+    }
+
+    fn refuse(&self, reject: &Reject) -> Response<ProxyBody> {
+        let refusal = Refusal::Rejected(reject.clone());
+        self.refused(&refusal);
+        refusal.response()
+    }
+
+    fn refuse_called(&self, reject: &Reject) -> Response<ProxyBody> {
+        // its record was written when the call ended
+        Refusal::Rejected(reject.clone()).response()
+    }
+}
+
+impl Plain<'_> {
+    /// Counts and logs what was no request to decide on.
+    fn refused(&self, refusal: &Refusal) {
+        self.proxy.observe(&Record {
+            refusal: Some(refusal),
+            ..Record::new(
+                Side::Inbound,
+                (&self.peer.name, self.service.as_str()),
+                refusal.status().as_str(),
+            )
+        });
+    }
+
+    /// The request as an agent would send it, its canonical form, and the protocols that it offers.
+    fn admitted(
+        &self, mut request: Request<RecvBody>, interim: &dyn Interim,
+    ) -> Result<(Request<ProxyBody>, Canonical, String), Refusal> {
+        let Admitted { target, authority, canonical } = admit(&mut request, Some(&self.service))?;
+        let Request { method, version, fields, body, .. } = &mut request;
+        let upgrade = http1::offered_protocols(method, *version, fields, body.length())
+            .map_err(Refusal::Rejected)?;
+        headers::from_caller(fields);
+        headers::pass_expectation(fields, *version, &upgrade, interim);
+        self.binding.mark(fields, &self.proxy.ids);
+        fields.set(name::HOST, authority.as_bytes());
+        request.target = Target::path(target);
+        Ok((request.map(ProxyBody::caller), canonical, upgrade))
+    }
+}

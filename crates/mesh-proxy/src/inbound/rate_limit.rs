@@ -1,0 +1,173 @@
+//! Limits of the services of this host: how often they may be called. Counted after access was
+//! decided, so that who may not call uses nothing up.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+
+use mesh_core::access::{HttpRequest, counts};
+use mesh_core::name::ServiceName;
+use mesh_core::resource::{CompiledLimit, LimitKey, ServiceAccess, ServiceRoutes};
+use mesh_core::route::{Found, RouteRequest, find};
+use mesh_core::snapshot::ProxySnapshot;
+
+use crate::Proxy;
+use crate::connection::tracker::Asked;
+use crate::connection::peer::Peer;
+use crate::error::{Over, Refusal};
+use crate::state::rate_limiter::Counts;
+use mesh_http::message::Fields;
+use mesh_traffic::token_bucket::{Empty, WAIT_MAX_S};
+
+/// What a caller is told of the limit that it is closest to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Standing {
+    /// `ratelimit-policy`: how often calls may come.
+    policy: String,
+    /// `ratelimit`: the remaining quota, and the seconds until more quota is available.
+    state: String,
+}
+
+impl Standing {
+    fn new(limit: &CompiledLimit, left: f64, seconds: f64) -> Self {
+        let (name, rate) = (&limit.id.name, limit.rate);
+        // a name has nothing to escape (RFC 9651 §3.3.3)
+        Self {
+            policy: format!("\"{name}\";q={};w={}", rate.count(), rate.seconds()),
+            state: format!(
+                "\"{name}\";r={};t={}",
+                left as u64,
+                seconds.min(WAIT_MAX_S).ceil() as u64
+            ),
+        }
+    }
+
+    /// Adds what is told, beside what the application tells of limits of its own: the fields are
+    /// lists (draft-ietf-httpapi-ratelimit-headers).
+    pub(crate) fn tell(&self, fields: &mut Fields) {
+        for (name, value) in [("ratelimit-policy", &self.policy), ("ratelimit", &self.state)] {
+            if let Err(error) = fields.append(name.as_bytes(), value.as_bytes()) {
+                tracing::debug!(%error, name, "an answer has no room for it");
+            }
+        }
+    }
+}
+
+impl Proxy {
+    /// Counts a call that was allowed by `access` and has an instance to go to. It must keep every limit
+    /// that counts it; `None` if none does.
+    pub(super) fn limit(
+        &self, (snapshot, access): (&ProxySnapshot, Option<&ServiceAccess>), peer: &Peer,
+        asked: Option<&Asked>,
+    ) -> Result<Option<Standing>, Refusal> {
+        match access {
+            Some(access) if !access.limits.is_empty() => {
+                let call = Call { proxy: self, snapshot, peer, asked };
+                call.count(access)
+            }
+            Some(_) | None => Ok(None),
+        }
+    }
+}
+
+impl Proxy {
+    /// Takes back what [`Self::limit`] counted: the application never saw the call, which may go on to
+    /// another instance and count there.
+    pub(super) fn uncount(
+        &self, (snapshot, access): (&ProxySnapshot, Option<&ServiceAccess>), peer: &Peer,
+        asked: Option<&Asked>,
+    ) {
+        let call = Call { proxy: self, snapshot, peer, asked };
+        access.into_iter().for_each(|access| call.uncount(access));
+    }
+}
+
+/// A call to be counted.
+struct Call<'a> {
+    proxy: &'a Proxy,
+    snapshot: &'a ProxySnapshot,
+    peer: &'a Peer,
+    asked: Option<&'a Asked>,
+}
+
+impl Call<'_> {
+    fn count(&self, access: &ServiceAccess) -> Result<Option<Standing>, Refusal> {
+        let limiter = &self.proxy.limiter;
+        let headers = self.asked.map(Asked::headers).unwrap_or_default();
+        let http = self.asked.map(|asked| asked.request(&headers));
+        let mut taken: Vec<(&CompiledLimit, Counts)> = Vec::with_capacity(access.limits.len());
+        for limit in access.limits.iter().filter(|limit| counts(limit, http.as_ref())) {
+            let key = self.key(limit, http.as_ref());
+            match limiter.take(limit, key, || self.hosts(&access.service)) {
+                Ok(counts) => taken.push((limit, counts)),
+                Err(empty) => {
+                    // it is refused: the others need not count it
+                    taken.iter().for_each(|(limit, counts)| limiter.give_back(limit, counts.key));
+                    return Err(self.over(limit, empty));
+                }
+            }
+        }
+        let nearest = taken.iter().min_by(|(_, a), (_, b)| a.left.total_cmp(&b.left));
+        Ok(nearest.map(|(limit, Counts { left, pace, .. })| {
+            Standing::new(limit, *left, pace.until_next_token(*left))
+        }))
+    }
+
+    fn uncount(&self, access: &ServiceAccess) {
+        let headers = self.asked.map(Asked::headers).unwrap_or_default();
+        let http = self.asked.map(|asked| asked.request(&headers));
+        for limit in access.limits.iter().filter(|limit| counts(limit, http.as_ref())) {
+            self.proxy.limiter.give_back(limit, self.key(limit, http.as_ref()));
+        }
+    }
+
+    fn over(&self, limit: &CompiledLimit, empty: Empty) -> Refusal {
+        let (src, id) = (&self.peer.name, limit.id.to_string());
+        self.proxy.metrics.limited(src, limit.id.service.as_str(), &id);
+        let standing = Standing::new(limit, 0.0, empty.wait);
+        let seconds = (empty.wait.ceil() as u64).max(1);
+        Refusal::Over(Box::new(Over { limit: id, rate: limit.rate.to_string(), seconds, standing }))
+    }
+
+    /// What the call has in common with those that it is counted with.
+    fn key(&self, limit: &CompiledLimit, http: Option<&HttpRequest<'_>>) -> u64 {
+        match limit.key.as_slice() {
+            [] => 0,
+            keys => {
+                let parts = keys.iter().map(|key| self.part(&limit.id.service, key, http));
+                self.proxy.limiter.key(parts.collect::<Vec<_>>())
+            }
+        }
+    }
+
+    fn part<'b>(
+        &'b self, service: &ServiceName, key: &'b LimitKey, http: Option<&HttpRequest<'_>>,
+    ) -> Vec<Cow<'b, [u8]>> {
+        match key {
+            LimitKey::Identity => vec![self.peer.uri.as_bytes().into()],
+            LimitKey::Route => {
+                match self.snapshot.routes.get(service).map(|all| self.route(all, http)) {
+                    Some(Found::Route(route)) => vec![route.index.to_be_bytes().to_vec().into()],
+                    Some(Found::Default) | None => Vec::new(),
+                }
+            }
+            LimitKey::Header(name) => {
+                let values = self.asked.into_iter().flat_map(|asked| asked.fields.get_all(name));
+                values.map(Cow::Borrowed).collect()
+            }
+        }
+    }
+
+    /// The route that takes the call as it was received.
+    fn route<'r>(&self, all: &'r ServiceRoutes, http: Option<&HttpRequest<'_>>) -> Found<'r> {
+        let query = self.asked.and_then(|asked| asked.target.parts().1);
+        let caller = self.peer.id();
+        find(all, http.map(|http| RouteRequest { caller, http: *http, query }).as_ref())
+    }
+
+    /// How many hosts run the service.
+    fn hosts(&self, service: &ServiceName) -> usize {
+        let endpoints = self.snapshot.endpoints.get(service);
+        let nodes = endpoints.into_iter().flat_map(|of| &of.endpoints).map(|e| &e.node);
+        nodes.collect::<BTreeSet<_>>().len()
+    }
+}

@@ -1,0 +1,190 @@
+//! [`Told`]: what is counted and logged of a request at its callee's side, once.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_core::access::Decision;
+use mesh_core::ask::Stages;
+use mesh_core::name::ServiceName;
+use mesh_core::snapshot::ProxySnapshot;
+use tokio::time::Instant;
+
+use crate::Proxy;
+use crate::connection::tracker::Asked;
+use crate::telemetry::flow::{Answered, Flow};
+use crate::telemetry::response_tracker::{Followed, Hop};
+use crate::http::grpc;
+use crate::http::grpc::Ending;
+use crate::telemetry::flags::Marks;
+use crate::telemetry::metrics::{Held, Record, Side};
+use crate::upstream::external::Wire;
+use crate::connection::peer::{Peer, Way};
+use crate::error::Refusal;
+use mesh_telemetry::access_log::{Sizes, Tell};
+use mesh_http::declared_length;
+use mesh_http::http1::Sent;
+use mesh_agent::flows::Weight;
+use mesh_http::message::{Body, Fields};
+use mesh_telemetry::trace::{Context, SpanId, TraceId, text};
+
+/// A request until its answer begins. One that is dropped before has lost its caller, and is told all the same.
+pub(super) struct Told<'a> {
+    pub(super) proxy: &'a Arc<Proxy>,
+    pub(super) peer: &'a Peer,
+    pub(super) service: &'a ServiceName,
+    /// The instance that it was for.
+    pub(super) instance: &'a String,
+    pub(super) asked: &'a Asked,
+    pub(super) snapshot: &'a ProxySnapshot,
+    pub(super) decided: &'a Result<Decision, Refusal>,
+    /// Bytes of the request, as its head declares.
+    pub(super) size: Option<u64>,
+    /// A mirror made it.
+    pub(super) is_copy: bool,
+    /// It left the mesh.
+    pub(super) is_outside: bool,
+    pub(super) began: Instant,
+    /// When the application was asked.
+    pub(super) sent: Instant,
+    pub(super) traced: Traced,
+    pub(super) is_told: bool,
+}
+
+/// What goes on once an answer begins.
+pub(super) struct Rest {
+    /// Counts the rest of it, if this side is to.
+    pub(super) weight: Option<Arc<Weight>>,
+    pub(super) followed: Option<Box<Followed>>,
+    /// Counts and tells an answer of gRPC by its end.
+    pub(super) ending: Option<Ending>,
+    /// How much of the time was the application's.
+    pub(super) app: Duration,
+}
+
+/// The trace of a request, and the span of this hop if it is recorded.
+#[derive(Clone, Copy)]
+pub(super) struct Traced(Context, Option<SpanId>);
+
+impl Traced {
+    /// Of a request to `service` with `fields`, which carry it on. Without a `traceparent` it keeps the
+    /// id that the caller's agent `gave` it.
+    pub(super) fn enter(
+        proxy: &Proxy, service: &ServiceName, fields: &mut Fields, gave: Option<TraceId>,
+    ) -> Self {
+        let begin = || Context::begin(gave.unwrap_or_else(|| proxy.ids.trace()), &proxy.ids);
+        let context = Context::of(fields).unwrap_or_else(begin);
+        // of callers without an agent; by whatever snapshot, for it decides nothing else
+        let share = || proxy.load().routes.get(service).and_then(|routes| routes.trace);
+        let span = proxy.tracer.begin(context, &proxy.ids, share);
+        if let Some(span) = span {
+            context.within(span).put(fields);
+        }
+        Self(context, span)
+    }
+}
+
+impl Told<'_> {
+    /// Tells what came of it.
+    pub(super) fn tell(&mut self, outcome: &Result<Sent<Wire>, Refusal>) -> Rest {
+        self.is_told = true;
+        let now = Instant::now();
+        let took = now.saturating_duration_since(self.began);
+        let app = now.saturating_duration_since(self.sent);
+        let (weight, ending) = self.count(outcome, took);
+        Rest { weight, followed: self.follow(outcome, (took, app)), ending, app }
+    }
+
+    fn count(
+        &self, outcome: &Result<Sent<Wire>, Refusal>, took: Duration,
+    ) -> (Option<Arc<Weight>>, Option<Ending>) {
+        let Self { proxy, peer, service, asked, .. } = *self;
+        let (status, refusal) = match outcome {
+            Ok(sent) => (sent.status(), None),
+            Err(refusal) => (refusal.status(), Some(refusal)),
+        };
+        let reason = self.decided.as_ref().ok().map(|decision| &decision.reason);
+        let answered =
+            Answered { status: Some(status), refusal, reason, is_outside: self.is_outside };
+        let request = Some((asked.method.as_str(), asked.path()));
+        let flow = || Flow::inbound(peer, service.as_str(), request, &answered, self.snapshot);
+        // where its caller has an agent, that one counts what may be tried elsewhere, and what it gave up
+        let is_open = |why: &Refusal| why.is_unseen() || *why == Refusal::CallerGone;
+        let is_theirs = refusal.is_some_and(is_open) && peer.way != Way::Plain;
+        let answer = outcome.as_ref().ok().and_then(Sent::answer);
+        let received = answer.and_then(|a| a.body.length().or_else(|| declared_length(&a.fields)));
+        let between = (peer.name.as_str(), service.as_str());
+        let ending = answer.and_then(|a| proxy.metrics.grpc().watch(Side::Inbound, between, a));
+        let record = Record {
+            request,
+            upstream: outcome.is_ok().then_some(self.instance as &dyn Tell),
+            rule: reason.map(|reason| -> &dyn Tell { reason }),
+            refusal,
+            took,
+            at: Some(self.began + took),
+            bytes: Sizes { sent: self.size, received },
+            flow: (!self.is_copy && !is_theirs).then(flow),
+            trace: Some(self.traced.0.trace),
+            grpc: refusal.filter(|_| grpc::is_call(&asked.fields)).map(grpc::status),
+            is_held: ending.is_some(),
+            ..Record::new(Side::Inbound, between, status.as_str())
+        };
+        let marks = if self.is_copy { Marks::COPY } else { Marks::default() };
+        let weight = proxy.observe_marked(&record, marks);
+        let Traced(context, span) = self.traced;
+        proxy.exemplify(&record, span.map_or(context, |span| context.within(span)));
+        (weight, ending.map(|ending| ending.telling(Held::new(proxy, &record, marks))))
+    }
+
+    /// Follows it to the end of its answer, if somebody may ask about it: its caller's agent tells what
+    /// was slow, where there is one.
+    fn follow(
+        &self, outcome: &Result<Sent<Wire>, Refusal>, (head, app): (Duration, Duration),
+    ) -> Option<Box<Followed>> {
+        let Self { proxy, peer, service, asked, .. } = *self;
+        let Traced(context, span) = self.traced;
+        let is_told = peer.way == Way::Plain;
+        let is_slow = || proxy.is_slow((peer.name.as_str(), service.as_str()), (self.began, head));
+        if span.is_none() && !(is_told && is_slow()) {
+            return None;
+        }
+        let refusal = outcome.as_ref().err();
+        let reason = self.decided.as_ref().ok().map(|decision| text::of(&decision.reason).into());
+        let us = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+        let app_us = us(app);
+        let agents_us = us(head).saturating_sub(app_us);
+        let node = proxy.load().host.node.clone();
+        let hop = Hop {
+            side: Side::Inbound,
+            src: peer.name.as_str().into(),
+            dst: service.clone(),
+            method: asked.method.clone(),
+            path: asked.path().into(),
+            status: outcome.as_ref().map_or_else(Refusal::status, Sent::status),
+            refusal: refusal.cloned(),
+            rule: reason,
+            began: self.began,
+            head,
+            stages: Stages { agents_us, app_us, ..Stages::default() },
+            context,
+            span,
+            endpoint: outcome.is_ok().then(|| (node, self.instance.into())),
+            route: None,
+            retries: Vec::new(),
+            marks: if self.is_copy { Marks::COPY } else { Marks::default() },
+            is_grpc: grpc::is_call(&asked.fields),
+        };
+        let mut followed = Followed::new(proxy, hop, is_told);
+        if let Ok(Sent::Answered(response)) = outcome {
+            followed.answered(&response.fields);
+        }
+        Some(followed)
+    }
+}
+
+impl Drop for Told<'_> {
+    fn drop(&mut self) {
+        if !self.is_told {
+            drop(self.tell(&Err(Refusal::CallerGone)));
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! Connections of bytes at the callee's side: TCP, and what left HTTP.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_core::access::Reason;
+use mesh_core::flow::{self, Verdict};
+use mesh_core::name::ServiceName;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+
+use crate::connection::tracker::{Check, Registered};
+use crate::telemetry::flow::{Answered, Flow};
+use crate::telemetry::metrics::{OpenGuard, Record, Side};
+use crate::upstream::external::Wire;
+use crate::error::Refusal;
+use crate::{Proxy, tcp};
+use super::target::{Place, place};
+use super::{APPLICATION, Peer, proxy_protocol};
+use mesh_http::Transport;
+use mesh_http::http1;
+use mesh_http::http1::{Raw, SendError};
+use mesh_agent::flows::Weight;
+use mesh_link::{Code, Incoming, LinkBody, LinkStream, Responder, ResponseHead, Target};
+use mesh_http::message::Response;
+
+/// How long nothing may move on a connection at the callee's side: no policy lets its caller's agent
+/// wait longer, and that one ends it in time.
+pub(crate) const TAKEN_IDLE: Duration = Duration::from_secs(25 * 3600);
+
+/// A connection of bytes that was allowed, with the application at its other end.
+#[derive(Debug)]
+pub(crate) struct Taken {
+    app: Raw<Wire>,
+    registered: Registered,
+    began: Instant,
+    rule: String,
+    peer: Peer,
+    dst: ServiceName,
+    /// Counts its bytes.
+    weight: Option<Arc<Weight>>,
+    /// What its flow says, unless the request that it began with told that.
+    passage: Option<(Verdict, flow::Wire)>,
+    _open: OpenGuard,
+}
+
+/// Connects to the application on `address`, and sends a PROXY header if a caller is to be `announced`.
+async fn connect(address: SocketAddr, announced: Option<&Peer>) -> Result<TcpStream, SendError> {
+    let mut app = http1::connect(address).await?;
+    if let Some(peer) = announced {
+        let failed = |source| SendError::Connect { address, source };
+        // A caller on this host has the address of the agent's own connection.
+        let source = peer.address.map_or_else(|| app.local_addr(), Ok).map_err(failed)?;
+        app.write_all(&proxy_protocol::header(source, address, &peer.uri)).await.map_err(failed)?;
+    }
+    Ok(app)
+}
+
+impl Proxy {
+    pub(super) async fn serve_tcp(
+        self: &Arc<Self>, mut incoming: Incoming, peer: &Peer, service: &ServiceName,
+    ) {
+        let target = incoming.open.target().clone();
+        match self.take_tcp(peer, service, &target).await {
+            Ok(taken) => match incoming.accept_tcp() {
+                Ok(stream) => self.carry_apart(taken, stream),
+                Err(error) => tracing::debug!(%error, "stream ended before it was carried"),
+            },
+            Err(refusal) => incoming.responder.reset(refusal.link_code()),
+        }
+    }
+
+    /// Decides a TCP connection and connects it to the application.
+    pub(crate) async fn take_tcp(
+        self: &Arc<Self>, peer: &Peer, service: &ServiceName, target: &Target,
+    ) -> Result<Taken, Refusal> {
+        let began = Instant::now();
+        let check = Check::Tcp { peer: Arc::clone(peer), service: service.clone() };
+        let (registered, in_force) = self.enter(check);
+        let snapshot = &*in_force.snapshot;
+        let taken = async {
+            let access = snapshot.rules(service);
+            let decision = self.decide(access, peer, service, None)?;
+            let place = place(snapshot, service, target)?;
+            let standing = self.limit((snapshot, access), peer, None)?;
+            let app = match place {
+                Place::Here(instance) => {
+                    registered.close.reaches(instance.address.port());
+                    let announced = in_force.options.of(service).proxy_protocol.then_some(peer);
+                    let app = connect(instance.address, announced).await;
+                    app.map(Wire::Plain).map_err(|why| Refusal::of_exchange(APPLICATION, &why))
+                }
+                Place::Outside(outside, at) => {
+                    Box::pin(self.dial_outside(service, (outside, at))).await
+                }
+            };
+            if app.is_err() && standing.is_some() {
+                self.uncount((snapshot, access), peer, None);
+            }
+            Ok((app?, decision.reason))
+        };
+        match taken.await {
+            Ok((app, reason)) => {
+                let is_outside = snapshot.outside(service).is_some();
+                let reason = Some(&reason);
+                let answered = Answered { status: None, refusal: None, reason, is_outside };
+                let flow = Flow::inbound(peer, service.as_str(), None, &answered, snapshot);
+                let weight = self.known.flow(&flow, began.elapsed());
+                let by = (reason.map(Reason::id).unwrap_or_default(), Some(weight));
+                let mut taken = self.taken((Raw::new(app), began), registered, (peer, service), by);
+                taken.passage = Some(flow.passage());
+                Ok(taken)
+            }
+            Err(refusal) => {
+                let refused = Some(&refusal);
+                let answered =
+                    Answered { status: None, refusal: refused, reason: None, is_outside: false };
+                let flow = || Flow::inbound(peer, service.as_str(), None, &answered, snapshot);
+                let flow = (!refusal.is_unseen()).then(flow);
+                self.observe(&Record {
+                    refusal: Some(&refusal),
+                    took: began.elapsed(),
+                    flow,
+                    ..Record::new(Side::Inbound, (&peer.name, service.as_str()), "refused")
+                });
+                Err(refusal)
+            }
+        }
+    }
+
+    /// A connection to `app` that was allowed by `rule` and `began` then; `weight` counts its bytes.
+    pub(super) fn taken(
+        &self, (app, began): (Raw<Wire>, Instant), registered: Registered,
+        (peer, service): (&Peer, &ServiceName), (rule, weight): (String, Option<Arc<Weight>>),
+    ) -> Taken {
+        let (peer, dst) = (Arc::clone(peer), service.clone());
+        let open = self.open(Side::Inbound, &peer.name, service.as_str());
+        Taken { app, registered, began, rule, peer, dst, weight, passage: None, _open: open }
+    }
+
+    /// Tells the caller that its exchange left HTTP, and carries what it is from now on: `body` is
+    /// what comes from the caller.
+    pub(super) fn switch(
+        self: &Arc<Self>, mut responder: Responder, body: LinkBody, response: Response<Taken>,
+    ) {
+        let Response { status, fields, body: taken } = response;
+        let head = ResponseHead { status, fields };
+        match responder.respond(&head, false) {
+            Ok(sink) => self.carry_apart(taken, LinkStream::new(sink, body)),
+            Err(error) => tracing::debug!(%error, "stream ended before it was carried"),
+        }
+    }
+
+    /// [`Self::carry`] as a task of its own: the one that decided is large, and this may last.
+    fn carry_apart(self: &Arc<Self>, taken: Taken, mut caller: LinkStream) {
+        let proxy = Arc::clone(self);
+        self.spawn(async move {
+            let ended = proxy.carry(taken, &mut caller).await;
+            match ended {
+                // what the application said last still arrives
+                tcp::Ended::Done | tcp::Ended::Broken => {}
+                // nobody takes it, or nobody may
+                tcp::Ended::Idle | tcp::Ended::Over | tcp::Ended::Closed => {
+                    caller.reset(Code::BROKEN);
+                }
+            }
+        });
+    }
+
+    /// Copies a connection that was taken, until it ends.
+    pub(crate) fn carry<S>(
+        self: &Arc<Self>, mut taken: Taken, caller: &mut S,
+    ) -> impl Future<Output = tcp::Ended>
+    where
+        S: tcp::End,
+    {
+        // no `async fn`, which holds its arguments twice
+        let close = taken.registered.close.clone();
+        async move {
+            // all of it is held until the end: one that is not registered would not be closed
+            let taken = &mut taken;
+            let weight = taken.weight.take();
+            let (copied, ended) =
+                tcp::copy(caller, &mut taken.app, (TAKEN_IDLE.into(), weight), &close).await;
+            if ended != tcp::Ended::Done {
+                taken.app.abort();
+            }
+            self.observe(&Record {
+                rule: Some(&taken.rule),
+                passage: taken.passage,
+                took: taken.began.elapsed(),
+                bytes: Some(copied).into(),
+                ..Record::new(Side::Inbound, (&taken.peer.name, taken.dst.as_str()), ended.as_str())
+            });
+            ended
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Where a call goes that was allowed.
+
+use std::sync::Arc;
+
+use mesh_core::name::ServiceName;
+use mesh_core::resource::Outside;
+use mesh_core::snapshot::{Health, HostedInstance, ProxySnapshot};
+
+use crate::error::Refusal;
+use mesh_link::Target;
+
+/// Where a call goes that was allowed.
+pub(crate) enum Place<'a> {
+    /// To an instance of this host.
+    Here(&'a HostedInstance),
+    /// Out of the mesh, to the address of this name.
+    Outside(&'a Outside, &'a str),
+}
+
+pub(crate) fn place<'a>(
+    snapshot: &'a ProxySnapshot, service: &ServiceName, target: &'a Target,
+) -> Result<Place<'a>, Refusal> {
+    match snapshot.outside(service) {
+        Some(outside) => Ok(Place::Outside(outside, &target.instance)),
+        None => local(snapshot, service, target).map(|instance| Place::Here(instance)),
+    }
+}
+
+/// The instance of `service` on this host that takes the call: the one asked for, or any, that passes
+/// its checks; rather one that is in service.
+fn local<'a>(
+    snapshot: &'a ProxySnapshot, service: &ServiceName, target: &Target,
+) -> Result<&'a Arc<HostedInstance>, Refusal> {
+    let found = if target.instance.is_empty() {
+        let find = |health: Health| snapshot.instances_of(service).find(|one| one.health == health);
+        // Who calls one that drains does not know that yet: it still works.
+        find(Health::Passing).or_else(|| find(Health::Draining))
+    } else {
+        // not looked for among them all: a host may have a thousand
+        let asked = snapshot.hosted.get(target.instance.as_str());
+        let works = |one: &HostedInstance| matches!(one.health, Health::Passing | Health::Draining);
+        asked.filter(|one| one.service == *service && works(one))
+    };
+    if let Some(instance) = found {
+        return Ok(instance);
+    }
+    Err(match snapshot.instances_of(service).next() {
+        Some(_) => Refusal::NoEndpoint(format!("{service} on this host")),
+        None => Refusal::NotHosted(service.to_string()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use super::*;
+    use crate::state::config_store::tests::empty;
+
+    #[test]
+    fn one_that_drains_is_called_if_nobody_else_is_there() {
+        use Health::{Critical, Draining, Passing};
+        let service: ServiceName = "web".parse().unwrap();
+        let cases: &[(&[Health], &str, Option<&str>)] = &[
+            (&[Passing, Passing], "", Some("i0")),
+            (&[Draining, Passing], "", Some("i1")),
+            (&[Draining, Critical], "", Some("i0")),
+            (&[Draining, Passing], "i0", Some("i0")),
+            (&[Critical, Passing], "i0", None),
+            (&[Critical, Critical], "", None),
+        ];
+        for (healths, asked, want) in cases {
+            let mut snapshot = empty();
+            for (at, health) in healths.iter().enumerate() {
+                let id: mesh_core::name::InstanceId = format!("i{at}").parse().unwrap();
+                let hosted = HostedInstance {
+                    id: id.clone(),
+                    service: service.clone(),
+                    address: ([127, 0, 0, 1], 80).into(),
+                    health: *health,
+                    exclusive: false,
+                    upstreams: Vec::new(),
+                    dials: Vec::new(),
+                };
+                snapshot.hosted.insert(id, Arc::new(hosted));
+            }
+            let target = Target { instance: (*asked).to_owned(), ..Target::default() };
+            let found = local(&snapshot, &service, &target);
+            let found = found.ok().map(|instance| instance.id.to_string());
+            assert_eq!(found.as_deref(), *want, "{healths:?}, asked for {asked:?}");
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! Which of the protocols that a client offers to switch to are offered to the application.
+
+use mesh_core::name::ServiceName;
+use mesh_core::resource::{ProxyOptions, is_upgrade_protocol};
+
+use crate::log_throttle::Throttle;
+use crate::state::config_store::InForce;
+use mesh_http::message::{Fields, name};
+
+/// Has a request with `fields` offer those of the `offered` protocols that `service` allows.
+pub(super) fn offer(fields: &mut Fields, offered: &str, service: &ServiceName, in_force: &InForce) {
+    static THROTTLE: Throttle = Throttle::new();
+    let inspector = in_force.inspector(service);
+    let offered =
+        offered.split(',').map(str::trim).filter(|protocol| is_upgrade_protocol(protocol));
+    let (allowed, others): (Vec<_>, Vec<_>) =
+        offered.partition(|protocol| inspector.allows_upgrade(protocol));
+    if !others.is_empty() && THROTTLE.allows() {
+        tracing::warn!(
+            "did not offer an upgrade to {others:?} to {service}, because its HTTP rules cannot see into \
+             a tunnel; to allow one, list it under `upgrades` in [service.{service}]"
+        );
+    }
+    if !allowed.is_empty() {
+        fields.set(name::UPGRADE, allowed.join(", ").as_bytes());
+    }
+}
+
+/// Gives `fields` one `upgrade` for each of the `offered` protocols, so that a rule or route matches
+/// whatever the case and the order. It is spelled as `options` list it, or else in lower case.
+pub(crate) fn show_to_policy(fields: &mut Fields, offered: &str, options: &ProxyOptions) {
+    fields.remove(name::UPGRADE);
+    for protocol in offered.split(',').map(str::trim) {
+        let listed = options.upgrades.iter().find(|listed| listed.eq_ignore_ascii_case(protocol));
+        let listed = listed.filter(|listed| !listed.eq_ignore_ascii_case("websocket"));
+        let spelled = listed.map_or_else(|| protocol.to_ascii_lowercase(), ToString::to_string);
+        let added = fields.append(name::UPGRADE.as_bytes(), spelled.as_bytes());
+        debug_assert!(added.is_ok(), "a list of protocols has at most 255 bytes");
+    }
+}

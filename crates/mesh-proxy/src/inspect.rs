@@ -1,0 +1,142 @@
+//! What the proxy does right now, for the people of its host.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use mesh_core::api::{ProxyView, RetriesLeft, SeenEndpoint, SeenName};
+use mesh_core::ask::{SlowCall, SlowFilter, slowest};
+use mesh_core::flow::Flows;
+use mesh_core::limits::SLOW_CALLS_MAX;
+use mesh_core::name::ServiceName;
+use mesh_core::resource::{Balance, Endpoint, ServiceRoutes};
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::upstream::endpoints::balance_of;
+use crate::telemetry::tap::Taps;
+use crate::{NameStates, Proxy, ProxyHandle};
+use mesh_traffic::retry_budget::SAVED_RETRIES_MAX;
+
+/// Looks at a running proxy.
+#[derive(Clone, Debug)]
+pub struct Viewer(Arc<[Arc<Proxy>]>, watch::Receiver<NameStates>);
+
+impl ProxyHandle {
+    /// Who can look at it from elsewhere.
+    pub fn viewer(&self) -> Viewer {
+        Viewer(Arc::clone(&self.workers), self.names())
+    }
+}
+
+impl Viewer {
+    /// Whether every worker takes a task `within` that time. One that stands still serves nobody, and only
+    /// a new process helps.
+    pub(crate) async fn turn(self, within: Duration) -> bool {
+        let tasks = self.0.iter().map(|worker| worker.runtime.spawn(async {}));
+        timeout(within, join_all(tasks)).await.is_ok()
+    }
+
+    /// Where somebody may look at its calls.
+    pub(crate) fn taps(&self) -> &Arc<Taps> {
+        &self.0[0].taps
+    }
+
+    /// What it does now.
+    pub fn view(&self) -> ProxyView {
+        let snapshot = self.0[0].load();
+        let outside = self.0[0].names.all();
+        let endpoints = snapshot.endpoints.values().chain(&outside);
+        let endpoints = endpoints
+            .flat_map(|of| {
+                let balance = balance_of(snapshot.routes.get(&of.service).map(|routes| &**routes));
+                of.endpoints.iter().map(move |one| self.seen(&of.service, one, balance))
+            })
+            .collect();
+        let limits = snapshot.all_rules().flat_map(|access| &access.limits);
+        let limiter = &self.0[0].limiter;
+        let names = self.1.borrow().clone();
+        let names = names.iter().map(|(service, state)| SeenName {
+            service: service.clone(),
+            address: state.address,
+            ports: state.ports.clone(),
+            problem: state.problem.clone(),
+        });
+        ProxyView {
+            node: snapshot.host.node.clone(),
+            revision: snapshot.revision,
+            workers: self.0.len() as u64,
+            open: self.0.iter().map(|worker| worker.connections.open() as u64).sum(),
+            routes: snapshot.routes.values().map(|routes| ServiceRoutes::clone(routes)).collect(),
+            endpoints,
+            limits: limits.map(|limit| limiter.held(limit)).collect(),
+            names: names.collect(),
+            retries: snapshot.routes.values().filter_map(|routes| self.retries(routes)).collect(),
+            circuits: snapshot
+                .routes
+                .values()
+                .filter_map(|routes| self.0[0].guards.circuit(routes))
+                .collect(),
+        }
+    }
+
+    /// What is left for retries, if policy has any for the service.
+    fn retries(&self, routes: &ServiceRoutes) -> Option<RetriesLeft> {
+        let of_routes = routes.routes.iter().map(|route| &route.resilience);
+        let mut all = of_routes.chain([&routes.resilience]);
+        if !all.any(|policy| policy.retry.is_some() || policy.hedge.is_some()) {
+            return None;
+        }
+        let service = routes.service.clone();
+        let left = self.0[0].guards.retries_left(&service).unwrap_or(SAVED_RETRIES_MAX);
+        Some(RetriesLeft { service, left, most: SAVED_RETRIES_MAX })
+    }
+
+    /// What each worker counted of its calls since this was asked last.
+    pub fn take_flows(&self) -> Vec<Flows> {
+        self.0.iter().map(|worker| worker.known.take_flows()).collect()
+    }
+
+    /// The slowest calls lately that `filter` wants, slowest first.
+    pub(crate) fn slow(&self, filter: &SlowFilter) -> Vec<SlowCall> {
+        let wanted = |call: &SlowCall| filter.matches(call);
+        // now first: what is past meanwhile would be missed, and is found twice at worst
+        let now = self.0.iter().flat_map(|worker| worker.slow.seen(wanted));
+        let mut calls: Vec<SlowCall> = now.collect();
+        calls.extend(self.0[0].slow.past().seen(wanted));
+        slowest(calls, SLOW_CALLS_MAX)
+    }
+
+    /// How many calls are under way to this host's instance of `service` on `port`.
+    pub fn serving(&self, service: &ServiceName, port: u16) -> u64 {
+        self.0.iter().map(|worker| worker.connections.serving(service, port) as u64).sum()
+    }
+
+    fn seen(&self, service: &ServiceName, endpoint: &Endpoint, balance: &Balance) -> SeenEndpoint {
+        let seen = self.0.iter().filter_map(|worker| worker.endpoints.seen(service, endpoint));
+        let (mut in_flight, mut latency_us) = (0, None);
+        for (outstanding, latency_ns) in seen {
+            in_flight += u64::from(outstanding);
+            latency_us = latency_us.max(Some((latency_ns / 1000.0) as u64));
+        }
+        let (mut ejected_ms, fault) = self.0[0].guards.out(service, endpoint).unzip();
+        let mut ejected_for = fault.flatten().map(|fault| fault.to_string());
+        if ejected_ms.is_none() {
+            let later = |worker: &Arc<Proxy>| worker.endpoints.later_ms(service, endpoint);
+            ejected_ms = self.0.iter().filter_map(later).max();
+            ejected_for = ejected_ms.map(|_| "Retry-After, or out of reach".to_owned());
+        }
+        let parts = self.0.iter().map(|worker| worker.endpoints.part(service, endpoint, balance));
+        // rounded up, for who gets calls has some weight
+        let weight_now = (f64::from(endpoint.weight) * parts.fold(1.0, f64::min)).ceil() as u32;
+        SeenEndpoint {
+            service: service.clone(),
+            endpoint: endpoint.clone(),
+            weight_now: Some(weight_now),
+            in_flight,
+            latency_us,
+            ejected_ms,
+            ejected_for,
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! The explicit ports: opened once, and kept while wanted.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_core::name::{InstanceId, ServiceName};
+use mesh_core::snapshot::ProxySnapshot;
+use mesh_net::listeners::{Listeners, Listening};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::connection::tracker::Check;
+use super::accept;
+use super::accept::Share;
+use crate::{Proxy, outbound};
+
+/// After this a port that could not be bound is tried again.
+pub(crate) const REBIND_PAUSE: Duration = Duration::from_secs(5);
+
+/// An explicit port: which instance it serves, and whom it calls.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Upstream {
+    /// The instance whose file declares the port.
+    pub(crate) instance: InstanceId,
+    /// The service that whoever connects acts as.
+    pub(crate) source: ServiceName,
+    /// Whether only callers known as `source` may use it.
+    pub(crate) exclusive: bool,
+    /// The service called.
+    pub(crate) target: ServiceName,
+}
+
+/// An explicit port, and whether it is bound.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
+pub struct ListenerState {
+    /// Where it listens.
+    pub address: SocketAddr,
+    /// The instance whose file declares it.
+    pub instance: InstanceId,
+    /// The service called through it.
+    pub service: ServiceName,
+    /// Why it is not bound, if it is not.
+    pub error: Option<String>,
+}
+
+struct Running {
+    upstream: Upstream,
+    stop: CancellationToken,
+    socket: Listening<TcpListener>,
+}
+
+/// Keeps the explicit ports as the snapshot has them, until the proxy ends.
+pub(crate) async fn follow(
+    workers: Arc<[Arc<Proxy>]>, listeners: Listeners, states: watch::Sender<Vec<ListenerState>>,
+) {
+    let proxy = &workers[0];
+    let mut changed = proxy.live.changed();
+    let mut running: BTreeMap<SocketAddr, Running> = BTreeMap::new();
+    loop {
+        let failed = reconcile(&workers, &listeners, &mut running, &states);
+        let retry = async {
+            if failed {
+                tokio::time::sleep(REBIND_PAUSE).await;
+            } else {
+                std::future::pending::<()>().await;
+            }
+        };
+        tokio::select! {
+            changed = changed.changed() => if changed.is_err() { return },
+            () = retry => {}
+            () = proxy.closing.cancelled() => break,
+        }
+    }
+    for (_, listener) in running {
+        listener.stop.cancel();
+    }
+}
+
+/// Starts and stops listeners; says whether one could not be bound.
+fn reconcile(
+    workers: &[Arc<Proxy>], listeners: &Listeners, running: &mut BTreeMap<SocketAddr, Running>,
+    states: &watch::Sender<Vec<ListenerState>>,
+) -> bool {
+    let wanted = wanted(&workers[0].load());
+    let is_as_wanted =
+        |address: &SocketAddr, running: &Running| wanted.get(address) == Some(&running.upstream);
+    let (kept, other): (BTreeMap<_, _>, BTreeMap<_, _>) = std::mem::take(running)
+        .into_iter()
+        .partition(|(address, running)| is_as_wanted(address, running));
+    *running = kept;
+    // a port that somebody else uses from now on stays open meanwhile
+    let mut free = BTreeMap::new();
+    for (address, Running { stop, socket, .. }) in other {
+        stop.cancel();
+        free.insert(address, socket);
+    }
+    let mut report = Vec::with_capacity(wanted.len());
+    for (address, upstream) in wanted {
+        let error = match running.entry(address) {
+            Entry::Occupied(_) => None,
+            Entry::Vacant(place) => match free
+                .remove(&address)
+                .map_or_else(|| listeners.tcp(address), Ok)
+                .and_then(|socket| start(workers, socket, upstream.clone()))
+            {
+                Ok(started) => {
+                    place.insert(started);
+                    None
+                }
+                Err(error) => {
+                    tracing::warn!(%address, instance = %upstream.instance, %error, "cannot bind an upstream's port, trying again; is another process on it?");
+                    Some(format!("cannot listen on {address}: {error}"))
+                }
+            },
+        };
+        let (instance, service) = (upstream.instance, upstream.target);
+        report.push(ListenerState { address, instance, service, error });
+    }
+    let failed = report.iter().any(|state| state.error.is_some());
+    states.send_replace(report);
+    failed
+}
+
+/// The explicit ports of the snapshot; of two claims on one port the first by instance name holds.
+fn wanted(snapshot: &ProxySnapshot) -> BTreeMap<SocketAddr, Upstream> {
+    let mut wanted = BTreeMap::new();
+    for instance in snapshot.hosted.values() {
+        for upstream in &instance.upstreams {
+            wanted.entry(upstream.listen).or_insert_with(|| Upstream {
+                instance: instance.id.clone(),
+                source: instance.service.clone(),
+                exclusive: instance.exclusive,
+                target: upstream.service.clone(),
+            });
+        }
+    }
+    wanted
+}
+
+fn start(
+    workers: &[Arc<Proxy>], socket: Listening<TcpListener>, upstream: Upstream,
+) -> io::Result<Running> {
+    let stop = workers[0].closing.child_token();
+    let shared = Arc::new(upstream.clone());
+    let serve = move |proxy: Arc<Proxy>, stream: TcpStream, _| {
+        let registered = proxy.connections.register(Check::Opening);
+        outbound::serve_explicit(proxy, stream, Arc::clone(&shared), registered)
+    };
+    accept::accept(workers, &socket, Share::Near, &stop, serve)?;
+    Ok(Running { upstream, stop, socket })
+}

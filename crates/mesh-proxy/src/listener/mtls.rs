@@ -1,0 +1,160 @@
+//! The inbound port: its connections, from being accepted to the streams that they bring.
+
+pub(crate) mod handshake;
+pub(crate) mod client_hello;
+
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_core::identity::{self, CaRole};
+use mesh_core::name::ServiceName;
+use mesh_net::tls::{self, ClientAuth, PeerIdentity, Resolver, TlsError};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsAcceptor;
+
+use crate::connection::tracker::{Check, Registered};
+use crate::connection::peer::{Peer, Verified, Way};
+use crate::error::Refusal;
+use super::accept;
+use super::accept::Share;
+use crate::Proxy;
+use crate::upstream::pool;
+use crate::worker::task_pool::Job;
+use handshake::{Door, Entered, Secured, Why};
+use crate::inbound::{metrics_endpoint, native_client};
+use mesh_agent::identity::Identities;
+use mesh_link::tls::Session;
+use mesh_link::LinkServer;
+
+/// The TLS side of the inbound port: TLS 1.3, a service's or node's certificate required, our
+/// identity by the service asked for, or that of the node.
+pub(crate) fn acceptor(identities: &Arc<Identities>) -> Result<TlsAcceptor, TlsError> {
+    let known = Arc::clone(identities);
+    let find = move |sni: &str| {
+        if sni == identity::MESH_NAME {
+            return Some(known.node());
+        }
+        let trust_domain = known.trust().bundle().trust_domain.clone();
+        let (service, _) = identity::parse_server_name(&trust_domain, sni)?;
+        known.service(&service)
+    };
+    let roles = &[CaRole::Service, CaRole::Node];
+    let config = tls::server_config(
+        Resolver::BySni(Arc::new(find)),
+        identities.trust(),
+        ClientAuth::Required(roles),
+        &[mesh_link::ALPN, b"h2", b"http/1.1"],
+    )?;
+    Ok(TlsAcceptor::from(config))
+}
+
+/// Serves other agents until the proxy closes.
+///
+/// # Errors
+/// If the listener cannot be shared.
+pub(crate) fn serve(
+    workers: &[Arc<Proxy>], listener: &TcpListener, acceptor: TlsAcceptor,
+) -> io::Result<()> {
+    let door = Arc::new(Door::new(acceptor));
+    let serve = move |proxy: Arc<Proxy>, stream, from| {
+        let registered = proxy.connections.register(Check::Opening);
+        serve_connection(proxy, stream, from, Arc::clone(&door), registered)
+    };
+    accept::accept(workers, listener, Share::Even, &workers[0].closing, serve)
+}
+
+async fn serve_connection(
+    proxy: Arc<Proxy>, stream: TcpStream, from: SocketAddr, door: Arc<Door>, registered: Registered,
+) {
+    if let Err(error) = pool::prepare(&stream) {
+        tracing::debug!(%from, %error, "connection ended before its handshake");
+        return;
+    }
+    // boxed, so that a connection does not hold its place for good
+    let Some(entered) = Box::pin(door.enter(&proxy, stream, from)).await else { return };
+    let Entered { secured, name, peer } = entered;
+    if let Secured::Plain(tls) = &secured
+        && let Err(error) = pool::be_patient(tls.get_ref().0.get_ref())
+    {
+        tracing::debug!(%from, %error, "connection ended after its handshake");
+        return;
+    }
+    let host = proxy.load().host.clone();
+    let asked = name
+        .as_deref()
+        .and_then(|name| identity::parse_server_name(&host.trust_domain, name))
+        .filter(|(_, datacenter)| *datacenter == host.datacenter);
+    // boxed, so that none holds the others' places
+    match (secured, asked, peer) {
+        (Secured::Plain(tls), _, Some(peer)) if name.as_deref() == Some(identity::MESH_NAME) => {
+            Box::pin(metrics_endpoint::serve(proxy, *tls, Verified::new(peer, Way::Plain), registered)).await;
+        }
+        (Secured::Plain(tls), Some((service, _)), Some(peer)) => {
+            let peer = Verified::new(peer, Way::Plain);
+            Box::pin(native_client::serve(proxy, *tls, peer, service, registered)).await;
+        }
+        (Secured::Link(tls), Some((service, _)), Some(peer)) => {
+            let peer = Verified::at(peer, Way::Link, Some(from));
+            Box::pin(serve_link(proxy, tls, peer, service, registered)).await;
+        }
+        (_, None, _) | (_, _, None) => {
+            door.refuse(&proxy, from, Why::Name, &"not a name of this datacenter");
+        }
+    }
+}
+
+/// How long a connection of `peer` to `service` may last: until a certificate of either ends.
+pub(crate) fn life(proxy: &Proxy, peer: &PeerIdentity, service: &ServiceName) -> Duration {
+    let own_end = proxy.identities.service(service).map(|source| source.current().not_after);
+    pool::remaining(own_end.map_or(peer.not_after, |end| end.min(peer.not_after)))
+}
+
+/// Serves one link: its driver and its streams, until it ends, its peer is revoked, or a
+/// certificate of either side ends.
+async fn serve_link(
+    proxy: Arc<Proxy>, tls: Session<TcpStream>, peer: Peer, service: ServiceName,
+    registered: Registered,
+) {
+    registered.becomes(Check::Link(Arc::clone(&peer)));
+    // after it is registered: what is revoked from now on closes it
+    if proxy.identities.trust().is_revoked(&peer.identity) {
+        return;
+    }
+    let life = life(&proxy, &peer.identity, &service);
+    let (server, driver) = mesh_link::server(tls, mesh_link::Config::default());
+    let draining = server.clone();
+    let streams = accept_streams(Arc::clone(&proxy), server, peer, service);
+    proxy.spawn(streams);
+    let closing = proxy.closing.clone();
+    let outlived = pool::outlive(&proxy, &draining, life);
+    tokio::pin!(driver, outlived);
+    let ended = tokio::select! {
+        ended = &mut driver => ended,
+        () = registered.close.closed() => return,
+        () = &mut outlived => return,
+        () = closing.cancelled() => {
+            draining.close_gracefully();
+            tokio::select! {
+                ended = &mut driver => ended,
+                () = registered.close.closed() => return,
+                () = &mut outlived => return,
+            }
+        }
+    };
+    if let Err(error) = ended {
+        tracing::debug!(%error, "link ended");
+    }
+}
+
+async fn accept_streams(proxy: Arc<Proxy>, server: LinkServer, peer: Peer, service: ServiceName) {
+    while let Some(mut incoming) = server.accept().await {
+        if !proxy.gate.takes_calls() {
+            // its caller may try another host
+            incoming.responder.reset(Refusal::Shed.link_code());
+            continue;
+        }
+        proxy.hand_out(Job { incoming, peer: Arc::clone(&peer), service: service.clone() });
+    }
+}

@@ -1,0 +1,148 @@
+//! Which service is at an address: applications with fixed addresses name instances, not services.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Weak};
+
+use arc_swap::ArcSwapOption;
+use hashbrown::HashMap;
+use mesh_core::name::ServiceName;
+use mesh_core::snapshot::ProxySnapshot;
+
+use crate::listener::virtual_ip;
+
+/// The addresses of the services in one snapshot; made anew when they are asked for by another.
+#[derive(Debug, Default)]
+pub(super) struct Addresses(ArcSwapOption<Known>);
+
+#[derive(Debug)]
+struct Known {
+    /// Held so that no other snapshot can take its place in memory.
+    of: Weak<ProxySnapshot>,
+    services: HashMap<SocketAddr, ServiceName>,
+}
+
+impl Addresses {
+    /// The service that `snapshot` has at `address`.
+    pub(super) fn find(
+        &self, snapshot: &Arc<ProxySnapshot>, address: SocketAddr,
+    ) -> Option<ServiceName> {
+        if let Some(known) = &*self.0.load()
+            && known.of.as_ptr() == Arc::as_ptr(snapshot)
+        {
+            return known.services.get(&address).cloned();
+        }
+        let services = services(snapshot);
+        let found = services.get(&address).cloned();
+        self.0.store(Some(Arc::new(Known { of: Arc::downgrade(snapshot), services })));
+        found
+    }
+}
+
+/// What this host's files say of addresses; then the services' own, where their names lead; then where the instances of services listen themselves, and
+/// where services outside of the mesh are that policy names by address. Of two at one address the
+/// usable one counts, then the first by name.
+fn services(snapshot: &ProxySnapshot) -> HashMap<SocketAddr, ServiceName> {
+    let mut found = HashMap::new();
+    let mut add = |ip: IpAddr, port, service: &ServiceName| {
+        let address = SocketAddr::new(ip.to_canonical(), port);
+        found.entry(address).or_insert_with(|| service.clone());
+    };
+    for dialled in snapshot.hosted.values().flat_map(|instance| &instance.dials) {
+        add(dialled.at.ip(), dialled.at.port(), &dialled.service);
+    }
+    for (service, of) in &snapshot.endpoints {
+        let Some((ip, routes)) = of.address.zip(snapshot.routes.get(service)) else { continue };
+        virtual_ip::ports(of, routes).into_iter().for_each(|port| add(ip.into(), port, service));
+    }
+    for usable in [true, false] {
+        for (service, of) in &snapshot.endpoints {
+            let these = of.endpoints.iter().filter(|one| one.state.usable() == usable);
+            these.for_each(|one| add(one.address.ip(), one.port, service));
+        }
+    }
+    for instance in snapshot.hosted.values().filter(|one| !one.address.ip().is_loopback()) {
+        add(instance.address.ip(), instance.address.port(), &instance.service);
+    }
+    for (service, routes) in &snapshot.routes {
+        for host in routes.outside.iter().flat_map(|outside| &outside.hosts) {
+            if let Ok(ip) = host.name().parse() {
+                add(ip, host.port(), service);
+            }
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_core::name::InstanceId;
+    use mesh_core::resource::{Endpoint, EndpointState, ServiceEndpoints};
+    use mesh_core::snapshot::{DialledUpstream, Health, HostedInstance};
+
+    use super::*;
+    use crate::state::config_store::tests::empty;
+
+    fn with(endpoints: &[(&str, &str, u16, EndpointState)]) -> Arc<ProxySnapshot> {
+        let mut snapshot = empty();
+        for (service, node, port, state) in endpoints {
+            let service: ServiceName = service.parse().unwrap();
+            let endpoint = Endpoint {
+                instance: "i-1".parse().unwrap(),
+                node: "n-1".parse().unwrap(),
+                address: SocketAddr::new(node.parse().unwrap(), 7443),
+                weight: 100,
+                zone: None,
+                subsets: Vec::new(),
+                state: *state,
+                port: *port,
+            };
+            let revision = snapshot.revision;
+            let of = ServiceEndpoints {
+                service: service.clone(),
+                revision,
+                endpoints: vec![endpoint],
+                address: None,
+            };
+            snapshot.endpoints.insert(service, Arc::new(of));
+        }
+        Arc::new(snapshot)
+    }
+
+    #[test]
+    fn an_address_of_nobody_may_be_given_to_a_service() {
+        let (healthy, addresses) = (EndpointState::Healthy, Addresses::default());
+        let mut snapshot = (*with(&[("db", "10.0.0.5", 5432, healthy)])).clone();
+        let at = "10.0.0.100:5432".parse().unwrap();
+        assert_eq!(addresses.find(&Arc::new(snapshot.clone()), at), None);
+        let id: InstanceId = "shop-1".parse().unwrap();
+        let instance = HostedInstance {
+            id: id.clone(),
+            service: "shop".parse().unwrap(),
+            address: "127.0.0.1:80".parse().unwrap(),
+            health: Health::Passing,
+            exclusive: true,
+            upstreams: Vec::new(),
+            dials: vec![DialledUpstream { service: "db".parse().unwrap(), at }],
+        };
+        snapshot.hosted.insert(id, Arc::new(instance));
+        let found = addresses.find(&Arc::new(snapshot), at);
+        assert_eq!(found, "db".parse().ok());
+    }
+
+    #[test]
+    fn an_address_stands_for_the_service_that_listens_there() {
+        let addresses = Addresses::default();
+        let at = |snapshot: &Arc<ProxySnapshot>, address: &str| {
+            let found = addresses.find(snapshot, address.parse().unwrap());
+            found.map(|service| service.to_string())
+        };
+        let (healthy, gone) = (EndpointState::Healthy, EndpointState::Gone);
+        let first = with(&[("db", "10.0.0.5", 5432, healthy), ("old", "10.0.0.6", 80, gone)]);
+        assert_eq!(at(&first, "10.0.0.5:5432").as_deref(), Some("db"));
+        assert_eq!(at(&first, "10.0.0.5:7443"), None, "the agent's own port is nobody's");
+        assert_eq!(at(&first, "10.0.0.6:80").as_deref(), Some("old"), "though it is gone");
+        let moved = with(&[("new", "10.0.0.6", 80, healthy), ("a-old", "10.0.0.6", 80, gone)]);
+        assert_eq!(at(&moved, "10.0.0.6:80").as_deref(), Some("new"), "who is there now");
+        assert_eq!(at(&moved, "10.0.0.5:5432"), None, "the snapshot is another one");
+    }
+}

@@ -1,0 +1,367 @@
+//! Listeners at the services' own addresses, for who calls them by name.
+//!
+//! A listener keeps every process off its port that would listen there on all addresses, as many
+//! applications do. So a port of one of this host's own instances is only taken while that listens: if
+//! it does on all addresses, the port cannot be had, and if not, neither is in the other's way. A port
+//! that another program was found on is left to it for a while after the next start, for it may come
+//! up later than the agent. And the operator can name ports.
+//!
+//! None is needed where a rule of the packet filter brings all calls by name here.
+
+mod listening;
+mod rule;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddrV4, TcpListener};
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_core::intercept::SSH_PORT;
+use mesh_core::name::ServiceName;
+use mesh_core::resource::{ServiceEndpoints, ServiceRoutes};
+use mesh_core::snapshot::ProxySnapshot;
+use mesh_net::listeners::{Listeners, Listening};
+pub(crate) use rule::sign;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior};
+use tokio_util::sync::CancellationToken;
+
+use crate::connection::tracker::Check;
+use super::accept;
+use super::accept::Share;
+use crate::{Proxy, outbound};
+use crate::listener::explicit::REBIND_PAUSE;
+
+/// Listeners at services' own addresses, each with a file and a task.
+const NAMED_LISTENERS_MAX: usize = 2_000;
+
+/// How long changes are let come together before they are looked through for those.
+const NAMED_SETTLE: Duration = Duration::from_millis(100);
+
+/// How long after its start an agent leaves ports free there that others were found on before.
+const OTHERS_FIRST: Duration = Duration::from_secs(300);
+
+/// Ports of one service there.
+const NAMED_PORTS_MAX: usize = 16;
+
+/// Which services are called by name on this host, and what is not to be taken for that.
+#[derive(Clone, Debug)]
+pub struct Named {
+    /// The services.
+    pub services: watch::Receiver<BTreeSet<ServiceName>>,
+    /// Ports that are left to other programs of this host.
+    pub left: BTreeSet<u16>,
+    /// Ports that other programs were found on, now or before this process: kept up to date.
+    pub others: watch::Sender<BTreeSet<u16>>,
+    /// The first port on which redirected connections arrive, if any do.
+    pub redirected: Option<u16>,
+}
+
+/// What listens for one service at its own address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NameState {
+    /// The address.
+    pub address: Ipv4Addr,
+    /// The ports that are open there.
+    pub ports: Vec<u16>,
+    /// Which ports are not, and why.
+    pub problem: Option<String>,
+}
+
+/// The same of all that are called by name and exist.
+pub type NameStates = Arc<BTreeMap<ServiceName, NameState>>;
+
+/// Keeps the listeners as the snapshot and `named` have them, until the proxy ends.
+pub(crate) async fn follow(
+    workers: Arc<[Arc<Proxy>]>, sockets: Listeners, mut named: Named,
+    states: watch::Sender<NameStates>,
+) {
+    let proxy = &workers[0];
+    let mut changed = proxy.live.changed();
+    let (running, taken) = (BTreeMap::new(), BTreeSet::new());
+    let workers = Arc::clone(&workers);
+    let mut listeners = Doors { workers, sockets, running, taken, redirected: false };
+    let mut last_had: BTreeMap<u16, Instant> = BTreeMap::new();
+    let mut ports = Ports::default();
+    let mut again = tokio::time::interval(REBIND_PAUSE);
+    again.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        let services = named.services.borrow_and_update().clone();
+        let snapshot = proxy.load();
+        let wanted = ports.of(&snapshot, &services);
+        let is_settled = listeners.has_all(&wanted) && !listeners.stands_in_the_way(&snapshot);
+        // looked for at all times: it frees ports that others may want
+        listeners.redirected = match named.redirected {
+            Some(first) => rule::is_in_force(sign(first)).await,
+            None => false,
+        };
+        let in_use = match is_settled || listeners.redirected {
+            true => BTreeSet::new(),
+            false => in_use(listeners.places()).await,
+        };
+        let mut kept = kept(&snapshot, &named.left, &in_use);
+        // programs that are started anew find their ports free
+        for port in named.others.borrow().iter() {
+            let had = last_had.entry(*port).or_insert_with(Instant::now);
+            if in_use.contains(port) {
+                *had = Instant::now();
+            } else if had.elapsed() < OTHERS_FIRST {
+                let whose = "whoever had it last, for five minutes";
+                kept.entry(*port).or_insert_with(|| whose.to_owned());
+            }
+        }
+        let next = listeners.reconcile(&wanted, &kept);
+        listeners.tell_others(&named.others);
+        tell(&states, next);
+        // Cancel safe: nothing is taken.
+        let is_gone = tokio::select! {
+            changed = changed.changed() => {
+                // in a large mesh something changes all the time
+                let settled = tokio::time::sleep(NAMED_SETTLE);
+                changed.is_err() || proxy.closing.run_until_cancelled(settled).await.is_none()
+            }
+            changed = named.services.changed() => changed.is_err(),
+            // what failed may do now, and what was left may be free to take
+            _ = again.tick(), if named.redirected.is_some() || !listeners.has_all(&wanted) => false,
+            () = proxy.closing.cancelled() => true,
+        };
+        if is_gone {
+            return;
+        }
+    }
+}
+
+/// The ports on which others listen than `own`; none if that cannot be told.
+async fn in_use(own: BTreeSet<SocketAddrV4>) -> BTreeSet<u16> {
+    match tokio::task::spawn_blocking(move || listening::ports(&own)).await {
+        Ok(Ok(ports)) => ports,
+        Ok(Err(error)) => {
+            tracing::warn!(%error, "cannot tell who listens on this host");
+            BTreeSet::new()
+        }
+        // a panic, which has been said
+        Err(_) => BTreeSet::new(),
+    }
+}
+
+/// Publishes `next`, and logs what is newly wrong.
+fn tell(states: &watch::Sender<NameStates>, next: BTreeMap<ServiceName, NameState>) {
+    states.send_if_modified(|states| {
+        if **states == next {
+            return false;
+        }
+        for (service, state) in &next {
+            let before = states.get(service).and_then(|state| state.problem.as_ref());
+            if let Some(problem) = state.problem.as_ref().filter(|now| Some(*now) != before) {
+                tracing::warn!(%service, address = %state.address, "not all ports are open for calls by name: {problem}");
+            }
+        }
+        *states = Arc::new(next);
+        true
+    });
+}
+
+/// Ports that are not taken now, and for whom they are kept free.
+fn kept(
+    snapshot: &ProxySnapshot, left: &BTreeSet<u16>, in_use: &BTreeSet<u16>,
+) -> BTreeMap<u16, String> {
+    let own = snapshot.hosted.values().map(|own| (own.address.port(), &own.id));
+    let own = own.filter(|(port, _)| !in_use.contains(port));
+    let own = own.map(|(port, id)| (port, format!("{id}, which does not listen there yet")));
+    let left = left.iter().map(|port| (*port, "other programs (dns_left_ports)".to_owned()));
+    own.chain(left).collect()
+}
+
+/// Where services are to be reached.
+type Wanted = BTreeMap<ServiceName, (Ipv4Addr, Vec<u16>)>;
+
+/// The ports of services. What did not change is not looked through again: a service may have
+/// thousands of endpoints, and some service changes all the time.
+#[derive(Default)]
+struct Ports(BTreeMap<ServiceName, Seen>);
+
+struct Seen {
+    endpoints: Arc<ServiceEndpoints>,
+    routes: Arc<ServiceRoutes>,
+    found: (Ipv4Addr, Vec<u16>),
+}
+
+impl Ports {
+    /// Where each of `services` is to be reached that exists.
+    fn of(&mut self, snapshot: &ProxySnapshot, services: &BTreeSet<ServiceName>) -> Wanted {
+        let mut before = std::mem::take(&mut self.0);
+        for service in services {
+            let (Some(endpoints), Some(routes)) =
+                (snapshot.endpoints.get(service), snapshot.routes.get(service))
+            else {
+                continue;
+            };
+            let is_same = |seen: &Seen| {
+                Arc::ptr_eq(&seen.endpoints, endpoints) && Arc::ptr_eq(&seen.routes, routes)
+            };
+            let seen = before.remove(service).filter(is_same).or_else(|| {
+                let found = (endpoints.address?, ports(endpoints, routes));
+                let (endpoints, routes) = (Arc::clone(endpoints), Arc::clone(routes));
+                Some(Seen { endpoints, routes, found })
+            });
+            self.0.extend(seen.map(|seen| (service.clone(), seen)));
+        }
+        self.0.iter().map(|(service, seen)| (service.clone(), seen.found.clone())).collect()
+    }
+}
+
+/// 80 for HTTP, then the ports of its instances, or of the hosts outside, in order.
+pub(crate) fn ports(endpoints: &ServiceEndpoints, routes: &ServiceRoutes) -> Vec<u16> {
+    let http = routes.protocol.is_some_and(|protocol| protocol.is_http()).then_some(HTTP);
+    let outside = routes.outside.iter().flat_map(|outside| &outside.hosts);
+    let mut declared: BTreeSet<u16> = outside.map(|host| host.port()).collect();
+    declared.extend(endpoints.endpoints.iter().map(|endpoint| endpoint.port));
+    let others = declared.into_iter().filter(|port| Some(*port) != http);
+    http.into_iter().chain(others).take(NAMED_PORTS_MAX).collect()
+}
+
+fn places(wanted: &Wanted) -> impl Iterator<Item = SocketAddrV4> {
+    wanted
+        .values()
+        .flat_map(|(address, ports)| ports.iter().map(|port| SocketAddrV4::new(*address, *port)))
+}
+
+struct Doors {
+    workers: Arc<[Arc<Proxy>]>,
+    sockets: Listeners,
+    running: BTreeMap<SocketAddrV4, Running>,
+    /// Ports that could not be had, for other programs have them.
+    taken: BTreeSet<u16>,
+    /// Whether calls arrive without them.
+    redirected: bool,
+}
+
+struct Running {
+    stop: CancellationToken,
+    _socket: Listening<TcpListener>,
+}
+
+impl Doors {
+    /// Whether all of `wanted` is open.
+    fn has_all(&self, wanted: &Wanted) -> bool {
+        places(wanted).all(|place| self.running.contains_key(&place))
+    }
+
+    fn places(&self) -> BTreeSet<SocketAddrV4> {
+        self.running.keys().copied().collect()
+    }
+
+    /// Whether one is open on the port of an instance of this host, which may be about to listen there.
+    fn stands_in_the_way(&self, snapshot: &ProxySnapshot) -> bool {
+        let own: BTreeSet<u16> = snapshot.hosted.values().map(|own| own.address.port()).collect();
+        self.running.keys().any(|place| own.contains(&place.port()))
+    }
+
+    /// Starts and stops listeners; says what is open then.
+    fn reconcile(
+        &mut self, wanted: &Wanted, kept: &BTreeMap<u16, String>,
+    ) -> BTreeMap<ServiceName, NameState> {
+        // the rule leaves SSH alone
+        let redirected = self.redirected;
+        let comes_alone = |port: u16| redirected && port != SSH_PORT;
+        // an address is one service's for ever, so only ports come and go
+        let places: BTreeSet<SocketAddrV4> = places(wanted).collect();
+        self.running.retain(|place, running| {
+            let is_needed = !kept.contains_key(&place.port()) && !comes_alone(place.port());
+            let keep = places.contains(place) && is_needed;
+            if !keep {
+                running.stop.cancel();
+            }
+            keep
+        });
+        let mut states = BTreeMap::new();
+        for (service, (address, ports)) in wanted {
+            let (mut open, mut problems) = (Vec::new(), Vec::new());
+            for port in ports {
+                if comes_alone(*port) {
+                    open.push(*port);
+                    continue;
+                }
+                let place = SocketAddrV4::new(*address, *port);
+                match self.open(place, service, kept.get(port)) {
+                    Ok(()) => open.push(*port),
+                    Err(why) => problems.push(format!("port {port} {why}")),
+                }
+            }
+            open.sort_unstable();
+            let problem = (!problems.is_empty()).then(|| problems.join("; "));
+            states.insert(service.clone(), NameState { address: *address, ports: open, problem });
+        }
+        states
+    }
+
+    /// Listens at `place` for `service`, unless that is done already, or the port is kept for another.
+    fn open(
+        &mut self, place: SocketAddrV4, service: &ServiceName, kept: Option<&String>,
+    ) -> Result<(), String> {
+        if self.running.contains_key(&place) {
+            return Ok(());
+        }
+        if let Some(whose) = kept {
+            return Err(format!("is left to {whose}"));
+        }
+        self.taken.remove(&place.port());
+        if self.running.len() >= NAMED_LISTENERS_MAX {
+            let many = format!("is one too many: {NAMED_LISTENERS_MAX} are open for names");
+            return Err(format!("{many}; `names = true` in intercept.toml needs none"));
+        }
+        let socket = self.sockets.tcp(place.into());
+        let started = socket.and_then(|socket| start(&self.workers, place, socket, service));
+        if started.as_ref().is_err_and(|why| why.kind() == io::ErrorKind::AddrInUse) {
+            self.taken.insert(place.port());
+        }
+        self.running.insert(place, started.map_err(|why| reason(&why))?);
+        Ok(())
+    }
+
+    /// Adds to `others` the ports that are theirs, and takes out those that are not.
+    fn tell_others(&self, others: &watch::Sender<BTreeSet<u16>>) {
+        let ours: BTreeSet<u16> = self.running.keys().map(SocketAddrV4::port).collect();
+        others.send_if_modified(|others| {
+            let next = &(&*others - &ours) | &self.taken;
+            let is_new = *others != next;
+            *others = next;
+            is_new
+        });
+    }
+}
+
+impl Drop for Doors {
+    fn drop(&mut self) {
+        self.running.values().for_each(|running| running.stop.cancel());
+    }
+}
+
+fn reason(why: &io::Error) -> String {
+    match why.kind() {
+        io::ErrorKind::AddrInUse => {
+            "is taken by a process of this host that listens on all addresses".to_owned()
+        }
+        _ => format!("cannot be had: {why}"),
+    }
+}
+
+fn start(
+    workers: &[Arc<Proxy>], place: SocketAddrV4, socket: Listening<TcpListener>,
+    service: &ServiceName,
+) -> io::Result<Running> {
+    let (stop, service) = (workers[0].closing.child_token(), service.clone());
+    let serve = move |proxy: Arc<Proxy>, stream: TcpStream, _| {
+        let registered = proxy.connections.register(Check::Opening);
+        outbound::serve_named(proxy, stream, service.clone(), registered)
+    };
+    // of so many listeners each has one worker that accepts
+    let at = place.ip().to_bits() as usize % workers.len();
+    accept::accept_at(workers, at..at + 1, &socket, Share::Near, &stop, serve)?;
+    Ok(Running { stop, _socket: socket })
+}
+
+/// Where HTTP is expected.
+const HTTP: u16 = 80;

@@ -1,0 +1,372 @@
+//! The caller's side: accept → identify → route → pick → send.
+//!
+//! The caller's agent never decides an allow: it only finds who calls, whom, and where.
+
+mod connect;
+mod downgrade;
+mod exchange;
+mod fallback;
+mod fault;
+mod mirror;
+mod release;
+mod send;
+mod attempt_log;
+mod route_actions;
+mod sticky;
+mod stream;
+mod recorder;
+mod request_info;
+mod retry;
+mod tunnel;
+mod upload_timeout;
+
+use std::io;
+use std::net::TcpListener;
+use std::pin::Pin;
+use std::sync::Arc;
+
+pub(crate) use fault::Gate;
+use mesh_core::identity::SpiffeId;
+use mesh_core::name::ServiceName;
+use mesh_core::resource::{ProxyOptions, Resilience, ServiceRoutes};
+use mesh_core::snapshot::ProxySnapshot;
+use mesh_net::tls::SvidSource;
+pub(crate) use mirror::Copying;
+pub(crate) use stream::{Carried, Switched};
+use tokio::net::TcpStream;
+
+use crate::upstream::binding::Binding;
+use crate::body::ProxyBody;
+use crate::connection::tracker::{Check, Registered};
+use crate::listener::explicit::Upstream;
+use crate::connection::peer::short;
+use crate::error::Refusal;
+use crate::listener::accept;
+use crate::listener::accept::Share;
+use crate::{LocalCallers, Proxy, tcp};
+use crate::attest::Caller;
+use mesh_http::{Interim, NoInterim, RecvBody, Reject, Service, Spoken, http1, http2, detect};
+use mesh_http::message::{Request, Response};
+
+/// Who calls, with the certificate to show.
+#[derive(Clone, Debug)]
+pub(crate) struct Source {
+    /// The identity.
+    id: SpiffeId,
+    /// Its short name, for metrics and logs.
+    name: Arc<str>,
+    /// Its certificate, while it is valid.
+    svid: Arc<SvidSource>,
+}
+
+impl Source {
+    fn new(id: SpiffeId, svid: Arc<SvidSource>) -> Self {
+        Self { name: short(&id).into(), id, svid }
+    }
+}
+
+/// Whom a local HTTP connection may call.
+#[derive(Clone, Debug)]
+pub(crate) enum Targets {
+    /// One service, whatever the Host says.
+    One(ServiceName),
+    /// The one that the Host names.
+    ByHost,
+}
+
+/// Serves the Host-routed listener until the proxy closes.
+///
+/// # Errors
+/// If the listener cannot be shared.
+pub(crate) fn serve_http_listener(
+    workers: &[Arc<Proxy>], listener: &TcpListener,
+) -> io::Result<()> {
+    let serve = |proxy: Arc<Proxy>, stream: TcpStream, _| {
+        let registered = proxy.connections.register(Check::Opening);
+        serve_by_host(proxy, stream, registered)
+    };
+    accept::accept(workers, listener, Share::Near, &workers[0].closing, serve)
+}
+
+/// A connection that was opened.
+struct Serving(Pin<Box<dyn Future<Output = ()> + Send>>);
+
+/// What opens a connection takes no place in one that lasts.
+async fn opened(opening: Pin<Box<impl Future<Output = Serving>>>) {
+    opening.await.0.await;
+}
+
+fn serve_by_host(
+    proxy: Arc<Proxy>, stream: TcpStream, registered: Registered,
+) -> impl Future<Output = ()> + Send {
+    opened(Box::pin(async move {
+        let source = proxy.identify(&stream, None);
+        Serving(Box::pin(serve_http(proxy, stream, source, Targets::ByHost, registered)))
+    }))
+}
+
+/// Serves one connection on an explicit port.
+pub(crate) fn serve_explicit(
+    proxy: Arc<Proxy>, stream: TcpStream, upstream: Arc<Upstream>, registered: Registered,
+) -> impl Future<Output = ()> + Send {
+    opened(Box::pin(async move {
+        let source = proxy.identify(&stream, Some(&upstream));
+        serve_target(proxy, stream, source, upstream.target.clone(), registered).await
+    }))
+}
+
+/// Serves one connection to the address that the name of `target` leads to.
+pub(crate) fn serve_named(
+    proxy: Arc<Proxy>, stream: TcpStream, target: ServiceName, registered: Registered,
+) -> impl Future<Output = ()> + Send {
+    opened(Box::pin(async move {
+        let source = proxy.identify(&stream, None);
+        serve_target(proxy, stream, source, target, registered).await
+    }))
+}
+
+/// Serves one connection that is for `target`, as what that speaks.
+async fn serve_target(
+    proxy: Arc<Proxy>, stream: TcpStream, source: Result<Source, Refusal>, target: ServiceName,
+    registered: Registered,
+) -> Serving {
+    let routes = proxy.routes(&target).await;
+    let is_http =
+        routes.as_ref().is_ok_and(|(_, routes)| routes.protocol.is_some_and(|p| p.is_http()));
+    if is_http {
+        let targets = Targets::One(target);
+        return Serving(Box::pin(serve_http(proxy, stream, source, targets, registered)));
+    }
+    registered.becomes(check(&source));
+    Serving(Box::pin(async move {
+        let close = &registered.close;
+        // boxed, for an `async fn` holds its arguments twice
+        Box::pin(stream::serve(&proxy, stream, source, target, routes, close)).await;
+    }))
+}
+
+/// A connection lasts as long as the host has the service that it acts as.
+fn check(source: &Result<Source, Refusal>) -> Check {
+    let service = source.as_ref().ok().and_then(|source| source.id.as_service());
+    Check::Local(service.map(|(_, service)| service.clone()))
+}
+
+/// Made before it is awaited, for an `async fn` holds its arguments twice.
+pub(crate) fn serve_http(
+    proxy: Arc<Proxy>, stream: TcpStream, source: Result<Source, Refusal>, targets: Targets,
+    registered: Registered,
+) -> impl Future<Output = ()> + Send {
+    registered.becomes(check(&source));
+    if let Err(error) = stream.set_nodelay(true) {
+        // its other end has left already, which the first read says too
+        tracing::debug!(%error, "local connection ended at once");
+    }
+    let (stream, moved) = tcp::counted(stream);
+    let service = Local { proxy, source, targets, binding: Binding::default() };
+    async move {
+        let serving = async {
+            let Proxy { parting, places, limits, .. } = &*service.proxy;
+            let config = http1::Config { rest: limits.rest, head: limits.head, places };
+            // boxed, as what is over once the connection rests
+            let (spoken, stream) = Box::pin(sniff(stream, &config, parting)).await?;
+            // once the proxy closes, what is in flight finishes and the client comes back elsewhere;
+            // HTTP/1.1 can say so in an answer only, so that one who has none yet is waited for
+            Some(match spoken {
+                Spoken::Http1 => http1::serve(stream, &service, &config, parting).await,
+                // boxed, for most connections need not carry its state
+                Spoken::Http2 => {
+                    let served =
+                        Box::pin(http2::serve(stream, &service, &config, &service.proxy.closing));
+                    http1::Outcome::Ended(served.await)
+                }
+            })
+        };
+        let outcome = tokio::select! {
+            outcome = serving => outcome,
+            () = registered.close.closed() => None,
+            () = moved.stalled(service.proxy.limits.idle) => None,
+        };
+        match outcome {
+            Some(http1::Outcome::Switched(caller, body)) => match body.into_switched() {
+                Some(far) => {
+                    let (src, close) = (name_of(&service.source).to_owned(), &registered.close);
+                    Box::pin(stream::switched(&service.proxy, caller, far, src, close)).await;
+                }
+                None => debug_assert!(false, "only what switched leaves HTTP"),
+            },
+            Some(http1::Outcome::Ended(served)) => {
+                tracing::trace!(?served, "local connection ended");
+            }
+            None => {}
+        }
+    }
+}
+
+/// The short name of who calls, or `unknown`.
+fn name_of(source: &Result<Source, Refusal>) -> &str {
+    source.as_ref().map_or("unknown", |source| &source.name)
+}
+
+/// What is done when `route`, one of `routes`, leads to what is slow, fails or is busy.
+fn of_route(routes: &ServiceRoutes, route: Option<usize>) -> &Resilience {
+    let route = route.and_then(|at| routes.routes.get(at));
+    route.map_or(&routes.resilience, |route| &route.resilience)
+}
+
+/// The routes of `service`, to which one of `routes` leads: mostly these. They say what holds for
+/// everything that goes there.
+fn called<'a>(
+    snapshot: &'a ProxySnapshot, routes: &'a ServiceRoutes, service: &ServiceName,
+) -> Option<&'a ServiceRoutes> {
+    if *service == routes.service {
+        return Some(routes);
+    }
+    snapshot.routes.get(service).map(|routes| &**routes)
+}
+
+/// The requests of one local connection.
+struct Local {
+    proxy: Arc<Proxy>,
+    source: Result<Source, Refusal>,
+    targets: Targets,
+    binding: Binding,
+}
+
+impl Local {
+    /// The highest value of a `limit` among the services that this connection may call.
+    fn highest(&self, limit: fn(&ProxyOptions) -> usize) -> usize {
+        self.proxy.live.read_options(|options| match &self.targets {
+            Targets::One(service) => limit(options.of(service)),
+            Targets::ByHost => {
+                options.all().map(limit).fold(limit(&ProxyOptions::DEFAULT), usize::max)
+            }
+        })
+    }
+}
+
+impl Drop for Local {
+    fn drop(&mut self) {
+        if let (Some(bound), Ok(source)) = (self.binding.take(), &self.source) {
+            self.proxy.spawn(release::tell(Arc::clone(&self.proxy), source.clone(), *bound));
+        }
+    }
+}
+
+impl Service for Local {
+    type Body = ProxyBody;
+
+    fn call(&self, request: Request<RecvBody>) -> impl Future<Output = Response<ProxyBody>> + Send {
+        exchange::serve(self, request, &NoInterim)
+    }
+
+    fn call_with(
+        &self, request: Request<RecvBody>, interim: &dyn Interim,
+    ) -> impl Future<Output = Response<ProxyBody>> + Send {
+        exchange::serve(self, request, interim)
+    }
+
+    fn max_header_bytes(&self) -> usize {
+        self.highest(ProxyOptions::max_header_bytes)
+    }
+
+    fn max_streams(&self) -> usize {
+        self.highest(ProxyOptions::max_streams)
+    }
+
+    fn preserves_header_case(&self) -> bool {
+        // A route may lead to any service. The agent of one that does not preserve case ignores it.
+        self.proxy.live.read_options(|options| options.all().any(|one| one.preserve_header_case))
+    }
+
+    fn refuse(&self, reject: &Reject) -> Response<ProxyBody> {
+        exchange::refuse(&self.proxy, &self.source, reject)
+    }
+
+    fn refuse_called(&self, reject: &Reject) -> Response<ProxyBody> {
+        // its record was written when the call ended
+        Refusal::Rejected(reject.clone()).response()
+    }
+}
+
+impl Proxy {
+    /// Who calls on `stream`, asked of the kernel before a byte is read.
+    fn identify(&self, stream: &TcpStream, upstream: Option<&Upstream>) -> Result<Source, Refusal> {
+        let identified = match upstream {
+            // the port alone says who calls, for the service names neither unit nor user
+            Some(upstream) if !upstream.exclusive => self.source(&upstream.source),
+            _ => {
+                let caller = self.callers.identify_inline(stream);
+                self.source_of(caller, upstream.map(|upstream| &upstream.source))
+            }
+        };
+        self.told(identified)
+    }
+
+    /// `identified`, counted if it is a refusal. What the caller asks for is logged as it is refused.
+    fn told(&self, identified: Result<Source, Refusal>) -> Result<Source, Refusal> {
+        if let Err(refusal) = &identified {
+            self.metrics.caller_refused(refusal.code());
+        }
+        identified
+    }
+
+    /// What `caller` acts as, on a port of `owner` if it has one.
+    fn source_of(&self, caller: Caller, owner: Option<&ServiceName>) -> Result<Source, Refusal> {
+        let service = match caller {
+            Caller::Service(service) => Some(service),
+            Caller::Other { uid } => match (owner, self.local_callers) {
+                (None, LocalCallers::Node) => None,
+                (None, LocalCallers::Deny) => return Err(Refusal::CallerNoService(uid)),
+                (Some(owner), _) => return Err(Refusal::PortOfOther(owner.to_string())),
+            },
+            Caller::Unknown { reason } => return Err(Refusal::CallerUnknown(reason.as_str())),
+        };
+        match (service, owner) {
+            (Some(service), Some(owner)) if service != *owner => {
+                Err(Refusal::PortOfOther(owner.to_string()))
+            }
+            (Some(service), _) => self.source(&service),
+            (None, _) => {
+                let host = &self.load().host;
+                Ok(Source::new(host.node_id(), self.identities.node()))
+            }
+        }
+    }
+
+    fn source(&self, service: &ServiceName) -> Result<Source, Refusal> {
+        let svid = self.identities.service(service);
+        let svid = svid.ok_or_else(|| Refusal::NoIdentity(service.to_string()))?;
+        Ok(Source::new(self.load().host.service_id(service), svid))
+    }
+
+    /// The snapshot in force and the routes of `service` in it; asks for them at first use.
+    async fn routes(
+        &self, service: &ServiceName,
+    ) -> Result<(Arc<ProxySnapshot>, Arc<ServiceRoutes>), Refusal> {
+        let unknown = || Refusal::NoRoutes(service.to_string());
+        let found = |snapshot: Arc<ProxySnapshot>| {
+            let routes = snapshot.routes.get(service).cloned();
+            // routes without endpoints are half of what a call needs
+            let whole = routes.filter(|_| snapshot.endpoints.contains_key(service));
+            whole.map(|routes| (snapshot, routes))
+        };
+        if let Some(both) = found(self.load()) {
+            return Ok(both);
+        }
+        // before it is asked for, and before it is looked for again
+        let mut changed = self.live.changed();
+        if !self.live.want(service) {
+            return Err(unknown());
+        }
+        let arrives = async {
+            loop {
+                if let Some(both) = found(self.load()) {
+                    return Some(both);
+                }
+                changed.changed().await.ok()?;
+            }
+        };
+        let arrived = tokio::time::timeout(self.limits.first_use, arrives).await;
+        arrived.ok().flatten().ok_or_else(unknown)
+    }
+}

@@ -1,0 +1,346 @@
+//! Connections of bytes: to one endpoint after the other, as policy has it.
+
+use std::fmt::Display;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_core::name::{ServiceName, SubsetName};
+use mesh_core::resource::{Endpoint, Fallback, Protocol, Resilience, Retry, ServiceRoutes};
+use mesh_core::route::{Found, find};
+use mesh_core::snapshot::ProxySnapshot;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::Proxy;
+use crate::upstream::endpoints::{Choice, InFlight, balance_of};
+use crate::upstream::resilience::Place;
+use crate::telemetry::flags::Marks;
+use crate::upstream::pool::LinkKey;
+use crate::error::Refusal;
+use super::sticky::Session;
+use super::retry::refused;
+use super::{Carried, Source, called, fallback, of_route};
+use mesh_link::{Code, LinkClient, LinkError, LinkStream, Target, TcpOpen};
+use mesh_http::message::Fields;
+use crate::outbound::exchange::FIRST_USES;
+use crate::outbound::send::UNREACHED;
+use mesh_traffic::low_discrepancy::Draw;
+use mesh_traffic::retry;
+use mesh_traffic::retry::{Outcome, TRIES};
+
+/// A connection that was made.
+pub(super) struct Connected {
+    pub(super) carried: Carried,
+    /// Where it goes, for the log.
+    pub(super) endpoint: String,
+    pub(super) flight: InFlight,
+    /// Its place among the connections that policy counts, until it ends.
+    pub(super) place: Option<Place>,
+    /// What policy did on its way.
+    pub(super) marks: Marks,
+    /// The service that took it in place of the one it was for.
+    pub(super) instead: Option<ServiceName>,
+}
+
+/// Where a connection goes, and what holds on its way.
+pub(super) struct Way {
+    snapshot: Arc<ProxySnapshot>,
+    /// Of the service that was asked for.
+    routes: Arc<ServiceRoutes>,
+    /// Which of them takes the connection.
+    route: Option<usize>,
+    /// The service that it goes to.
+    pub(super) service: ServiceName,
+    subset: Option<SubsetName>,
+    connect: Duration,
+}
+
+impl Way {
+    /// What is done when no connection can be made.
+    pub(super) fn resilience(&self) -> &Resilience {
+        of_route(&self.routes, self.route)
+    }
+
+    /// The routes of the service that it goes to.
+    fn called(&self) -> Option<&ServiceRoutes> {
+        called(&self.snapshot, &self.routes, &self.service)
+    }
+
+    /// What holds for all connections of the service that it goes to.
+    fn guarded(&self) -> Option<&Resilience> {
+        self.called().map(|routes| &routes.resilience)
+    }
+}
+
+/// Finds where a connection to `target` goes, all by one snapshot. A route to a service that is
+/// not known here yet waits for it, and then the way is found anew.
+pub(super) async fn way(
+    proxy: &Arc<Proxy>, target: &ServiceName,
+    (mut snapshot, mut routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>),
+) -> Result<Way, Refusal> {
+    let draw = proxy.tally.draw(Draw::Split);
+    for _ in 0..FIRST_USES {
+        let found = find(&routes, None);
+        let (service, subset) = match found.backend(draw) {
+            Some(to) => (to.service.clone(), to.subset.clone()),
+            None => (target.clone(), None),
+        };
+        let route = match found {
+            Found::Route(route) => usize::try_from(route.index).ok(),
+            Found::Default => None,
+        };
+        if service == *target || snapshot.endpoints.contains_key(&service) {
+            let connect = Duration::from_millis(routes.connect_timeout_ms);
+            return Ok(Way { snapshot, routes, route, service, subset, connect });
+        }
+        proxy.routes(&service).await?;
+        (snapshot, routes) = proxy.routes(target).await?;
+    }
+    Err(Refusal::NoRoutes(target.to_string()))
+}
+
+/// Connects by `way`, or to what policy has in place of where it leads.
+pub(super) async fn connect(
+    proxy: &Arc<Proxy>, source: &Source, way: &Way,
+) -> Result<Connected, Refusal> {
+    let refusal = match enter(proxy, source, way).await {
+        Err(refusal) if fallback::is_for(&refusal) => refusal,
+        outcome => return outcome,
+    };
+    let circuit = way.guarded().and_then(|policy| policy.circuit.as_ref());
+    let Some(Fallback::Service(other)) = circuit.and_then(|circuit| circuit.fallback.as_ref())
+    else {
+        return Err(refusal);
+    };
+    proxy.guards.metrics.fell_back(&way.service, refusal.code());
+    let (snapshot, routes) = Box::pin(proxy.routes(other)).await?;
+    let (service, connect) = (other.clone(), way.connect);
+    let other = Way { snapshot, routes, route: None, service, subset: None, connect };
+    let mut connected = Box::pin(enter(proxy, source, &other)).await?;
+    connected.marks.add(Marks::FALLBACK);
+    connected.instead = Some(other.service);
+    Ok(connected)
+}
+
+/// Connects once there is a place among the connections of this host.
+async fn enter(proxy: &Arc<Proxy>, source: &Source, way: &Way) -> Result<Connected, Refusal> {
+    let Some(policy) = way.guarded().filter(|policy| policy.circuit.is_some()) else {
+        return try_each(proxy, source, way).await;
+    };
+    let guard = proxy.guards.of(&way.service);
+    let entered = Box::pin(guard.enter(policy, Protocol::Tcp, Instant::now() + way.connect)).await;
+    let place = entered.map_err(|why| refused(why, &way.service))?;
+    let mut connected = try_each(proxy, source, way).await;
+    if let Some(mut place) = place {
+        if let Some(outcome) = outcome_of(connected.as_ref().err()) {
+            place.judge(outcome);
+        }
+        if let Ok(connected) = &mut connected {
+            connected.place = Some(place);
+        }
+    }
+    connected
+}
+
+/// What a connection that was made, or refused, says of who was to take it; `None` if nothing.
+fn outcome_of(refusal: Option<&Refusal>) -> Option<Outcome> {
+    match refusal {
+        // of those nobody was asked
+        Some(Refusal::NoIdentity(_) | Refusal::NoEndpoint(_)) => None,
+        Some(refusal) if !is_decided(refusal) => Some(Outcome::Unseen),
+        // a connection is an answer, and so is what rules say
+        Some(_) | None => Some(Outcome::Answered(200, None)),
+    }
+}
+
+/// Whether the callee's policy refuses: no other endpoint would decide otherwise.
+fn is_decided(refusal: &Refusal) -> bool {
+    matches!(refusal, Refusal::Denied { .. } | Refusal::Over(_) | Refusal::Limited(_))
+}
+
+async fn try_each(proxy: &Arc<Proxy>, source: &Source, way: &Way) -> Result<Connected, Refusal> {
+    let Way { snapshot, service, subset, connect, .. } = way;
+    let called = way.called();
+    let outside = match called.and_then(|routes| routes.outside.as_deref()) {
+        // boxed, for connections within the mesh need not carry its state
+        Some(at) => Some(Box::pin(proxy.found_outside(snapshot, service, at)).await?),
+        None => None,
+    };
+    let none = || Refusal::NoEndpoint(service.to_string());
+    let caller = (&source.id, &snapshot.host.node);
+    let session = Session::of(balance_of(called), caller, None);
+    let choice = Choice::of(snapshot, (service, called), subset.as_ref(), session.key);
+    let choice = choice.ok_or_else(none)?.or_outside(outside.as_ref());
+    let policy = way.resilience().retry.as_deref();
+    let outlier = way.guarded().and_then(|policy| policy.outlier.as_deref());
+    let tries = policy.map_or(TRIES, |policy| policy.attempts + 1);
+    if let Some(policy) = policy {
+        proxy.guards.of(service).budget.earn(policy.budget_percent);
+    }
+    let mut tried: Vec<&Endpoint> = Vec::new();
+    let (mut last, mut unseen) = (None, None);
+    for number in 0..tries {
+        if let Some(outcome) = unseen {
+            let budget = &proxy.guards.of(service).budget;
+            if policy.is_none() && number == 1 {
+                budget.earn(Retry::BUDGET_PERCENT);
+            }
+            let (number, all_refuse) = (number - 1, proxy.all_refuse(&choice));
+            let tried =
+                retry::Failed { number, outcome, is_whole: true, may_repeat: false, all_refuse };
+            if !retry::again(policy, tried).is_some_and(|price| budget.pay(price)) {
+                break;
+            }
+        }
+        let mut endpoint = proxy.pick(&choice, &tried);
+        if let (None, Some(policy)) = (endpoint, policy) {
+            // one that was tried is better than none, after a while
+            let pause = retry::pause_ms(policy, number, proxy.endpoints.draw());
+            sleep(Duration::from_millis(pause)).await;
+            tried.clear();
+            endpoint = proxy.pick(&choice, &tried);
+        }
+        let Some(endpoint) = endpoint else { break };
+        if let Some(outcome) = unseen {
+            proxy.guards.metrics.retried(service, outcome);
+        }
+        let attempt = outlier.map(|policy| proxy.guards.of(service).begin(endpoint, *policy));
+        let flight = proxy.endpoints.begin(service, endpoint);
+        let outcome = connect_to(proxy, source, way, endpoint, Instant::now() + *connect).await;
+        let seen = outcome_of(outcome.as_ref().err().map(|(refusal, _)| refusal));
+        // how soon its rules refuse says nothing of how soon it answers
+        if outcome.is_ok() {
+            flight.done(true);
+        } else if seen == Some(Outcome::Unseen) {
+            flight.unseen();
+        }
+        if outcome.is_err() && seen == Some(Outcome::Unseen) && outside.is_some() {
+            // nobody checks the health of what is outside
+            proxy.endpoints.later(&flight, UNREACHED);
+        }
+        if let (Some(attempt), Some(seen)) = (attempt, seen) {
+            attempt.ended(seen);
+        }
+        match outcome {
+            Ok(carried) => {
+                let endpoint = format!("{}/{}", endpoint.node, endpoint.instance);
+                let mut marks = Marks::default();
+                if number > 0 {
+                    marks.add(Marks::RETRIED);
+                }
+                if outlier.is_some() && proxy.guards.of(service).ejects() {
+                    marks.add(Marks::EJECTED);
+                }
+                let (place, instead) = (None, None);
+                return Ok(Connected { carried, endpoint, flight, place, marks, instead });
+            }
+            Err((refusal, again)) => {
+                last = Some(refusal);
+                tried.push(endpoint);
+                if again.is_none() {
+                    break;
+                }
+                unseen = again;
+            }
+        }
+    }
+    Err(last.unwrap_or_else(none))
+}
+
+/// Connects to one endpoint, or says why not, and what came of it if another may be tried.
+async fn connect_to(
+    proxy: &Arc<Proxy>, source: &Source, way: &Way, endpoint: &Endpoint, deadline: Instant,
+) -> Result<Carried, (Refusal, Option<Outcome>)> {
+    let Way { snapshot, service: called, .. } = way;
+    let target = Target { instance: endpoint.instance.to_string(), port: 0 };
+    if endpoint.node == snapshot.host.node {
+        let peer = proxy
+            .valid_here(source, called, snapshot)
+            .map_err(|why| (why, Some(Outcome::Unseen)))?;
+        let taken = proxy.take_tcp(&peer, called, &target).await;
+        let taken = taken.map_err(|refusal| {
+            let again = (!is_decided(&refusal)).then_some(Outcome::Unseen);
+            (refusal, again)
+        })?;
+        return Ok(Carried::Here(Box::new(taken)));
+    }
+    proxy.valid(source).map_err(|refusal| (refusal, None))?;
+    let key = LinkKey {
+        source: source.id.clone(),
+        destination: snapshot.host.service_id(called),
+        address: endpoint.address,
+    };
+    let open = TcpOpen { target, fields: Fields::new() };
+    let mut stale = false;
+    loop {
+        let left = deadline.saturating_duration_since(Instant::now());
+        let linked = proxy.link(&key, &source.svid, left).await;
+        let (link, _) = linked.map_err(|why| (why, Some(Outcome::Unseen)))?;
+        let opening = open_on(&link, open.clone());
+        match timeout_at(deadline, opening).await {
+            Ok(Ok(stream)) => return Ok(Carried::There(stream)),
+            // the link was retired under it: the same endpoint may be tried on another, once
+            Ok(Err(why)) if why.unprocessed() && !link.is_open() && !stale => stale = true,
+            Ok(Err(why)) => return Err(refused_there(&why, called, &source.id)),
+            Err(_) => {
+                let refusal = Refusal::Connect(format!("{called} (too slow)"));
+                return Err((refusal, Some(Outcome::Unseen)));
+            }
+        }
+    }
+}
+
+/// Why a connection of `caller` was not made over a link, and what came of it if another endpoint may be
+/// tried: however the link ended, nothing that the caller sent was on it yet.
+fn refused_there(
+    why: &LinkError, called: &ServiceName, caller: &impl Display,
+) -> (Refusal, Option<Outcome>) {
+    tracing::debug!(service = %called, %why, "connection refused on the link");
+    let service = called.to_string();
+    let refusal = match why {
+        LinkError::Reset(Code::DENIED) => Refusal::Denied {
+            rule: "the callee's rules".to_owned(),
+            caller: caller.to_string(),
+            service,
+        },
+        LinkError::Reset(Code::LIMITED) => Refusal::Limited(service),
+        _ => Refusal::Connect(service),
+    };
+    let unseen = if why.is_overload() { Outcome::Crowded } else { Outcome::Unseen };
+    let again = (!is_decided(&refusal)).then_some(unseen);
+    (refusal, again)
+}
+
+async fn open_on(link: &LinkClient, open: TcpOpen) -> Result<LinkStream, LinkError> {
+    let stream = link.open_tcp(open)?;
+    stream.connected().await?;
+    Ok(stream)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_service_is_judged_by_who_was_asked() {
+        let of = |refusal: Refusal| outcome_of(Some(&refusal));
+        assert_eq!(of(Refusal::NoEndpoint("db".to_owned())), None);
+        assert_eq!(of(Refusal::Connect("refused".to_owned())), Some(Outcome::Unseen));
+        assert_eq!(outcome_of(None), Some(Outcome::Answered(200, None)));
+    }
+
+    #[test]
+    fn a_connection_is_tried_elsewhere_unless_rules_refuse_it() {
+        let cases = [
+            (LinkError::PeerGone, Some(Outcome::Unseen)),
+            (LinkError::Io(std::io::ErrorKind::ConnectionReset), Some(Outcome::Unseen)),
+            (LinkError::Reset(Code::UNAVAILABLE), Some(Outcome::Unseen)),
+            (LinkError::Reset(Code::OVERLOADED), Some(Outcome::Crowded)),
+            (LinkError::Reset(Code::DENIED), None),
+            (LinkError::Reset(Code::LIMITED), None),
+        ];
+        let called = "db".parse().unwrap();
+        for (why, want) in cases {
+            assert_eq!(refused_there(&why, &called, &"web").1, want, "{why}");
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Requests for an agent that speaks minor version 0 of the link protocol.
+//!
+//! Such an agent takes only canonical paths and hosts, knows no upgrade but WebSocket, and drops `Expect`.
+
+use std::borrow::Cow;
+
+use http::{Method, StatusCode};
+use mesh_core::inspect::path_of;
+use mesh_core::path::{self, Spellings};
+
+use crate::http::normalize::{Canonical, is_plain};
+use crate::error::Refusal;
+use mesh_http::Interim;
+use mesh_http::http1::Upgrade;
+use mesh_link::{LinkClient, RequestHead};
+use mesh_http::message::{Fields, is_path, name};
+
+/// A head within these bounds fits every agent.
+const SMALL_HEAD_BYTES: usize = 8 << 10;
+const SMALL_HEAD_FIELDS: usize = 64;
+
+/// The head to send on `link` instead of `head`, if its peer needs another one. The peer of a new link
+/// has not yet said what it takes; only a request to which that matters waits for it.
+pub(super) async fn adapt(
+    link: &LinkClient, head: &RequestHead, client: &dyn Interim,
+) -> Result<Option<RequestHead>, Refusal> {
+    let older = for_older_agent(head);
+    let size = head.fields.block().len() + head.path.as_ref().map_or(0, String::len);
+    let is_small = size <= SMALL_HEAD_BYTES && head.fields.len() <= SMALL_HEAD_FIELDS;
+    if is_small && head.fields.style().is_none() && older.as_ref() == Ok(head) {
+        return Ok(None);
+    }
+    link.greeted().await;
+    if link.is_extended() || !link.is_open() {
+        return Ok(None);
+    }
+    if older.is_ok() && head.fields.contains(name::EXPECT) {
+        client.send(StatusCode::CONTINUE, Fields::new());
+    }
+    older.map(Some)
+}
+
+fn for_older_agent(head: &RequestHead) -> Result<RequestHead, Refusal> {
+    let rejected = |why: &dyn std::fmt::Display| {
+        Refusal::BadRequest(format!(
+            "{why}; upgrade the agent of the called service to forward this"
+        ))
+    };
+    if !is_plain(head.method.as_str()) {
+        return Err(rejected(&"method is not upper-case letters"));
+    }
+    let mut older = head.clone();
+    let (target, authority) = (head.path.as_deref().unwrap_or_default(), head.authority.as_deref());
+    let original = path_of(target);
+    let path = path::canonical_as(original, Spellings::ALL).map_err(|why| rejected(&why))?;
+    let query = target.get(original.len()..).unwrap_or_default();
+    let escaped = [path, escape_query(query)].concat();
+    if !is_path(&escaped) {
+        return Err(rejected(&"query has a fragment or bytes that are not ASCII"));
+    }
+    older.path = Some(escaped);
+    if let Some(canonical) = Canonical::of(target, authority.unwrap_or_default())?.authority() {
+        older.authority = Some(canonical.to_owned());
+    }
+    older.fields.remove(name::EXPECT);
+    older.upgrade.clear();
+    let websocket = head.upgrade.split(',').find_map(|protocol| Upgrade::named(protocol.trim()));
+    if let Some(websocket) = websocket.filter(|_| head.method == Method::GET) {
+        older.upgrade.push_str(websocket.as_str());
+        older.fields.remove(name::CONTENT_LENGTH);
+    }
+    Ok(older)
+}
+
+/// `query` with the escapes that agents of that version add themselves.
+fn escape_query(query: &str) -> Cow<'_, str> {
+    if !query.contains(['"', '<', '>']) {
+        return Cow::Borrowed(query);
+    }
+    Cow::Owned(query.replace('"', "%22").replace('<', "%3C").replace('>', "%3E"))
+}

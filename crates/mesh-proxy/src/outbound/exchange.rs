@@ -1,0 +1,494 @@
+//! One HTTP exchange at the caller's side.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::Method;
+use mesh_core::access::HttpRequest;
+use mesh_core::inspect::{Forward, Inspector, path_of};
+use mesh_core::name::{InstanceId, NodeName, ServiceName, SubsetName};
+use mesh_core::resource::{HashKey, Protocol, Resilience, ServiceRoutes, is_forwarding_header};
+use mesh_core::route::{Found, RouteRequest, find};
+use mesh_core::snapshot::ProxySnapshot;
+use tokio::time::Instant;
+
+use crate::http::normalize;
+use crate::http::normalize::{Admitted, Canonical, admit, host_of, mismatch, speaks};
+use crate::upstream::binding::Bound;
+use crate::body::ProxyBody;
+use crate::upstream::endpoints::balance_of;
+use crate::telemetry::response_tracker::RoutePlace;
+use crate::inbound::show_to_policy;
+use crate::telemetry::metrics::{Record, Side};
+use crate::error::Refusal;
+use crate::tcp::Lasting;
+use crate::Proxy;
+use crate::http::{grpc, headers};
+use super::attempt_log::Tries;
+use super::route_actions::{Fate, Steer};
+use super::sticky::Session;
+use super::recorder::Told;
+use super::request_info::Trail;
+use super::retry::{Call, Cargo, Client};
+use super::upload_timeout::read_whole;
+use super::{Local, Source, Targets, called, fallback, name_of, of_route, tunnel};
+use mesh_telemetry::access_log::{Tell, put_short};
+use mesh_http::http1::offered_protocols;
+use mesh_http::{Interim, RecvBody, Reject};
+use mesh_link::{RequestHead, Target};
+use crate::state::config_store::Options;
+use mesh_http::message::{Body, Request, Response, name};
+use mesh_telemetry::trace::Context;
+use mesh_traffic::balance::split_mix;
+use mesh_traffic::low_discrepancy::Draw;
+
+/// Times that the way is found anew because a route leads to a service not known yet.
+pub(crate) const FIRST_USES: usize = 3;
+
+/// What is asked, as it goes on.
+#[derive(Debug)]
+pub(super) struct Asked {
+    pub(super) head: RequestHead,
+    pub(super) canonical: Canonical,
+}
+
+impl Asked {
+    /// The path and the query as they are forwarded.
+    pub(super) fn target(&self) -> &str {
+        self.head.path.as_deref().unwrap_or_default()
+    }
+
+    /// The canonical path, without the query.
+    pub(super) fn path(&self) -> &str {
+        self.canonical.path(self.target())
+    }
+
+    /// The query with its `?`, or nothing.
+    pub(super) fn rest(&self) -> &str {
+        self.target().get(path_of(self.target()).len()..).unwrap_or_default()
+    }
+
+    /// The canonical host, and the port if one was given.
+    pub(super) fn authority(&self) -> &str {
+        self.canonical.authority().or(self.head.authority.as_deref()).unwrap_or_default()
+    }
+
+    /// The headers as routes see them: with the host, and with forwarding headers only from a caller
+    /// that `is_trusted`.
+    fn headers(&self, is_trusted: impl Fn() -> bool) -> Vec<(&str, &[u8])> {
+        let is_seen =
+            |(name, _): &(&str, &[u8])| !is_forwarding_header(name.as_bytes()) || is_trusted();
+        let host = (name::HOST, self.authority().as_bytes());
+        [host].into_iter().chain(self.head.fields.pairs().filter(is_seen)).collect()
+    }
+
+    /// The request as routes see it.
+    fn request<'a>(
+        &'a self, source: &'a Source, headers: &'a [(&'a str, &'a [u8])],
+    ) -> RouteRequest<'a> {
+        let http = HttpRequest { method: self.head.method.as_str(), path: self.path(), headers };
+        RouteRequest { caller: &source.id, http, query: self.rest().strip_prefix('?') }
+    }
+
+    /// Changes or rejects what could make the application see something other than what `routes` saw.
+    fn prepare(
+        &mut self, source: &Source, routes: &ServiceRoutes, options: &Options, body: &mut ProxyBody,
+    ) -> Result<(), Refusal> {
+        let inspector = Inspector::new(None, Some(routes), options.of(&routes.service));
+        if normalize::is_unusual(&self.head.method, &self.canonical) {
+            let headers = self.headers(|| inspector.trusts_proxy(&source.id));
+            let request = self.request(source, &headers);
+            if normalize::spelling(&inspector, self.target(), &request)? == Forward::Canonical {
+                self.head.path = Some(self.canonical.target(self.target()));
+            }
+        }
+        if self.canonical.authority().is_some() && inspector.inspects_header(b"host") {
+            self.head.authority = Some(self.authority().to_owned());
+        }
+        headers::screen(
+            &mut self.head.fields,
+            body,
+            &inspector,
+            routes.protocol == Some(Protocol::Grpc),
+        );
+        Ok(())
+    }
+}
+
+/// The endpoint that was tried last.
+#[derive(Debug)]
+pub(super) struct Upstream(pub(super) NodeName, pub(super) InstanceId);
+
+impl Tell for Upstream {
+    fn tell(&self, line: &mut String) {
+        [self.0.as_str(), "/", self.1.as_str()].into_iter().for_each(|part| put_short(line, part));
+    }
+
+    fn is_name(&self) -> bool {
+        true
+    }
+}
+
+impl fmt::Display for Upstream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.0.as_str())?;
+        f.write_str("/")?;
+        f.write_str(self.1.as_str())
+    }
+}
+
+/// Where a call goes, and what holds on its way.
+#[derive(Debug)]
+pub(super) struct Plan {
+    pub(super) snapshot: Arc<ProxySnapshot>,
+    /// Of the service that was asked for.
+    pub(super) routes: Arc<ServiceRoutes>,
+    /// Which of them takes the call.
+    pub(super) route: Option<usize>,
+    /// The service that it goes to.
+    pub(super) service: ServiceName,
+    /// Whether `routes` are of that one.
+    pub(super) is_own: bool,
+    pub(super) subset: Option<SubsetName>,
+    pub(super) timeout: Duration,
+    /// Whether there is less time than policy gives, by the caller or by a fault on purpose: no
+    /// endpoint is to blame for that.
+    pub(super) is_hurried: bool,
+    pub(super) connect: Duration,
+    /// What is done to it on the way.
+    pub(super) steer: Option<Box<Steer>>,
+    /// What it is kept together with others by, if the service that was asked for does that.
+    pub(super) session: Option<Box<Session>>,
+}
+
+impl Plan {
+    /// The same, to another place.
+    pub(super) fn elsewhere(&self, service: ServiceName, subset: Option<SubsetName>) -> Self {
+        let (snapshot, routes) = (Arc::clone(&self.snapshot), Arc::clone(&self.routes));
+        let Self { timeout, is_hurried, connect, .. } = *self;
+        Self {
+            is_own: service == routes.service,
+            snapshot,
+            routes,
+            route: None,
+            service,
+            subset,
+            timeout,
+            is_hurried,
+            connect,
+            steer: None,
+            session: None,
+        }
+    }
+
+    /// What is done when it is slow, fails or finds the service busy.
+    pub(super) fn resilience(&self) -> &Resilience {
+        of_route(&self.routes, self.route)
+    }
+
+    /// The routes of the service that it goes to.
+    pub(super) fn called(&self) -> Option<&ServiceRoutes> {
+        // asked several times a call
+        if self.is_own {
+            return Some(&self.routes);
+        }
+        called(&self.snapshot, &self.routes, &self.service)
+    }
+
+    /// What holds for all calls of the service that it goes to.
+    pub(super) fn guarded(&self) -> Option<&Resilience> {
+        self.called().map(|routes| &routes.resilience)
+    }
+}
+
+/// Serves one request of a local caller. Every failure is an answer that says why.
+pub(super) async fn serve(
+    local: &Local, request: Request<RecvBody>, interim: &dyn Interim,
+) -> Response<ProxyBody> {
+    let Local { proxy, source, targets, .. } = local;
+    let began = Instant::now();
+    let trail = Trail::new(Context::enter(&request.fields, &proxy.ids));
+    let (sent, fate) = (request.body.length(), request.body.fate());
+    let is_grpc = grpc::asks(&request);
+    let mut told = Told { proxy, source, targets, trail, sent, began, is_grpc, is_told: false };
+    let is_shed = !proxy.gate.takes_calls();
+    let outcome = match source {
+        Ok(_) if is_shed => Err(Refusal::Shed),
+        Ok(source) => exchange(local, source, (request, interim), began, &mut told.trail).await,
+        Err(refusal) => {
+            told.trail.method = Some(request.method);
+            Err(refusal.clone())
+        }
+    };
+    // whatever was made of it: the request itself was none
+    let malformed = fate.malformed().map(|why| Err(Refusal::Rejected(Reject::bad(why))));
+    let outcome = malformed.unwrap_or(outcome);
+    drop(fate);
+    let (mut followed, ending) = told.tell(&outcome);
+    let ambiguous = matches!(outcome, Err(Refusal::BadRequest(_) | Refusal::Rejected(_)));
+    let is_unknown = source.is_err() || matches!(outcome, Err(Refusal::NoIdentity(_)));
+    let mut response = outcome.unwrap_or_else(|refusal| {
+        let mut response = refusal.response_to(is_grpc);
+        if let Some(steer) = &told.trail.steer {
+            steer.refused(&mut response);
+        }
+        response
+    });
+    if is_unknown || ambiguous || is_shed || proxy.gate.closes() {
+        // who calls is asked once a connection: the next one may fare better; and after a request
+        // with two readings nothing on its connection has one; fewer connections are less load; and
+        // what comes after the end of this process is served by the next one
+        response.fields.set(name::CONNECTION, b"close");
+    }
+    if let Some(followed) = &mut followed {
+        followed.answered(&response.fields);
+    }
+    response.map(|body| body.followed(followed).ending(ending))
+}
+
+/// The answer to what is no request that has one reading.
+pub(super) fn refuse(
+    proxy: &Arc<Proxy>, source: &Result<Source, Refusal>, reject: &Reject,
+) -> Response<ProxyBody> {
+    let refusal = Refusal::Rejected(reject.clone());
+    proxy.observe(&Record {
+        refusal: Some(&refusal),
+        ..Record::new(Side::Outbound, (name_of(source), "unknown"), refusal.status().as_str())
+    });
+    refusal.response()
+}
+
+async fn exchange(
+    local: &Local, source: &Source, (mut request, interim): (Request<RecvBody>, &dyn Interim),
+    began: Instant, trail: &mut Trail,
+) -> Result<Response<ProxyBody>, Refusal> {
+    let Local { proxy, targets, binding, .. } = local;
+    trail.method = Some(request.method.clone());
+    if request.method == Method::CONNECT {
+        // boxed, for other calls need not carry its state
+        let found = (&mut trail.service, &mut trail.marks);
+        return Box::pin(tunnel::open(proxy, source, targets, &request, found)).await;
+    }
+    let only = match targets {
+        Targets::One(service) => Some(service),
+        Targets::ByHost => None,
+    };
+    let Admitted { target, authority, canonical } = admit(&mut request, only)?;
+    let Request { method, version, fields, body, .. } = request;
+    let Trail { trace, span, route: taken, method: _, asked, .. } = trail;
+    let Trail { service: found, tries, instead_of, steer, marks, .. } = trail;
+    let (path, authority, upgrade) = (Some(target), Some(authority), String::new());
+    let head = RequestHead { target: Target::default(), method, path, authority, upgrade, fields };
+    let asked = asked.insert(Asked { head, canonical });
+    let service = match only {
+        Some(service) => service.clone(),
+        None => by_host(proxy, &host_of(asked.authority()))?,
+    };
+    let RequestHead { method, upgrade, fields, .. } = &mut asked.head;
+    *upgrade =
+        offered_protocols(method, version, fields, body.length()).map_err(Refusal::Rejected)?;
+    headers::from_caller(fields);
+    headers::pass_expectation(fields, version, upgrade, interim);
+    let bound = binding.mark(fields, &proxy.ids);
+    if !upgrade.is_empty() {
+        proxy.live.read_options(|options| show_to_policy(fields, upgrade, options.of(&service)));
+    }
+    let is_grpc = grpc::is_call(fields);
+    let known = proxy.routes(&service).await?;
+    speaks(&service, known.1.protocol.unwrap_or_default(), is_grpc)?;
+    // Only now: a name from the wire must not become a metric's label.
+    *found = Some(service.clone());
+    let mut plan = route(proxy, source, &service, known, asked, bound).await?;
+    let mut body = ProxyBody::caller(body);
+    if !plan.routes.routes.is_empty() || plan.session.is_some() {
+        proxy
+            .live
+            .read_options(|options| asked.prepare(source, &plan.routes, options, &mut body))?;
+    }
+    let head = &mut asked.head;
+    *span = proxy.tracer.begin(*trace, &proxy.ids, || plan.routes.trace);
+    match span {
+        Some(span) => trace.within(*span).put(&mut head.fields),
+        None if trace.is_new() => head.fields.set(headers::TRACE_ID, &trace.trace.digits()),
+        None => {}
+    }
+    *taken = plan.route.map(|at| RoutePlace(service.clone(), at));
+    let grpc_timeout = is_grpc.then(|| grpc::deadline(&head.fields)).flatten();
+    if let Some(limit) = grpc_timeout {
+        plan.is_hurried = limit < plan.timeout;
+        plan.timeout = plan.timeout.min(limit);
+    }
+    *found = Some(plan.service.clone());
+    if !head.upgrade.is_empty() {
+        head.fields.remove(name::UPGRADE);
+        let idle = Lasting::of(plan.resilience(), proxy.limits.idle).idle;
+        body = Box::pin(read_whole(body, idle)).await?;
+    }
+    *steer = plan.steer.take();
+    if let Some(steer) = steer {
+        // boxed, for most calls need not carry its state
+        let steering = steer.before(proxy, source, &mut plan, (asked, marks), body);
+        match Box::pin(steering).await? {
+            Fate::Goes(on) => body = on,
+            Fate::Answered(answer) => return Ok(answer),
+        }
+    }
+    let on_its_way = (&mut asked.head, body);
+    let client =
+        Client { interim, bound, grpc_timeout: grpc_timeout.map(|timeout| (began, timeout)) };
+    let sent = send(proxy, source, (&plan, client), on_its_way, (found, tries, instead_of));
+    let response = sent.await?;
+    Ok(match steer {
+        Some(steer) => steer.after(response),
+        None => response,
+    })
+}
+
+/// Sends the call by `plan`, or gives what policy has in its place.
+async fn send(
+    proxy: &Arc<Proxy>, source: &Source, (plan, client): (&Plan, Client<'_>),
+    (head, body): (&mut RequestHead, ProxyBody),
+    (found, tries, instead_of): (
+        &mut Option<ServiceName>,
+        &mut Tries,
+        &mut Option<(ServiceName, Refusal)>,
+    ),
+) -> Result<Response<ProxyBody>, Refusal> {
+    let balance = balance_of(plan.called());
+    let caller = (&source.id, &plan.snapshot.host.node);
+    let made;
+    let session = match &plan.session {
+        Some(session) if plan.is_own => session,
+        _ => {
+            made = Session::of(balance, caller, Some(&head.fields));
+            &made
+        }
+    };
+    let call = Call::new(proxy, source, plan, session.key, client);
+    let mut cargo = Cargo::new(body, plan.resilience());
+    match call.send(head, &mut cargo, tries).await {
+        Ok(mut response) => {
+            // what chose this service has to choose it again
+            let chose = plan.session.as_ref().filter(|_| !plan.is_own);
+            chose.iter().for_each(|chose| chose.mark(&mut response.fields));
+            if chose.is_none_or(|chose| !chose.has_cookie_of(session)) {
+                session.mark(&mut response.fields);
+            }
+            Ok(response)
+        }
+        Err(refusal) if fallback::is_for(&refusal) => {
+            // boxed, for most calls need not carry its state
+            let other = fallback::answer(&call, &refusal, head, &mut cargo, (found, tries));
+            let Some(response) = Box::pin(other).await else { return Err(refusal) };
+            *instead_of = Some((plan.service.clone(), refusal));
+            response
+        }
+        Err(refusal) => Err(refusal),
+    }
+}
+
+/// The service that `host` names: `NAME` or `NAME.<zone>`.
+pub(super) fn by_host(proxy: &Proxy, host: &str) -> Result<ServiceName, Refusal> {
+    let zone = &proxy.dns_zone;
+    let name = host.strip_suffix(zone).and_then(|rest| rest.strip_suffix('.')).unwrap_or(host);
+    if let Some((known, _)) = proxy.load().routes.get_key_value(name) {
+        return Ok(known.clone());
+    }
+    name.parse().map_err(|_| Refusal::NoService(host.to_owned(), zone.clone()))
+}
+
+/// Finds where the call goes, all by one snapshot. A route to a service that is not known here
+/// yet waits for it, and then the way is found anew.
+async fn route(
+    proxy: &Arc<Proxy>, source: &Source, service: &ServiceName,
+    (mut snapshot, mut routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>), asked: &Asked,
+    bound: Option<&Bound>,
+) -> Result<Plan, Refusal> {
+    // the calls of one caller are split like any others
+    let key = routes.balance.by.key().filter(|key| **key != HashKey::Caller);
+    let session = key.map(|_| {
+        let caller = (&source.id, &snapshot.host.node);
+        Box::new(Session::of(&routes.balance, caller, Some(&asked.head.fields)))
+    });
+    // A session stays with its version too, and so does a connection that has logged in.
+    let key =
+        session.as_ref().and_then(|session| session.key).or(bound.map(|bound| bound.id as u64));
+    // another number than the one that balancers draw from the key
+    let draw = key.map_or_else(|| proxy.tally.draw(Draw::Split), |key| split_mix(!key));
+    for _ in 0..FIRST_USES {
+        let mut plan = plan(proxy, source, service, (snapshot, &routes), asked, draw)?;
+        if plan.service == *service || plan.snapshot.endpoints.contains_key(&plan.service) {
+            plan.session = session;
+            return Ok(plan);
+        }
+        proxy.routes(&plan.service).await?;
+        (snapshot, routes) = proxy.routes(service).await?;
+    }
+    Err(Refusal::NoRoutes(service.to_string()))
+}
+
+fn plan(
+    proxy: &Proxy, source: &Source, service: &ServiceName,
+    (snapshot, routes): (Arc<ProxySnapshot>, &Arc<ServiceRoutes>), asked: &Asked, draw: u64,
+) -> Result<Plan, Refusal> {
+    let declared = routes.protocol.unwrap_or_default();
+    if !declared.is_http() {
+        return Err(mismatch(service, declared, "http"));
+    }
+    // without routes nothing looks at them
+    let headers: Vec<_> = match routes.routes.is_empty() {
+        true => Vec::new(),
+        false => asked.headers(|| {
+            let trusts = |options: &Options| {
+                Inspector::new(None, Some(routes), options.of(service)).trusts_proxy(&source.id)
+            };
+            proxy.live.read_options(trusts)
+        }),
+    };
+    let request = asked.request(source, &headers);
+    let found = find(routes, Some(&request));
+    let (service, subset) = match found.backend(draw) {
+        Some(backend) => (backend.service.clone(), backend.subset.clone()),
+        None => (service.clone(), None),
+    };
+    let timeout = Duration::from_millis(found.timeout_ms(routes));
+    let connect = Duration::from_millis(routes.connect_timeout_ms);
+    let steer = Steer::of(routes, &found, source);
+    let route = match found {
+        Found::Route(route) => usize::try_from(route.index).ok(),
+        Found::Default => None,
+    };
+    Ok(Plan {
+        is_own: service == routes.service,
+        snapshot,
+        routes: Arc::clone(routes),
+        route,
+        service,
+        subset,
+        timeout,
+        is_hurried: false,
+        connect,
+        steer,
+        session: None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn routes_see_the_host_and_no_untrusted_forwarding_header() {
+        let head = RequestHead {
+            target: Target::default(),
+            method: Method::GET,
+            path: Some("/".to_owned()),
+            authority: Some("shop:80".to_owned()),
+            upgrade: String::new(),
+            fields: [("accept", "*/*"), ("x-real-ip", "10.0.0.1")].into_iter().collect(),
+        };
+        let want: [(&str, &[u8]); 2] = [("host", b"shop:80"), ("accept", b"*/*")];
+        assert_eq!(Asked { head, canonical: Canonical::default() }.headers(|| false), want);
+    }
+}

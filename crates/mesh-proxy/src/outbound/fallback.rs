@@ -1,0 +1,73 @@
+//! What a caller gets when the service it calls is left alone, busy or gone.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_core::name::ServiceName;
+use mesh_core::resource::{Fallback, ServiceRoutes};
+use mesh_core::snapshot::ProxySnapshot;
+
+use crate::http::normalize::speaks;
+use crate::body::ProxyBody;
+use crate::http::grpc;
+use crate::error::Refusal;
+use super::exchange::Plan;
+use super::attempt_log::Tries;
+use super::route_actions::responded;
+use super::retry::{Call, Cargo};
+use mesh_link::RequestHead;
+use mesh_http::message::Response;
+
+/// Whether policy may have another answer than `refusal`: the call was not sent, or nobody saw its
+/// last try.
+pub(super) fn is_for(refusal: &Refusal) -> bool {
+    matches!(
+        refusal,
+        Refusal::CircuitOpen(_)
+            | Refusal::CircuitFull(_)
+            | Refusal::NoEndpoint(_)
+            | Refusal::Connect(_)
+    )
+}
+
+/// What policy has instead of `refusal`; `None` if nothing. Nothing stands in for who stands in.
+pub(super) async fn answer(
+    call: &Call<'_>, refusal: &Refusal, head: &mut RequestHead, cargo: &mut Cargo,
+    (found, tries): (&mut Option<ServiceName>, &mut Tries),
+) -> Option<Result<Response<ProxyBody>, Refusal>> {
+    let Call { proxy, source, plan, client, .. } = call;
+    let is_grpc = grpc::is_call(&head.fields);
+    match plan.guarded()?.circuit.as_ref()?.fallback.as_ref()? {
+        // a gRPC client reads no answer but one of gRPC, and nobody else reads that
+        Fallback::Answer(answer) if is_grpc != answer.as_grpc().is_some() => None,
+        Fallback::Answer(answer) => {
+            proxy.guards.metrics.fell_back(&plan.service, refusal.code());
+            Some(responded(answer))
+        }
+        // it would get half a request
+        Fallback::Service(_) if !cargo.is_whole() => None,
+        Fallback::Service(other) => {
+            proxy.guards.metrics.fell_back(&plan.service, refusal.code());
+            *found = Some(other.clone());
+            let sent = async {
+                let known = proxy.routes(other).await?;
+                speaks(other, known.1.protocol.unwrap_or_default(), is_grpc)?;
+                let mut plan = instead(plan, other, known);
+                // what waited, or was tried, used up time of the one that stands in
+                plan.is_hurried |= !matches!(refusal, Refusal::CircuitOpen(_));
+                let mut instead = Call::new(proxy, source, &plan, None, *client);
+                instead.deadline = call.deadline;
+                instead.send(head, cargo, tries).await
+            };
+            Some(sent.await)
+        }
+    }
+}
+
+/// `plan`, for `other` and by what holds for that.
+fn instead(
+    plan: &Plan, other: &ServiceName, (snapshot, routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>),
+) -> Plan {
+    let connect = Duration::from_millis(routes.connect_timeout_ms);
+    Plan { is_own: true, snapshot, routes, connect, ..plan.elsewhere(other.clone(), None) }
+}

@@ -1,0 +1,47 @@
+//! Tells endpoints that a client connection which had logged in there has closed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::Method;
+use tokio::time::timeout;
+
+use crate::Proxy;
+use crate::upstream::binding::Bound;
+use crate::http::headers::CONNECTION_CLOSED;
+use crate::upstream::pool::LinkKey;
+use super::Source;
+use mesh_link::{RequestHead, Target};
+use mesh_http::message::Fields;
+
+/// How long one endpoint is tried. One that is not reached closes its connections once they are idle.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Has every endpoint of `bound`, a connection of `source`, close its application connections.
+pub(super) async fn tell(proxy: Arc<Proxy>, source: Source, bound: Bound) {
+    let (owner, host) = (bound.id, proxy.load().host.clone());
+    for (service, endpoint) in bound.into_pinned() {
+        let target = Target { instance: endpoint.instance.to_string(), ..Target::default() };
+        if endpoint.node == host.node {
+            proxy.release(&source.id.to_string().into(), owner, &service, &target);
+            continue;
+        }
+        let mut fields = Fields::new();
+        fields.set(CONNECTION_CLOSED, format!("{owner:x}").as_bytes());
+        let (path, upgrade) = (Some("*".to_owned()), String::new());
+        let head =
+            RequestHead { target, method: Method::OPTIONS, path, authority: None, upgrade, fields };
+        let destination = host.service_id(&service);
+        let key = LinkKey { source: source.id.clone(), destination, address: endpoint.address };
+        let telling = async {
+            let (link, _) = proxy.link(&key, &source.svid, TIMEOUT).await.ok()?;
+            link.greeted().await;
+            // An older agent would take it for a request.
+            let (_, answer) = link.is_extended().then(|| link.open_http(&head, true))?.ok()?;
+            answer.await.ok()
+        };
+        if !matches!(timeout(TIMEOUT, telling).await, Ok(Some(_))) {
+            tracing::debug!(%service, "an endpoint was not told that a client connection closed");
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! [`Trail`]: what a call found on its way.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::Method;
+use mesh_core::name::ServiceName;
+use tokio::time::Instant;
+
+use crate::body::ProxyBody;
+use crate::telemetry::response_tracker::{Followed, Hop, RoutePlace, is_long};
+use crate::telemetry::flags::Marks;
+use crate::telemetry::metrics::Side;
+use crate::error::Refusal;
+use crate::Proxy;
+use crate::http::grpc;
+use super::exchange::{Asked, Upstream};
+use super::attempt_log::Tries;
+use super::route_actions::Steer;
+use mesh_http::message::Response;
+use mesh_telemetry::trace::{Context, SpanId};
+
+/// What a call found on its way, for the log.
+#[derive(Debug)]
+pub(super) struct Trail {
+    /// The trace that it belongs to.
+    pub(super) trace: Context,
+    /// Set if this hop is recorded.
+    pub(super) span: Option<SpanId>,
+    /// Which route took it.
+    pub(super) route: Option<RoutePlace>,
+    pub(super) service: Option<ServiceName>,
+    pub(super) method: Option<Method>,
+    pub(super) asked: Option<Asked>,
+    pub(super) tries: Tries,
+    /// The refusal that policy has another answer for, and of whom.
+    pub(super) instead_of: Option<(ServiceName, Refusal)>,
+    /// What its route does besides sending it.
+    pub(super) steer: Option<Box<Steer>>,
+    pub(super) marks: Marks,
+}
+
+impl Trail {
+    /// Of a call that has gone nowhere yet.
+    pub(super) fn new(trace: Context) -> Self {
+        Self {
+            trace,
+            span: None,
+            route: None,
+            service: None,
+            method: None,
+            asked: None,
+            tries: Tries::default(),
+            instead_of: None,
+            steer: None,
+            marks: Marks::default(),
+        }
+    }
+
+    /// Follows a call of `src` to the end of its answer, if somebody may ask about it. What it found is
+    /// given away.
+    pub(super) fn follow(
+        &mut self, proxy: &Arc<Proxy>, src: &str, (began, head): (Instant, Duration),
+        outcome: &Result<Response<ProxyBody>, Refusal>,
+    ) -> Option<Box<Followed>> {
+        let (answer, refusal) = (outcome.as_ref().ok(), outcome.as_ref().err());
+        let dst = self.service.as_ref()?;
+        let is_slow = || proxy.is_slow((src, dst.as_str()), (began, head));
+        if self.span.is_none() && !answer.is_some_and(is_long) && !is_slow() {
+            return None;
+        }
+        let asked = self.asked.as_ref()?;
+        let times = answer.and_then(|answer| answer.body.times());
+        let refusal = refusal.or(self.instead_of.as_ref().map(|(_, why)| why));
+        let hop = Hop {
+            side: Side::Outbound,
+            src: src.into(),
+            dst: self.service.take()?,
+            method: asked.head.method.clone(),
+            path: asked.path().into(),
+            status: outcome.as_ref().map_or_else(Refusal::status, |answer| answer.status),
+            refusal: refusal.cloned(),
+            rule: None,
+            began,
+            head,
+            stages: self.tries.stages(head, times, refusal),
+            context: self.trace,
+            span: self.span,
+            retries: self.tries.retried(began),
+            endpoint: self
+                .tries
+                .upstream
+                .take()
+                .map(|Upstream(node, id)| (node, id.as_str().into())),
+            route: self.route.take(),
+            marks: self.marks,
+            is_grpc: grpc::is_call(&asked.head.fields),
+        };
+        Some(Followed::new(proxy, hop, true))
+    }
+}

@@ -1,0 +1,235 @@
+//! What a route does to a call besides choosing where it goes.
+//!
+//! In this order: leave for pages of other origins, faults, an answer of its own, rewriting, changes of
+//! headers, a copy. The callee's agent decides on what comes out.
+
+use std::sync::Arc;
+
+use http::StatusCode;
+use mesh_core::access::HttpRequest;
+use mesh_core::inspect::{path_of, visible_path};
+use mesh_core::path::{self, Escapes};
+use mesh_core::resource::{
+    Bandwidth, CompiledRoute, Cors, FieldChanges, OwnAnswer, Respond, Rewrite, ServiceRoutes,
+    Steering, preflight,
+};
+use mesh_core::route::Found;
+
+use crate::Proxy;
+use crate::body::ProxyBody;
+use crate::telemetry::flags::Marks;
+use crate::error::Refusal;
+use super::exchange::{Asked, Plan};
+use super::fault::befall;
+use super::mirror::UnderWay;
+use super::{Source, mirror};
+use mesh_http::message::{FieldError, Fields, Response, Target, name};
+use mesh_traffic::low_discrepancy::Draw;
+
+/// A route that does more than send, for as long as the call needs it.
+#[derive(Debug)]
+pub(super) struct Steer {
+    routes: Arc<ServiceRoutes>,
+    /// The route's place among them; `None` is the default.
+    at: Option<usize>,
+    /// The origin of the page that asks, where an answer speaks of it.
+    origin: Option<Vec<u8>>,
+    /// What the call is held to on purpose, both ways.
+    held: Option<Bandwidth>,
+    /// Set if a copy of the call waits for its end.
+    under_way: Option<UnderWay>,
+}
+
+/// What becomes of a call.
+pub(super) enum Fate {
+    /// It is sent, with this body.
+    Goes(ProxyBody),
+    /// This is its answer.
+    Answered(Response<ProxyBody>),
+}
+
+impl Steer {
+    /// What `found`, one of `routes`, does to calls of `source`; `None` if it just sends them.
+    pub(super) fn of(
+        routes: &Arc<ServiceRoutes>, found: &Found<'_>, source: &Source,
+    ) -> Option<Box<Self>> {
+        let plain = found.steering().is_none_or(Steering::is_empty);
+        if plain && found.fault(routes, &source.id).is_none() {
+            return None;
+        }
+        let at = match found {
+            Found::Route(route) => usize::try_from(route.index).ok(),
+            Found::Default => None,
+        };
+        let routes = Arc::clone(routes);
+        Some(Box::new(Self { routes, at, origin: None, held: None, under_way: None }))
+    }
+
+    fn route(&self) -> Option<&CompiledRoute> {
+        self.at.and_then(|at| self.routes.routes.get(at))
+    }
+
+    fn cors(&self) -> Option<&Cors> {
+        self.route().and_then(|route| route.steering.cors.as_ref())
+    }
+
+    /// Does what comes before the call is sent by `plan`.
+    pub(super) async fn before(
+        &mut self, proxy: &Arc<Proxy>, source: &Source, plan: &mut Plan,
+        (asked, marks): (&mut Asked, &mut Marks), body: ProxyBody,
+    ) -> Result<Fate, Refusal> {
+        if self.cors().is_some() {
+            self.origin = asked.head.fields.get("origin").map(<[u8]>::to_vec);
+        }
+        if let Some(answer) = self.leave(asked) {
+            marks.add(Marks::ANSWERED);
+            return Ok(Fate::Answered(answer));
+        }
+        let called = &self.routes.service;
+        let found = self.route().map_or(Found::Default, Found::Route);
+        let mut body = body;
+        if let Some(fault) = found.fault(&self.routes, &source.id) {
+            let dst = called.as_str();
+            let (left, held) = befall(proxy, source, dst, fault, plan.timeout, marks).await?;
+            plan.is_hurried |= left < plan.timeout || held.is_some();
+            (plan.timeout, self.held) = (left, held);
+            if let Some(held) = held {
+                body = body.slowed(held);
+            }
+        }
+        let Some(route) = self.route() else { return Ok(Fate::Goes(body)) };
+        let Steering { answer, rewrite, headers, mirror, cors: _, fault: _ } = &route.steering;
+        if let Some(answer) = answer {
+            marks.add(Marks::ANSWERED);
+            return Ok(Fate::Answered(self.after(own(answer, asked)?)));
+        }
+        if let Some(rewrite) = rewrite {
+            marks.add(Marks::REWRITTEN);
+            rewritten(rewrite, route, asked)?;
+        }
+        change(&mut asked.head.fields, &headers.request).map_err(|why| bad(&why))?;
+        let mirror = mirror.as_ref().filter(|_| asked.head.upgrade.is_empty());
+        let draw = || proxy.tally.draw(Draw::Mirror);
+        if let Some(mirror) = mirror.filter(|mirror| mirror.percent.takes(draw())) {
+            marks.add(Marks::MIRRORED);
+            let copied = mirror::copy(proxy, source, (called, plan), mirror, &asked.head, body);
+            (body, self.under_way) = copied;
+        }
+        Ok(Fate::Goes(body))
+    }
+
+    /// The answer to a browser that asks whether a page may ask, if that is what is asked.
+    fn leave(&self, asked: &Asked) -> Option<Response<ProxyBody>> {
+        self.cors()?;
+        let headers: Vec<_> = asked.head.fields.pairs().collect();
+        let (method, path) = (asked.head.method.as_str(), asked.path());
+        preflight(&HttpRequest { method, path, headers: &headers })?;
+        let mut answer = Response::new(StatusCode::NO_CONTENT, ProxyBody::empty());
+        self.speak_of_origin(&mut answer.fields, true);
+        Some(answer)
+    }
+
+    /// Does what is to be done to the call's answer.
+    pub(super) fn after(&self, mut response: Response<ProxyBody>) -> Response<ProxyBody> {
+        if let Some(held) = self.held {
+            response = response.map(|body| body.slowed(held));
+        }
+        if let Some(route) = self.route() {
+            if let Err(error) = change(&mut response.fields, &route.steering.headers.response) {
+                tracing::debug!(%error, "header of an answer was not changed as policy says");
+            }
+            self.speak_of_origin(&mut response.fields, false);
+        }
+        response
+    }
+
+    /// Has a refusal of the proxy's own speak of the origin that asks: a browser would show its
+    /// page a network error instead.
+    pub(super) fn refused(&self, response: &mut Response<ProxyBody>) {
+        self.speak_of_origin(&mut response.fields, false);
+    }
+
+    fn speak_of_origin(&self, fields: &mut Fields, preflight: bool) {
+        let Some(cors) = self.cors() else { return };
+        fields.retain(|name, _| !name.starts_with(b"access-control-"));
+        for (name, value) in cors.fields(self.origin.as_deref(), preflight) {
+            if let Err(error) = fields.append(name.as_bytes(), value.as_bytes()) {
+                tracing::debug!(%error, name, "answer does not speak of its origin");
+            }
+        }
+    }
+}
+
+fn bad(why: &dyn std::fmt::Display) -> Refusal {
+    Refusal::BadRequest(format!("what its route makes of it: {why}"))
+}
+
+fn rewritten(rewrite: &Rewrite, route: &CompiledRoute, asked: &mut Asked) -> Result<(), Refusal> {
+    let path = rewrite.path(&route.matches.path, asked.path()).map_err(|why| bad(&why))?;
+    if let Some(path) = path.filter(|_| asked.target() != "*") {
+        // The part of the path that stays keeps its spelling, if that does not change the result.
+        let spliced = rewrite.splice(&route.matches.path, path_of(asked.target()));
+        let target =
+            spliced.filter(|spliced| visible_path(spliced) == path).unwrap_or(path) + asked.rest();
+        asked.canonical.set_target(&target);
+        asked.head.path = Some(target);
+    }
+    if let Some(host) = &rewrite.host {
+        asked.head.authority = Some(host.clone());
+        asked.canonical.clear_authority();
+    }
+    Ok(())
+}
+
+fn change(fields: &mut Fields, changes: &FieldChanges) -> Result<(), FieldError> {
+    if changes.is_empty() {
+        return Ok(());
+    }
+    fields.retain(|name, _| !changes.drops(name));
+    let mut added = changes.fields();
+    added.try_for_each(|field| fields.append(field.name().as_bytes(), field.value().as_bytes()))
+}
+
+#[cfg(feature = "fuzzing")]
+impl mesh_agent::fuzzing::Fuzzing {
+    /// [`change`]; whether all of it could be done.
+    pub fn change(fields: &mut Fields, changes: &FieldChanges) -> bool {
+        change(fields, changes).is_ok()
+    }
+}
+
+/// The answer that a route gives.
+fn own(answer: &OwnAnswer, asked: &Asked) -> Result<Response<ProxyBody>, Refusal> {
+    match answer {
+        OwnAnswer::Redirect(redirect) => {
+            let mut response = Response::new(status(redirect.status)?, ProxyBody::empty());
+            // The canonical path: a browser would take `//host` or `/\host` for another site.
+            path::canonical_with(path_of(asked.target()), &Escapes::ALL)
+                .map_err(|why| bad(&why))?;
+            let location =
+                redirect.location(asked.authority(), &asked.canonical.target(asked.target()));
+            response
+                .fields
+                .append(b"location", &Target::bytes_of(&location))
+                .map_err(|why| bad(&why))?;
+            Ok(response)
+        }
+        OwnAnswer::Respond(answer) => responded(answer),
+    }
+}
+
+/// The answer that policy writes out.
+pub(super) fn responded(answer: &Respond) -> Result<Response<ProxyBody>, Refusal> {
+    let Respond { status: code, body, headers } = answer;
+    let mut response = Response::new(status(*code)?, ProxyBody::own(body.clone()));
+    if !body.is_empty() {
+        response.fields.set(name::CONTENT_TYPE, b"text/plain; charset=utf-8");
+    }
+    let set = FieldChanges { set: headers.clone(), ..FieldChanges::default() };
+    change(&mut response.fields, &set).map_err(|why| bad(&why))?;
+    Ok(response)
+}
+
+fn status(code: u16) -> Result<StatusCode, Refusal> {
+    StatusCode::from_u16(code).map_err(|why| bad(&why))
+}

@@ -1,0 +1,351 @@
+//! One try of a call: over a link to another agent, or within this one.
+
+use std::future::{Future, poll_fn};
+use std::pin::pin;
+use std::task::Poll;
+use std::time::Duration;
+
+use http::{Method, StatusCode};
+use mesh_core::resource::{Endpoint, Protocol};
+use tokio::time::Instant;
+
+use crate::body::ProxyBody;
+use crate::upstream::endpoints::InFlight;
+use crate::inbound;
+use crate::inbound::{Answer, Arrival};
+use crate::upstream::pool::LinkKey;
+use crate::error::{ERROR_HEADER, Refusal};
+use crate::http::{grpc, headers};
+use super::exchange::Plan;
+use super::retry::Call;
+use super::upload_timeout::{Continuing, Late, PAUSED_TOO_LONG, Upload, in_time};
+use super::{Carried, Switched, downgrade};
+use mesh_http::http1::Upgrade;
+use mesh_http::{Interim, Reject};
+use mesh_link::{BodySink, LinkBody, LinkError, LinkStream, RequestHead, ResponseHead};
+use mesh_http::message;
+use mesh_http::message::{Body, Part, Request, Response, name};
+use mesh_traffic::retry::Outcome;
+
+/// How long an address that cannot be reached is left alone, if there are others.
+pub(crate) const UNREACHED: Duration = Duration::from_secs(10);
+
+/// So many links may be retired in turn just before a call would use them.
+const STALE_LINKS_MAX: usize = 4;
+
+/// How long a try may take.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Limit {
+    /// When it is given up.
+    pub(super) by: Instant,
+    /// How long that was from its beginning.
+    pub(super) allowed: Duration,
+    /// Whether that is less than policy gives each try: no endpoint is to blame for it.
+    pub(super) is_cut: bool,
+    /// Whether the time counts from the end of the request's body, as long as that moves.
+    pub(super) from_end: bool,
+}
+
+impl Limit {
+    pub(super) fn new(by: Instant, allowed: Duration) -> Self {
+        Self { by, allowed, is_cut: false, from_end: false }
+    }
+}
+
+/// A try that failed: whether another may be made, and the body if it is still whole.
+pub(super) struct Failed {
+    pub(super) refusal: Refusal,
+    pub(super) body: Option<Box<ProxyBody>>,
+    /// What came of it; `None` if no endpoint could do better.
+    pub(super) outcome: Option<Outcome>,
+    /// The link was retired under the call: the same endpoint may be tried on another.
+    stale: bool,
+}
+
+impl Failed {
+    fn new(refusal: Refusal, outcome: Option<Outcome>, body: Option<ProxyBody>) -> Self {
+        Self { refusal, outcome, body: body.map(Box::new), stale: false }
+    }
+}
+
+/// What came of a try that was answered.
+pub(super) fn outcome_of(response: &Response<ProxyBody>) -> Outcome {
+    // the callee's agent speaks for an application that did not
+    match response.fields.get(ERROR_HEADER) {
+        Some(b"broken") => Outcome::Broken,
+        Some(b"timeout") => Outcome::TooSlow,
+        Some(_) | None => {
+            let grpc = response.fields.get("grpc-status");
+            let grpc = grpc.and_then(|text| str::from_utf8(text).ok()?.parse().ok());
+            Outcome::Answered(response.status.as_u16(), grpc)
+        }
+    }
+}
+
+impl Call<'_> {
+    /// Sends to `endpoint`, which has until then to answer.
+    pub(super) async fn send_to(
+        &self, endpoint: &Endpoint, head: &RequestHead, body: ProxyBody, limit: Limit,
+    ) -> Result<Response<ProxyBody>, Failed> {
+        let mut flight = self.proxy.endpoints.begin(&self.plan.service, endpoint);
+        let attempt = self.watched(endpoint);
+        let local = endpoint.node == self.plan.snapshot.host.node;
+        let upload = body.moved().filter(|_| limit.from_end).map(|moved| Upload {
+            moved,
+            idle: self.lasting().idle,
+            expects_continue: head.fields.contains(name::EXPECT),
+        });
+        let moved = upload
+            .as_ref()
+            .filter(|upload| upload.expects_continue)
+            .map(|upload| upload.moved.clone());
+        let interim = &Continuing { client: self.client.interim, moved };
+        if let Some(bound) = self.client.bound {
+            bound.pin(&self.plan.service, endpoint);
+        }
+        let sent = {
+            let sending = pin!(async {
+                if local {
+                    // boxed, for calls that leave the host need not carry its state
+                    Box::pin(self.send_here(head, body, interim)).await
+                } else {
+                    self.send_over_link(endpoint, (head, interim), body, &flight).await
+                }
+            });
+            in_time(sending, limit, upload).await
+        };
+        let sent = sent.unwrap_or_else(|late| {
+            if late == Late::Client {
+                return Err(Failed::new(Refusal::Rejected(PAUSED_TOO_LONG), None, None));
+            }
+            let ms = u64::try_from(limit.allowed.as_millis()).unwrap_or(u64::MAX);
+            let refusal = Refusal::Timeout { what: self.plan.service.to_string(), ms };
+            Err(Failed::new(refusal, Some(Outcome::TooSlow), None))
+        });
+        if let Some(wait) = sent.as_ref().ok().and_then(headers::retry_after) {
+            self.proxy.endpoints.later(&flight, wait);
+        }
+        if let Err(Failed { outcome: Some(Outcome::Unseen), .. }) = &sent
+            && self.plan.snapshot.outside(&self.plan.service).is_some()
+        {
+            // nobody checks the health of what is outside
+            self.proxy.endpoints.later(&flight, UNREACHED);
+        }
+        let outcome = match &sent {
+            Ok(response) if attempt.is_some() => Some(outcome_of(response)),
+            // no endpoint is to blame for what its caller lacks
+            Ok(_) | Err(Failed { refusal: Refusal::NoIdentity(_), .. }) => None,
+            Err(why) => why.outcome,
+        };
+        let is_cut = |outcome| limit.is_cut && outcome == Outcome::TooSlow;
+        // a try that had all the time of one was slow, however little its caller has
+        let is_own = |outcome| limit.by >= self.deadline && self.is_own_fault(outcome);
+        let outcome = outcome.filter(|outcome| !is_own(*outcome) && !is_cut(*outcome));
+        match &sent {
+            // how soon the mesh refuses this caller says nothing of how others fare
+            Ok(Response { status, fields, .. })
+                if status.is_client_error() && fields.contains(ERROR_HEADER) =>
+            {
+                flight.refused();
+            }
+            Ok(response) => flight.done(!self.is_bad(response)),
+            Err(_) if outcome == Some(Outcome::Unseen) => flight.unseen(),
+            Err(_) if outcome.is_some() => flight.done(false),
+            Err(_) => {}
+        }
+        if let (Some(attempt), Some(outcome)) = (attempt, outcome) {
+            let is_open = sent.as_ref().is_ok_and(grpc::is_open);
+            flight.watch(if is_open { attempt.open() } else { attempt.ended(outcome) });
+        }
+        sent.map(|mut response| {
+            flight.app_took(headers::app_took(&response.fields).unwrap_or_default());
+            if response.status == StatusCode::SWITCHING_PROTOCOLS {
+                headers::switching_to_client(&mut response.fields, Upgrade::WebSocket.as_str());
+            } else {
+                headers::of_answer(&mut response.fields);
+            }
+            response.map(|body| body.counted(flight))
+        })
+    }
+
+    /// Whether an answer, however soon it came, is no reason to send more there: it failed, or the service
+    /// has too much to do.
+    fn is_bad(&self, response: &Response<ProxyBody>) -> bool {
+        let protocol = self.plan.routes.protocol.unwrap_or_default();
+        let is_over = matches!(protocol, Protocol::Http2 | Protocol::Grpc);
+        response.status.is_server_error()
+            || response.status == StatusCode::TOO_MANY_REQUESTS
+            || (is_over && grpc::is_refused(&response.fields))
+    }
+
+    /// Same host, or out of the mesh: the callee's stages in process, without TLS. Nothing is
+    /// shown, so that the own certificate is still valid and not revoked is checked here.
+    async fn send_here(
+        &self, head: &RequestHead, body: ProxyBody, interim: &dyn Interim,
+    ) -> Result<Response<ProxyBody>, Failed> {
+        let end = body.is_end();
+        // what `answer` refuses was surely not seen; without a body it can be made again
+        let keep =
+            |refusal| Failed::new(refusal, Some(Outcome::Unseen), end.then(ProxyBody::empty));
+        let Plan { snapshot, service, .. } = self.plan;
+        let peer = self.proxy.valid_here(self.source, service, snapshot).map_err(keep)?;
+        // Cloned, because another try may need the head again.
+        let path = message::Target::path(head.path.clone().unwrap_or_default());
+        let mut request = Request::new(head.method.clone(), path, body);
+        request.fields = head.fields.clone();
+        let canonical = inbound::admit(&mut request, head.authority.as_deref().unwrap_or_default());
+        let canonical = canonical.map_err(|refusal| Failed::new(refusal, None, None))?;
+        let (target, upgrade, interim) = (&head.target, &*head.upgrade, &headers::FromApp(interim));
+        let arrival = Arrival { peer: &peer, service, target, upgrade, interim, link: None };
+        let answering = self.proxy.answer(&arrival, request, canonical);
+        Ok(match answering.await.map_err(keep)? {
+            Answer::Http(response) => response,
+            Answer::Switched(response) => {
+                response.map(|taken| self.switched(Carried::Here(Box::new(taken))))
+            }
+        })
+    }
+
+    async fn send_over_link(
+        &self, endpoint: &Endpoint, head: (&RequestHead, &dyn Interim), body: ProxyBody,
+        flight: &InFlight,
+    ) -> Result<Response<ProxyBody>, Failed> {
+        let key = LinkKey {
+            source: self.source.id.clone(),
+            destination: self.plan.snapshot.host.service_id(&self.plan.service),
+            address: endpoint.address,
+        };
+        if let Err(refusal) = self.proxy.valid(self.source) {
+            return Err(Failed::new(refusal, None, None));
+        }
+        let mut sent = self.send_on_link(&key, head, body, flight).await;
+        for _ in 0..STALE_LINKS_MAX {
+            let body = match sent {
+                Err(Failed { body: Some(body), stale: true, .. }) => body,
+                sent => return sent,
+            };
+            // what was lost on the other link says nothing of the endpoint
+            flight.link_ready();
+            sent = self.send_on_link(&key, head, *body, flight).await;
+        }
+        sent
+    }
+
+    async fn send_on_link(
+        &self, key: &LinkKey, (head, interim): (&RequestHead, &dyn Interim), mut body: ProxyBody,
+        flight: &InFlight,
+    ) -> Result<Response<ProxyBody>, Failed> {
+        let link = match self.proxy.link(key, &self.source.svid, self.plan.connect).await {
+            Ok((link, waited)) => {
+                if waited {
+                    flight.link_ready();
+                }
+                link
+            }
+            Err(refusal) => {
+                return Err(Failed::new(refusal, Some(Outcome::Unseen), Some(body)));
+            }
+        };
+        let failed = |why: &LinkError, body: Option<ProxyBody>| {
+            let refusal = self.refused(why);
+            let outcome = match why {
+                why if why.is_overload() => Outcome::Crowded,
+                why if why.unprocessed() => Outcome::Unseen,
+                _ => Outcome::Broken,
+            };
+            let outcome = Some(outcome).filter(|_| !matches!(refusal, Refusal::Rejected(_)));
+            let body = body.filter(|_| why.unprocessed()).map(Box::new);
+            Failed { refusal, outcome, body, stale: !link.is_open() }
+        };
+        let mut adapted = None;
+        if !link.is_extended() {
+            // Boxed, because it is for the first requests on a link and for older agents.
+            let adapting = Box::pin(downgrade::adapt(&link, head, interim));
+            adapted =
+                adapting.await.map_err(|refusal| Failed::new(refusal, None, None))?.map(Box::new);
+        }
+        let head = adapted.as_deref().unwrap_or(head);
+        let (end, offers_upgrade) = (body.is_end(), !head.upgrade.is_empty());
+        let (mut sink, mut answer) = match link.open_http(head, end && !offers_upgrade) {
+            Ok(open) => open,
+            Err(why) => return Err(failed(&why, Some(body))),
+        };
+        let mut open = None;
+        if offers_upgrade {
+            // The body is all here. After it the stream stays open for the new protocol.
+            while let Some(Ok(Part::Data(data))) = poll_fn(|cx| body.poll_part(cx)).await {
+                if Box::pin(sink.send(data)).await.is_err() {
+                    // The response, or its absence, says why.
+                    break;
+                }
+            }
+            open = Some(sink);
+        } else if !end {
+            // ends with the exchange: the answer's end, or its being dropped, ends the stream
+            let mut sending = Box::pin(async move {
+                if let Err(error) = sink.send_body(body).await {
+                    tracing::debug!(%error, "request was not sent to its end");
+                }
+            });
+            // most bodies are here already, and need no task of their own
+            if poll_fn(|cx| Poll::Ready(sending.as_mut().poll(cx))).await.is_pending() {
+                self.proxy.spawn(sending);
+            }
+        }
+        let inform = |mut head: ResponseHead| {
+            headers::of_answer(&mut head.fields);
+            interim.send(head.status, head.fields);
+        };
+        match poll_fn(|cx| answer.poll_final(cx, inform)).await {
+            Ok((answer, body)) => self.answer_of(&head.method, answer, body, open),
+            // without a body the same request can be made again; with one it is spent
+            Err(why) => Err(failed(&why, end.then(ProxyBody::empty))),
+        }
+    }
+
+    /// The other agent's answer, its body held to what its head says. `sink` is left open for what
+    /// may become of the stream.
+    fn answer_of(
+        &self, method: &Method, head: ResponseHead, body: LinkBody, sink: Option<BodySink>,
+    ) -> Result<Response<ProxyBody>, Failed> {
+        let bodiless = *method == Method::HEAD
+            || matches!(head.status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
+        let body = match (head.status, sink) {
+            (StatusCode::SWITCHING_PROTOCOLS, Some(sink)) => {
+                self.switched(Carried::There(LinkStream::new(sink, body)))
+            }
+            // nobody asked to
+            (StatusCode::SWITCHING_PROTOCOLS, None) => {
+                let why = "101 to a request that offered no upgrade";
+                let refusal = Refusal::rejected_response(self.plan.service.as_str(), why);
+                return Err(Failed::new(refusal, Some(Outcome::Broken), None));
+            }
+            (_, sink) => {
+                if let Some(Err(error)) = sink.map(BodySink::finish) {
+                    tracing::debug!(%error, "stream ended with its answer");
+                }
+                if bodiless { ProxyBody::empty() } else { ProxyBody::link(body, &head.fields) }
+            }
+        };
+        Ok(Response { status: head.status, fields: head.fields, body })
+    }
+
+    fn switched(&self, carried: Carried) -> ProxyBody {
+        let lasting = self.lasting();
+        let service = self.plan.service.clone();
+        ProxyBody::switched(Switched { carried, service, lasting, bandwidth: None, place: None })
+    }
+
+    fn refused(&self, why: &LinkError) -> Refusal {
+        tracing::debug!(service = %self.plan.service, %why, "call failed on the link");
+        if let LinkError::HeadTooLarge { .. } | LinkError::TooManyHeaders { .. } = why {
+            Refusal::Rejected(Reject::too_large(
+                "headers are larger than the agent of the called service takes",
+            ))
+        } else if why.unprocessed() {
+            Refusal::Connect(self.plan.service.to_string())
+        } else {
+            Refusal::broke_off(self.plan.service.as_str())
+        }
+    }
+}

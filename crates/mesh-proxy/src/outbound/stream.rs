@@ -1,0 +1,235 @@
+//! One connection of bytes at the caller's side: TCP, or what left HTTP.
+
+use std::sync::Arc;
+
+use mesh_core::name::ServiceName;
+use mesh_core::resource::{Bandwidth, ServiceRoutes};
+use mesh_core::snapshot::ProxySnapshot;
+use mesh_net::tls::{PeerIdentity, SvidSource};
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+
+use crate::Proxy;
+use crate::connection::close_signal::Close;
+use crate::upstream::endpoints::InFlight;
+use crate::telemetry::flow::Flow;
+use crate::upstream::resilience::Place;
+use crate::inbound::Taken;
+use crate::telemetry::flags::Marks;
+use crate::telemetry::metrics::{Record, Side};
+use crate::connection::peer::{Peer, Verified, Way, short};
+use crate::upstream::pool::remaining;
+use crate::error::Refusal;
+use crate::tcp;
+use crate::tcp::{Copied, Ended, Lasting};
+use super::connect::{self, Connected};
+use super::fault::{Slowed, befall_connection};
+use super::{Source, name_of};
+use mesh_http::Transport;
+use mesh_link::LinkStream;
+
+/// The other end of a connection.
+#[derive(Debug)]
+pub(crate) enum Carried {
+    /// An instance of this host.
+    Here(Box<Taken>),
+    /// An instance of another, through its agent.
+    There(LinkStream),
+}
+
+/// What a caller's connection is for once it left HTTP.
+#[derive(Debug)]
+pub(crate) struct Switched {
+    /// Its other end.
+    pub(crate) carried: Carried,
+    /// The service there.
+    pub(crate) service: ServiceName,
+    /// How long it may last.
+    pub(crate) lasting: Lasting,
+    /// What policy holds it to.
+    pub(crate) bandwidth: Option<Bandwidth>,
+    /// Its place among the connections that policy counts.
+    pub(crate) place: Option<Place>,
+}
+
+/// Carries a connection of `src` that left HTTP, in flight until it ends.
+pub(super) async fn switched(
+    proxy: &Arc<Proxy>, caller: impl Transport,
+    (switched, _flight): (Box<Switched>, Option<InFlight>), src: String, close: &Close,
+) {
+    let began = Instant::now();
+    let Switched { carried, service, lasting, bandwidth, place: _place } = *switched;
+    let _open = proxy.open(Side::Outbound, &src, service.as_str());
+    let (ended, copied) = match bandwidth {
+        None => carry(proxy, caller, carried, (lasting, close)).await,
+        Some(rate) => {
+            Box::pin(carry(proxy, Slowed::new(caller, rate), carried, (lasting, close))).await
+        }
+    };
+    proxy.observe(&Record {
+        took: began.elapsed(),
+        bytes: copied.into(),
+        ..Record::new(Side::Outbound, (&src, service.as_str()), ended)
+    });
+}
+
+/// Serves one TCP connection to `service`. A refused one is closed.
+pub(super) async fn serve(
+    proxy: &Arc<Proxy>, caller: TcpStream, source: Result<Source, Refusal>,
+    mut service: ServiceName, routes: Result<(Arc<ProxySnapshot>, Arc<ServiceRoutes>), Refusal>,
+    close: &Close,
+) {
+    let began = Instant::now();
+    let src = name_of(&source).to_owned();
+    let mut marks = Marks::default();
+    let carried = async {
+        let source = source?;
+        let (snapshot, routes) = routes?;
+        let bandwidth = match routes.fault {
+            Some(_) => befall_connection(proxy, &source, &routes, &mut marks).await?,
+            None => None,
+        };
+        let way = connect::way(proxy, &service, (snapshot, routes)).await?;
+        service = way.service.clone();
+        let lasting = Lasting::of(way.resilience(), proxy.limits.idle);
+        Ok((connect::connect(proxy, &source, &way).await?, bandwidth, lasting))
+    };
+    // boxed, as what is over once the connection is carried
+    let (ended, copied, refusal) = match Box::pin(carried).await {
+        Ok((connected, bandwidth, lasting)) => {
+            let Connected { carried, endpoint, instead, .. } = connected;
+            // in use until it ends
+            let _held = (connected.flight, connected.place);
+            marks.add(connected.marks);
+            service = instead.unwrap_or(service);
+            let _open = proxy.open(Side::Outbound, &src, service.as_str());
+            tracing::debug!(dst = %service, endpoint, "connection carried");
+            let (ended, copied) = match bandwidth {
+                None => carry(proxy, caller, carried, (lasting, close)).await,
+                Some(rate) => {
+                    let slowed = Slowed::new(caller, rate);
+                    Box::pin(carry(proxy, slowed, carried, (lasting, close))).await
+                }
+            };
+            (ended, copied, None)
+        }
+        Err(refusal) => ("refused", None, Some(refusal)),
+    };
+    // what the callee's rules refuse its agent has counted
+    let own = refusal.as_ref().filter(|refusal: &&Refusal| !refusal.is_told());
+    let flow =
+        own.map(|refusal| Flow::outbound((&src, service.as_str()), None, None, Some(refusal)));
+    let record = Record {
+        refusal: refusal.as_ref(),
+        took: began.elapsed(),
+        bytes: copied.into(),
+        flow,
+        ..Record::new(Side::Outbound, (&src, service.as_str()), ended)
+    };
+    proxy.observe_marked(&record, marks);
+}
+
+fn carry<T: Transport>(
+    proxy: &Arc<Proxy>, caller: T, carried: Carried, (lasting, close): (Lasting, &Close),
+) -> impl Future<Output = (&'static str, Option<Copied>)> {
+    // no `async fn`, which holds its arguments twice
+    let (mut caller, moved) = tcp::counted(caller);
+    async move {
+        let (copied, ended) = match carried {
+            // the callee's side counts the bytes
+            Carried::Here(taken) => tokio::select! {
+                // boxed, for connections that leave the host need not carry its state
+                ended = Box::pin(proxy.carry(*taken, &mut caller)) => (None, ended),
+                () = close.closed() => (None, Ended::Closed),
+                ended = moved.outlasted(lasting) => (None, ended),
+            },
+            Carried::There(stream) => {
+                let (copied, ended) = tcp::copy(&mut caller, stream, (lasting, None), close).await;
+                (Some(copied), ended)
+            }
+        };
+        if ended != Ended::Done {
+            caller.abort();
+        }
+        (ended.as_str(), copied)
+    }
+}
+
+impl Proxy {
+    /// Whether the caller's certificate is valid now and not denied, and still that of its service.
+    pub(super) fn valid(&self, source: &Source) -> Result<(), Refusal> {
+        self.held(source)?;
+        let svid = source.svid.current();
+        let revoked = self.identities.trust().is_named(&svid.id, &svid.key_hash, &svid.serial);
+        if revoked || remaining(svid.not_after).is_zero() {
+            return Err(Refusal::NoIdentity(source.name.to_string()));
+        }
+        Ok(())
+    }
+
+    /// [`Self::valid`] for a call that this host decides, where no handshake looks at the
+    /// certificate of `service` either. One outside of the mesh has none.
+    pub(super) fn valid_here(
+        &self, source: &Source, service: &ServiceName, snapshot: &ProxySnapshot,
+    ) -> Result<Peer, Refusal> {
+        self.held(source)?;
+        let peer = self.shown(&source.svid)?;
+        match self.identities.service(service) {
+            Some(callee) => self.shown(&callee).map(|_| peer),
+            None if snapshot.outside(service).is_some() => Ok(peer),
+            None => Err(Refusal::NoIdentity(service.to_string())),
+        }
+    }
+
+    /// A connection knows whom it acts as from its begin; this host may have lost that identity since.
+    fn held(&self, source: &Source) -> Result<(), Refusal> {
+        if self.identities.holds(&source.id, &source.svid) {
+            return Ok(());
+        }
+        Err(Refusal::NoIdentity(source.name.to_string()))
+    }
+
+    fn shown(&self, source: &SvidSource) -> Result<Peer, Refusal> {
+        let svid = source.current();
+        let expired = remaining(svid.not_after).is_zero();
+        let peer = PeerIdentity {
+            id: svid.id.clone(),
+            key: svid.key_hash,
+            serial: svid.serial.clone(),
+            not_after: svid.not_after,
+            expired,
+            beside: Vec::new(),
+        };
+        if expired || self.identities.trust().is_revoked(&peer) {
+            return Err(Refusal::NoIdentity(short(&peer.id)));
+        }
+        Ok(Verified::new(peer, Way::Host))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mesh_http::http1::Raw;
+    use mesh_link::LinkStream;
+
+    fn size<A, B, C, F>(_carry: impl Fn(A, B, C) -> F) -> usize {
+        size_of::<F>()
+    }
+
+    fn size_of_five<A, B, C, D, E, F>(_carry: impl Fn(A, B, C, D, E) -> F) -> usize {
+        size_of::<F>()
+    }
+
+    #[test]
+    fn b_limits_what_left_http_is_small_at_rest() {
+        type Caller = Raw<tcp::Counted<TcpStream>>;
+        // what each hop holds besides a connection at rest: no buffer, and no place for a call
+        type Far = (Box<Switched>, Option<InFlight>);
+        let there = size_of_five::<&Arc<Proxy>, Caller, Far, String, &Close, _>(switched);
+        let here = size::<&Arc<Proxy>, Taken, &mut LinkStream, _>(Proxy::carry);
+        println!("measured: {there} bytes at the caller's agent, {here} at the callee's");
+        assert!(there <= 2 << 10, "at the caller's agent it takes {there} bytes");
+        assert!(here <= 2 << 10, "at the callee's agent it takes {here} bytes");
+    }
+}

@@ -1,0 +1,55 @@
+//! CONNECT (RFC 9110 §9.3.6): a way to a TCP service for who has no port of its own for it, by the
+//! listener that routes by Host.
+//!
+//! It leads to services of the mesh alone: what is asked for is a name, never an address. Whether the
+//! caller may is decided by the callee, as for any TCP connection.
+
+use std::sync::Arc;
+
+use http::StatusCode;
+use mesh_core::name::ServiceName;
+
+use crate::http::normalize::mismatch;
+use crate::body::ProxyBody;
+use crate::telemetry::flags::Marks;
+use crate::error::Refusal;
+use crate::tcp::Lasting;
+use crate::Proxy;
+use crate::http::normalize;
+use super::connect::{self, Connected};
+use super::exchange::by_host;
+use super::fault::befall_connection;
+use super::{Source, Switched, Targets};
+use mesh_http::RecvBody;
+use mesh_http::message::{Request, Response};
+
+/// Connects to the service that `request` names, which is left in `found` once it is known.
+pub(super) async fn open(
+    proxy: &Arc<Proxy>, source: &Source, targets: &Targets, request: &Request<RecvBody>,
+    (found, marks): (&mut Option<ServiceName>, &mut Marks),
+) -> Result<Response<ProxyBody>, Refusal> {
+    let host = normalize::tunnel(request)?;
+    let service = match targets {
+        Targets::ByHost => by_host(proxy, &host)?,
+        Targets::One(_) => {
+            let why = "CONNECT is served by the listener that routes by Host alone";
+            return Err(Refusal::BadRequest(why.to_owned()));
+        }
+    };
+    let (snapshot, routes) = proxy.routes(&service).await?;
+    *found = Some(service.clone());
+    let declared = routes.protocol.unwrap_or_default();
+    if declared.is_http() {
+        return Err(mismatch(&service, declared, "tcp"));
+    }
+    let bandwidth = befall_connection(proxy, source, &routes, marks).await?;
+    let way = connect::way(proxy, &service, (snapshot, routes)).await?;
+    let connected = connect::connect(proxy, source, &way).await?;
+    let Connected { carried, flight, place, instead, .. } = connected;
+    marks.add(connected.marks);
+    let lasting = Lasting::of(way.resilience(), proxy.limits.idle);
+    let service = instead.unwrap_or(way.service);
+    *found = Some(service.clone());
+    let body = ProxyBody::switched(Switched { carried, service, lasting, bandwidth, place });
+    Ok(Response::new(StatusCode::OK, body.counted(flight)))
+}

@@ -1,0 +1,160 @@
+//! Timeouts of a request whose body takes its time: a slow client does not make the endpoint late.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::time::Duration;
+
+use http::StatusCode;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::body::ProxyBody;
+use crate::error::Refusal;
+use crate::tcp::Moved;
+use super::send::Limit;
+use mesh_http::{Interim, Reject};
+use mesh_http::message::{Body, Fields, Part};
+
+/// The response to a client that stopped sending its body.
+pub(super) const PAUSED_TOO_LONG: Reject = Reject {
+    status: StatusCode::REQUEST_TIMEOUT,
+    why: "the request body paused for longer than idle_timeout",
+};
+
+/// Who let the time run out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Late {
+    Endpoint,
+    Client,
+}
+
+/// The body of a request, as it is being sent.
+pub(super) struct Upload {
+    pub(super) moved: Moved,
+    /// How long its client may pause.
+    pub(super) idle: Duration,
+    /// Whether its client may be waiting for `100 Continue` before it starts.
+    pub(super) expects_continue: bool,
+}
+
+/// Passes interim responses to the `client`. `100 Continue` counts as the start of its upload.
+pub(super) struct Continuing<'a> {
+    pub(super) client: &'a dyn Interim,
+    pub(super) moved: Option<Moved>,
+}
+
+impl Interim for Continuing<'_> {
+    fn send(&self, status: StatusCode, fields: Fields) {
+        if let Some(moved) = self.moved.as_ref().filter(|_| status == StatusCode::CONTINUE) {
+            moved.add(1);
+        }
+        self.client.send(status, fields);
+    }
+}
+
+/// What comes of `sending` within `limit`. With an `upload` the limit counts from the end of the body,
+/// or from when the endpoint last took some of it. `sending` is borrowed so that it is not held twice.
+pub(super) async fn in_time<T>(
+    mut sending: Pin<&mut impl Future<Output = T>>, limit: Limit, upload: Option<Upload>,
+) -> Result<T, Late> {
+    let (mut by, mut before, mut moved_at) = (limit.by, 0, None);
+    loop {
+        let look =
+            upload.as_ref().map(|upload| Instant::now() + (upload.idle / 8).min(limit.allowed));
+        if let Ok(sent) = timeout_at(look.map_or(by, |look| look.min(by)), sending.as_mut()).await {
+            return Ok(sent);
+        }
+        let Upload { moved, idle, expects_continue } = upload.as_ref().ok_or(Late::Endpoint)?;
+        let (now, count) = (Instant::now(), moved.get());
+        let has_moved = std::mem::replace(&mut before, count) != count;
+        let paused_since =
+            if has_moved { *moved_at.insert(now) } else { *moved_at.get_or_insert(now) };
+        let is_paused = moved.awaits_client() && (count > 0 || !expects_continue);
+        by = match moved.sent_at() {
+            Some(sent) => by.max(sent + limit.allowed),
+            None if is_paused && now - paused_since >= *idle => return Err(Late::Client),
+            None if has_moved || is_paused => now + limit.allowed,
+            None => by,
+        };
+        if by <= now {
+            return Err(Late::Endpoint);
+        }
+    }
+}
+
+/// All of the short body of a request that offers an upgrade, from a client that may pause for `idle`.
+pub(super) async fn read_whole(mut body: ProxyBody, idle: Duration) -> Result<ProxyBody, Refusal> {
+    let mut whole = Vec::new();
+    loop {
+        let next = timeout(idle, poll_fn(|cx| body.poll_part(cx))).await;
+        match next.map_err(|_| Refusal::Rejected(PAUSED_TOO_LONG))? {
+            Some(Ok(Part::Data(data))) => whole.extend_from_slice(&data),
+            Some(Ok(Part::Trailers(_))) | None => return Ok(ProxyBody::own(whole)),
+            Some(Err(why)) => return Err(Refusal::BadRequest(why.to_string())),
+        }
+    }
+}
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::time::sleep;
+
+    use super::*;
+
+    /// After how many seconds a call ends whose body moves for `upload` seconds, a part each, and is
+    /// answered `answer` seconds after its end; and whether in time.
+    async fn call(upload: u64, ends: bool, answer: u64) -> (u64, bool) {
+        let (began, allowed) = (Instant::now(), Duration::from_secs(10));
+        let limit = Limit::new(began + allowed, allowed);
+        let moved = Moved::default();
+        let sending = async {
+            for _ in 0..upload {
+                sleep(Duration::from_secs(1)).await;
+                moved.add(1);
+            }
+            if !ends {
+                std::future::pending::<()>().await;
+            }
+            moved.sent();
+            sleep(Duration::from_secs(answer)).await;
+        };
+        let upload = Upload {
+            moved: moved.clone(),
+            idle: Duration::from_secs(3600),
+            expects_continue: false,
+        };
+        let sent = in_time(std::pin::pin!(sending), limit, Some(upload)).await;
+        (began.elapsed().as_secs(), sent.is_ok())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_may_pause_for_the_idle_timeout() {
+        let cases = [
+            (800, false, Late::Client, 800..=820),
+            (4, false, Late::Client, 4..=5),
+            (800, true, Late::Endpoint, 10..=10),
+        ];
+        for (idle, expects_continue, late, seconds) in cases {
+            let (began, allowed, moved) =
+                (Instant::now(), Duration::from_secs(10), Moved::default());
+            moved.set_awaits_client(true);
+            let upload = Upload { moved, idle: Duration::from_secs(idle), expects_continue };
+            let never = std::pin::pin!(std::future::pending::<()>());
+            assert_eq!(
+                in_time(never, Limit::new(began + allowed, allowed), Some(upload)).await,
+                Err(late)
+            );
+            assert!(seconds.contains(&began.elapsed().as_secs()), "{idle}: {:?}", began.elapsed());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_time_for_an_answer_begins_when_the_request_was_sent() {
+        assert_eq!(call(3, true, 5).await, (8, true), "within its time at all");
+        assert_eq!(call(60, true, 5).await, (65, true), "while it moves");
+        assert_eq!(call(60, true, 11).await, (70, false), "but not for ever after");
+        assert_eq!(call(0, false, 0).await, (10, false), "nothing moves");
+        let (ended, in_time) = call(25, false, 0).await;
+        assert!(!in_time && (35..=45).contains(&ended), "it stands still: {ended}");
+    }
+}

@@ -1,0 +1,154 @@
+//! Keeps the process alive under more load than it bears: it takes no more before the kernel ends
+//! it for its memory, or has no descriptor left. When the load is over, it gives memory back.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::time::Duration;
+
+use mesh_sys::process;
+use rustix::process::{Resource, getrlimit};
+use tokio::time::{Instant, sleep};
+
+use crate::Proxy;
+use crate::runtime::idle_trim::{Clocks, Rest};
+use mesh_traffic::overload::{Shed, Takes, Use};
+
+/// After accept failed for want of descriptors or memory.
+pub(crate) const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// How often, at most, it is looked how much memory and how many descriptors the process uses.
+const SHED_LOOK: Duration = Duration::from_millis(100);
+
+/// What the host's proxy takes now, for all workers.
+#[derive(Debug, Default)]
+pub(crate) struct Gate {
+    takes: AtomicU8,
+    closing: AtomicBool,
+}
+
+impl Gate {
+    /// Whether new calls are served.
+    pub(crate) fn takes_calls(&self) -> bool {
+        self.takes.load(Ordering::Relaxed) <= Takes::Calls as u8
+    }
+
+    /// Waits until new connections are accepted.
+    pub(crate) async fn opened(&self) {
+        while self.takes.load(Ordering::Relaxed) > Takes::All as u8 {
+            sleep(ACCEPT_PAUSE).await;
+        }
+    }
+
+    /// Whether each answer is to be the last one on its connection.
+    pub(crate) fn closes(&self) -> bool {
+        self.closing.load(Ordering::Relaxed)
+    }
+
+    /// From now on clients come back by a new connection.
+    pub(crate) fn close(&self) {
+        self.closing.store(true, Ordering::Relaxed);
+    }
+
+    /// Puts `takes` in force; says whether that is new.
+    pub(crate) fn put(&self, takes: Takes) -> bool {
+        self.takes.swap(takes as u8, Ordering::Relaxed) != takes as u8
+    }
+}
+
+/// Looks how much the process uses, until the worker ends.
+pub(crate) async fn watch(workers: Arc<[Arc<Proxy>]>) {
+    let gate = &workers[0].gate;
+    let limits = memory_limits(Path::new(CGROUPS));
+    let mut shed = Shed::default().step(uses(&limits), 0);
+    // since the last look, and how many were open at it
+    let (mut steps, mut were_open) = (0, 0);
+    let (began, mut rest) = (Instant::now(), Rest::default());
+    loop {
+        let open: usize = workers.iter().map(|worker| worker.connections.passing()).sum();
+        steps += 1;
+        if shed.is_due(steps, open.saturating_sub(were_open)) {
+            shed = shed.step(uses(&limits), open);
+            (steps, were_open) = (0, open);
+        }
+        let takes = shed.takes(open);
+        if gate.put(takes) {
+            tracing::warn!(?takes, open, "load of this agent changed what it takes");
+        }
+        rest = rest.step(clocks(began));
+        if rest.is_due() {
+            workers.iter().for_each(|worker| worker.connections.shrink());
+            process::trim_heap();
+            rest = rest.trimmed(clocks(began));
+        }
+        sleep(SHED_LOOK).await;
+    }
+}
+
+fn clocks(began: Instant) -> Clocks {
+    Clocks { wall: began.elapsed(), cpu: process::cpu_time() }
+}
+
+/// What this process uses of what is limited.
+fn uses(memory_limits: &[PathBuf]) -> Vec<Use> {
+    let mut uses = Vec::with_capacity(3);
+    let limit = |resource| getrlimit(resource).current.unwrap_or(u64::MAX);
+    uses.extend(open_files().map(|now| Use { now, max: limit(Resource::Nofile) }));
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    uses.extend(bytes(&status, "VmSize:").map(|now| Use { now, max: limit(Resource::As) }));
+    let number = |path: &PathBuf| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok();
+    let max = memory_limits.iter().filter_map(number).min().unwrap_or(u64::MAX);
+    // what is mapped from files can be given back
+    uses.extend(bytes(&status, "RssAnon:").map(|now| Use { now, max }));
+    uses
+}
+
+/// The value of `key` in the kernel's account of a process, such as `VmSize:   10 kB`.
+fn bytes(status: &str, key: &str) -> Option<u64> {
+    let rest = status.lines().find_map(|line| line.strip_prefix(key))?;
+    Some(rest.trim().strip_suffix(" kB")?.parse::<u64>().ok()? << 10)
+}
+
+fn open_files() -> Option<u64> {
+    // since Linux 6.2 the size is their number
+    let size = fs::metadata(FILES).ok()?.len();
+    if size > 0 { Some(size) } else { Some(fs::read_dir(FILES).ok()?.count() as u64) }
+}
+
+/// The files that say how much memory this process' control group may use, and those above it.
+fn memory_limits(root: &Path) -> Vec<PathBuf> {
+    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let Some(own) = groups.lines().find_map(|line| line.strip_prefix("0::/")) else {
+        return Vec::new();
+    };
+    let within = |path: &&Path| path.starts_with(root);
+    root.join(own).ancestors().take_while(within).map(|path| path.join("memory.max")).collect()
+}
+
+const FILES: &str = "/proc/self/fd";
+const CGROUPS: &str = "/sys/fs/cgroup";
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+    use super::*;
+
+    #[test]
+    fn what_is_used_is_read_from_the_kernel() {
+        let files = open_files().unwrap();
+        let _more: Vec<_> = (0..10).map(|_| fs::File::open("/dev/null").unwrap()).collect();
+        assert!(open_files().unwrap() >= files + 5, "other tests may close some");
+        let found = uses(&[]);
+        assert_eq!(found.len(), 3);
+        assert!(found.iter().all(|one| one.now > 0 && one.now <= one.max), "{found:?}");
+        assert_eq!(bytes("A: 1\nVmSize:\t   10 kB\n", "VmSize:"), Some(10 << 10));
+    }
+
+    #[test]
+    fn limits_of_the_groups_above_hold_too() {
+        let found = memory_limits(Path::new(CGROUPS));
+        let is_limit = |path: &PathBuf| path.ends_with("memory.max") && path.starts_with(CGROUPS);
+        assert!(found.iter().all(is_limit), "{found:?}");
+    }
+}

@@ -1,0 +1,5 @@
+//! TODO
+
+pub mod config_store;
+pub(crate) mod rate_limiter;
+

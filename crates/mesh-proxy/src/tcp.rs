@@ -1,0 +1,442 @@
+//! Copying bytes both ways, until both sides ended, nothing moves, or the connection must close.
+
+mod half;
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use mesh_core::resource::Resilience;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::task::yield_now;
+use tokio::time::{Instant, sleep, timeout};
+
+pub(crate) use half::End;
+use half::Way;
+use crate::connection::close_signal::Close;
+use mesh_telemetry::access_log::Sizes;
+use mesh_http::Transport;
+use mesh_agent::flows::Weight;
+
+/// For what came on a connection before its other end broke off to be taken.
+const LAST_WORDS: Duration = Duration::from_secs(5);
+
+/// Bytes in each direction.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Copied {
+    /// From the caller.
+    pub(crate) sent: u64,
+    /// To the caller.
+    pub(crate) received: u64,
+}
+
+impl From<Option<Copied>> for Sizes {
+    fn from(copied: Option<Copied>) -> Self {
+        let (sent, received) = copied.map(|Copied { sent, received }| (sent, received)).unzip();
+        Self { sent, received }
+    }
+}
+
+/// How long a connection, or an exchange whose answer began, may last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Lasting {
+    /// While nothing moves either way.
+    pub(crate) idle: Duration,
+    /// Whatever moves; `None` is without end.
+    whole: Option<Duration>,
+}
+
+impl Lasting {
+    /// As `policy` says; `usual` is how long nothing may move where it is silent.
+    pub(crate) fn of(policy: &Resilience, usual: Duration) -> Self {
+        let idle = policy.idle_timeout_ms.map_or(usual, Duration::from_millis);
+        Self { idle, whole: policy.stream_timeout_ms.map(Duration::from_millis) }
+    }
+}
+
+impl From<Duration> for Lasting {
+    fn from(idle: Duration) -> Self {
+        Self { idle, whole: None }
+    }
+}
+
+/// How a connection ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ended {
+    /// Both sides were done.
+    Done,
+    /// One side broke off.
+    Broken,
+    /// Nothing moved for too long.
+    Idle,
+    /// It lasted as long as policy lets it.
+    Over,
+    /// Policy or shutdown closed it.
+    Closed,
+}
+
+impl Ended {
+    /// Stable, for logs and metrics.
+    pub(crate) fn as_str(&self) -> &'static str {
+        match self {
+            Self::Done => "done",
+            Self::Broken => "broken",
+            Self::Idle => "idle",
+            Self::Over => "over",
+            Self::Closed => "closed",
+        }
+    }
+}
+
+/// Copies between `caller` and `callee`, with half-close, until the end, or as long as it may last.
+/// What passes is counted in `weight` at once.
+pub(crate) fn copy<A, B>(
+    mut caller: A, mut callee: B, (lasting, weight): (Lasting, Option<Arc<Weight>>), close: &Close,
+) -> impl Future<Output = (Copied, Ended)>
+where
+    A: End,
+    B: End,
+{
+    // here and below no `async fn`, which holds its arguments twice
+    let (sent, received) = (Counter::default(), Counter::default());
+    let (mut there, mut back) = (Way::new(), Way::new());
+    let (mut turn, mut weighed) = (false, (0, 0));
+    async move {
+        let mut weigh = || {
+            let (before, now) = (weighed, (sent.get(), received.get()));
+            if let Some(weight) = &weight {
+                weight.add(now.0 - before.0, now.1 - before.1);
+            }
+            weighed = now;
+        };
+        let both = async {
+            let copying = poll_fn(|cx| {
+                // in turns, or a direction that always has something to copy would starve the other
+                turn = !turn;
+                let mut done = true;
+                for is_there in [turn, !turn] {
+                    let polled = if is_there {
+                        there.poll(cx, &mut caller, &mut callee, &sent)
+                    } else {
+                        back.poll(cx, &mut callee, &mut caller, &received)
+                    };
+                    match polled {
+                        Poll::Ready(Err(error)) => return Poll::Ready(Err((is_there, error))),
+                        other => done &= other.is_ready(),
+                    }
+                }
+                weigh();
+                if done { Poll::Ready(Ok(())) } else { Poll::Pending }
+            });
+            let Err((is_there, error)) = copying.await else { return Ok(()) };
+            // What had come the other way may say why it broke off. Reads go by what the event loop said last,
+            // which may be older than that.
+            yield_now().await;
+            let left = poll_fn(|cx| match is_there {
+                true => back.poll_left(cx, &mut callee, &mut caller, &received),
+                false => there.poll_left(cx, &mut caller, &mut callee, &sent),
+            });
+            // boxed, for most connections need no timer of this; who takes nothing may itself wait to be read
+            let _late = Box::pin(timeout(LAST_WORDS, left)).await;
+            Err(error)
+        };
+        let ended = tokio::select! {
+            done = both => done.map_or_else(broken, |()| Ended::Done),
+            ended = outlasted(&sent, &received, lasting) => ended,
+            () = close.closed() => Ended::Closed,
+        };
+        weigh();
+        (Copied { sent: sent.get(), received: received.get() }, ended)
+    }
+}
+
+/// A transport whose bytes are counted, and the count.
+pub(crate) fn counted<T>(io: T) -> (Counted<T>, Moved) {
+    let moved = Moved::default();
+    (Counted { io, moved: moved.clone() }, moved)
+}
+
+/// See [`counted`].
+#[derive(Debug)]
+pub(crate) struct Counted<T> {
+    io: T,
+    moved: Moved,
+}
+
+/// What passed in either direction so far: bytes, or parts of messages.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Moved(Arc<Passed>);
+
+#[derive(Debug, Default)]
+struct Passed {
+    count: Counter,
+    /// When the request's body had passed.
+    sent: OnceLock<Instant>,
+    /// Whether the proxy waits for the client to send more of that body.
+    awaits_client: AtomicBool,
+}
+
+impl Moved {
+    /// Counts more.
+    pub(crate) fn add(&self, more: usize) {
+        self.0.count.add(more);
+    }
+
+    /// What was counted so far.
+    pub(crate) fn get(&self) -> u64 {
+        self.0.count.get()
+    }
+
+    /// The request's body has passed.
+    pub(crate) fn sent(&self) {
+        self.0.sent.get_or_init(Instant::now);
+    }
+
+    /// Notes whether the proxy now waits for the client to send more of the request's body.
+    pub(crate) fn set_awaits_client(&self, awaits: bool) {
+        self.0.awaits_client.store(awaits, Ordering::Relaxed);
+    }
+
+    pub(crate) fn awaits_client(&self) -> bool {
+        self.0.awaits_client.load(Ordering::Relaxed)
+    }
+
+    /// Since when the request's body has passed.
+    pub(crate) fn sent_at(&self) -> Option<Instant> {
+        self.0.sent.get().copied()
+    }
+
+    /// Returns once nothing moved for `idle`, and at most twice that.
+    pub(crate) fn stalled(&self, idle: Duration) -> impl Future<Output = ()> {
+        stalled(&self.0.count, &self.0.count, idle)
+    }
+
+    /// Returns once this lasted too long: if nothing moves, after at most twice the time for that.
+    pub(crate) fn outlasted(&self, lasting: Lasting) -> impl Future<Output = Ended> {
+        outlasted(&self.0.count, &self.0.count, lasting)
+    }
+}
+
+impl<T: Transport> Transport for Counted<T> {
+    fn abort(&self) {
+        self.io.abort();
+    }
+
+    fn is_half_closed(&self) -> Option<bool> {
+        self.io.is_half_closed()
+    }
+}
+
+impl<T: AsyncRead + Unpin> AsyncRead for Counted<T> {
+    fn poll_read(
+        self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        let before = buf.filled().len();
+        let read = Pin::new(&mut this.io).poll_read(cx, buf);
+        this.moved.add(buf.filled().len() - before);
+        read
+    }
+}
+
+impl<T: AsyncWrite + Unpin> AsyncWrite for Counted<T> {
+    fn poll_write(
+        self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        let wrote = Pin::new(&mut this.io).poll_write(cx, buf);
+        if let Poll::Ready(Ok(len)) = &wrote {
+            this.moved.add(*len);
+        }
+        wrote
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().io).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().io).poll_shutdown(cx)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>, cx: &mut Context<'_>, bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        let wrote = Pin::new(&mut this.io).poll_write_vectored(cx, bufs);
+        if let Poll::Ready(Ok(len)) = &wrote {
+            this.moved.add(*len);
+        }
+        wrote
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.io.is_write_vectored()
+    }
+}
+
+fn broken(error: io::Error) -> Ended {
+    tracing::debug!(%error, "one side broke off");
+    Ended::Broken
+}
+
+/// Bytes so far; one task, so a cell would do but for `Send`.
+#[derive(Debug, Default)]
+struct Counter(AtomicU64);
+
+impl Counter {
+    fn add(&self, bytes: usize) {
+        self.0.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// Returns once nothing moved either way for as long as that may be, or all of its time is over.
+async fn outlasted(sent: &Counter, received: &Counter, Lasting { idle, whole }: Lasting) -> Ended {
+    let stalled = stalled(sent, received, idle);
+    match whole {
+        None => stalled.await,
+        Some(whole) => return timeout(whole, stalled).await.map_or(Ended::Over, |()| Ended::Idle),
+    }
+    Ended::Idle
+}
+
+/// Returns once nothing moved either way for `idle`.
+fn stalled(sent: &Counter, received: &Counter, idle: Duration) -> impl Future<Output = ()> {
+    let mut before = 0;
+    async move {
+        loop {
+            sleep(idle).await;
+            let now = sent.get().wrapping_add(received.get());
+            if now == before {
+                return;
+            }
+            before = now;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn half_close_is_carried_and_bytes_are_counted() {
+        let (mut app, caller) = tokio::io::duplex(64);
+        let (callee, mut server) = tokio::io::duplex(64);
+        let close = Close::default();
+        let copying =
+            async { copy(caller, callee, (Duration::from_secs(5).into(), None), &close).await };
+        let talking = async {
+            app.write_all(b"ping").await.unwrap();
+            app.shutdown().await.unwrap();
+            let mut seen = Vec::new();
+            server.read_to_end(&mut seen).await.unwrap();
+            assert_eq!(seen, b"ping");
+            server.write_all(b"pong!").await.unwrap();
+            server.shutdown().await.unwrap();
+            let mut answer = Vec::new();
+            app.read_to_end(&mut answer).await.unwrap();
+            assert_eq!(answer, b"pong!");
+        };
+        let ((copied, ended), ()) = tokio::join!(copying, talking);
+        assert_eq!(copied, Copied { sent: 4, received: 5 });
+        assert_eq!(ended, Ended::Done);
+    }
+
+    #[tokio::test]
+    async fn what_a_server_said_before_it_broke_off_arrives_though_its_caller_sends_on() {
+        for turns in 0..2 {
+            let (mut app, caller) = tokio::io::duplex(1024);
+            let (callee, mut server) = tokio::io::duplex(64);
+            server.write_all(b"too large").await.unwrap();
+            drop(server);
+            for _ in 0..=turns {
+                app.write_all(&[b'x'; 100]).await.unwrap();
+            }
+            let close = Close::default();
+            let lasting = (Duration::from_secs(5).into(), None);
+            let (copied, ended) = copy(caller, callee, lasting, &close).await;
+            assert_eq!((copied.received, ended), (9, Ended::Broken));
+            let mut said = Vec::new();
+            app.read_to_end(&mut said).await.unwrap();
+            assert_eq!(said, b"too large");
+        }
+    }
+
+    #[tokio::test]
+    async fn closing_ends_an_open_connection() {
+        let (_app, caller) = tokio::io::duplex(64);
+        let (callee, _server) = tokio::io::duplex(64);
+        let close = Close::default();
+        close.close();
+        let (_, ended) = copy(caller, callee, (Duration::from_secs(5).into(), None), &close).await;
+        assert_eq!(ended, Ended::Closed);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn b_slow_what_moves_no_byte_is_seen_and_what_drips_is_not() {
+        let idle = Duration::from_secs(5);
+        let (mut client, io) = tokio::io::duplex(64);
+        let (mut io, moved) = counted(io);
+        let dripping = async {
+            for _ in 0..10 {
+                sleep(idle * 4 / 5).await;
+                client.write_u8(b'x').await.unwrap();
+                io.read_u8().await.unwrap();
+            }
+        };
+        tokio::select! {
+            () = dripping => {}
+            _ = moved.outlasted(idle.into()) => panic!("it was not silent"),
+        }
+        // a reader that takes nothing: what cannot be written moves nothing either
+        let writing = async { drop(io.write_all(&[0; 100]).await) };
+        let began = Instant::now();
+        tokio::select! {
+            () = writing => panic!("there is no room for it"),
+            _ = moved.outlasted(idle.into()) => {}
+        }
+        assert!(began.elapsed() <= idle * 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_connection_ends() {
+        let (_app, caller) = tokio::io::duplex(64);
+        let (callee, _server) = tokio::io::duplex(64);
+        let close = Close::default();
+        let (_, ended) = copy(caller, callee, (Duration::from_secs(5).into(), None), &close).await;
+        assert_eq!(ended, Ended::Idle);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_that_always_moves_ends_when_its_time_is_over() {
+        let (mut app, caller) = tokio::io::duplex(64);
+        let (callee, mut server) = tokio::io::duplex(64);
+        let (close, began) = (Close::default(), Instant::now());
+        let (idle, whole) = (Duration::from_secs(5), Some(Duration::from_secs(12)));
+        let talking = async {
+            loop {
+                sleep(Duration::from_secs(1)).await;
+                app.write_u8(b'x').await.unwrap();
+                server.read_u8().await.unwrap();
+            }
+        };
+        let (copied, ended) = tokio::select! {
+            ended = copy(caller, callee, (Lasting { idle, whole }, None), &close) => ended,
+            () = talking => panic!("it has no end"),
+        };
+        assert_eq!((ended, began.elapsed().as_secs()), (Ended::Over, 12));
+        assert!((11..=12).contains(&copied.sent), "{copied:?}");
+    }
+}

@@ -1,0 +1,120 @@
+//! [`Held`]: what logs and taps are to be told of a gRPC call, until its status is known.
+
+use std::fmt::{Display, Write as _};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_core::flow::{Verdict, Wire};
+
+use crate::Proxy;
+use super::flow::Flow;
+use super::flags::Marks;
+use crate::error::Refusal;
+use super::metrics::{Record, Templated};
+use mesh_telemetry::access_log::{Ended, Sizes, Tell};
+use mesh_telemetry::trace::TraceId;
+
+/// See the module. It takes two allocations: itself, and its texts.
+#[derive(Debug)]
+pub(crate) struct Held {
+    proxy: Arc<Proxy>,
+    /// One after the other: the ranges below are of this.
+    texts: String,
+    method: Range<usize>,
+    path: Range<usize>,
+    route: Option<Range<usize>>,
+    why: Option<Range<usize>>,
+    rule: Option<Range<usize>>,
+    upstream: Option<Range<usize>>,
+    flags: Option<&'static str>,
+    passage: Option<(Verdict, Wire)>,
+    trace: Option<TraceId>,
+    marks: Option<Marks>,
+    took: Duration,
+    sizes: Sizes,
+}
+
+impl Held {
+    /// Keeps `record`, unless there is nobody to tell.
+    pub(crate) fn new(
+        proxy: &Arc<Proxy>, record: &Record<'_>, marks: Marks,
+    ) -> Option<Box<Self>> {
+        if !proxy.access_log.is_on() && !proxy.taps.is_open() {
+            return None;
+        }
+        let (method, path) = record.request?;
+        let mut texts = String::with_capacity(path.len() + NAMES_BYTES);
+        Some(Box::new(Self {
+            proxy: Arc::clone(proxy),
+            method: keep(&mut texts, |to| to.push_str(method)),
+            path: keep(&mut texts, |to| to.push_str(path)),
+            route: record.route.map(|route| keep_shown(&mut texts, route)),
+            why: record.refusal.map(|why| keep_shown(&mut texts, why)),
+            rule: record.rule.map(|rule| keep(&mut texts, |to| rule.tell(to))),
+            upstream: record.upstream.map(|upstream| keep(&mut texts, |to| upstream.tell(to))),
+            texts,
+            flags: record.refusal.map(Refusal::code),
+            passage: record.flow.as_ref().map(Flow::passage),
+            trace: record.trace,
+            marks: marks.some(),
+            took: record.took,
+            sizes: record.bytes,
+        }))
+    }
+
+    /// The call of `src` to `dst` ended with the status that is called `grpc`.
+    pub(crate) fn tell(
+        &self, side: &'static str, (src, dst): (&str, &str), grpc: &'static str,
+    ) {
+        let (proxy, path) = (&*self.proxy, self.text(&self.path));
+        let some = [&self.route, &self.why, &self.rule, &self.upstream];
+        let [route, why, rule, upstream] = some.map(|at| at.as_ref().map(|at| self.text(at)));
+        let template = Templated { proxy, dst, path };
+        let ended = Ended {
+            node: proxy.access_log.node(),
+            side,
+            src,
+            dst,
+            // an answer of gRPC has no other
+            code: "200",
+            flags: self.flags,
+            common: None,
+            grpc: Some(grpc),
+            passage: self.passage,
+            request: Some((self.text(&self.method), path)),
+            template: Some(&template),
+            route: route.as_ref().map(|route| -> &dyn Display { route }),
+            why: why.as_ref().map(|why| -> &dyn Display { why }),
+            rule: rule.as_ref().map(|rule| -> &dyn Tell { rule }),
+            upstream: upstream.as_ref().map(|upstream| -> &dyn Tell { upstream }),
+            trace: self.trace,
+            marks: self.marks.as_ref().map(|marks| -> &dyn Display { marks }),
+            took: self.took,
+            at: None,
+            sizes: self.sizes,
+        };
+        proxy.taps.see(&ended);
+        proxy.access_log.see(&ended);
+    }
+
+    fn text(&self, at: &Range<usize>) -> &str {
+        self.texts.get(at.clone()).unwrap_or_default()
+    }
+}
+
+fn keep_shown(texts: &mut String, shown: &dyn Display) -> Range<usize> {
+    keep(texts, |to| {
+        let _infallible = write!(to, "{shown}");
+    })
+}
+
+/// Has `put` add to `texts`, and says where that is.
+fn keep(texts: &mut String, put: impl FnOnce(&mut String)) -> Range<usize> {
+    let from = texts.len();
+    put(texts);
+    from..texts.len()
+}
+
+/// Room for all texts of a usual call but its path.
+const NAMES_BYTES: usize = 192;

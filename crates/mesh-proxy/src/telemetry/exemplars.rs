@@ -1,0 +1,246 @@
+//! [`Exemplars`]: for numbers that calls went into, the trace of one such call (OpenMetrics 1.0, exemplars).
+//!
+//! Beside the counters, which know nothing of them: only calls whose trace is recorded come here, and of
+//! these a few a second, so that others pay nothing. State kind: *ephemeral*.
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Write as _};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, UNIX_EPOCH};
+
+use mesh_core::time::UnixMillis;
+use prometheus_client::encoding::prometheus_protobuf::prometheus_data_model as messages;
+use prost::Message as _;
+
+use mesh_telemetry::trace::text;
+
+/// Lines of the page of metrics that name a trace.
+const EXEMPLARS_MAX: usize = 4_096;
+
+/// Time between two for calls of one kind.
+const EXEMPLARS_PAUSE_MS: u64 = 100;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub struct Exemplars {
+    /// What stands behind a line, by the text of the line before its value.
+    lines: Mutex<Lines>,
+    /// When the last one came, for each bucket of latency and, at the end, for errors.
+    last: [AtomicU64; BUCKETS.len() + 2],
+}
+
+type Lines = BTreeMap<String, Exemplar>;
+
+/// A call that went into a number.
+#[derive(Clone, Debug)]
+struct Exemplar {
+    trace: String,
+    /// What it added.
+    value: f64,
+    at: UnixMillis,
+}
+
+/// Upper bounds of latency, in seconds.
+pub(crate) const BUCKETS: [f64; 13] =
+    [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
+
+impl Exemplars {
+    /// A call of `trace` that took so long, with the labels of its latency; and if it failed, those of
+    /// its count.
+    pub(crate) fn put<L: fmt::Display>(
+        &self, trace: &dyn fmt::Display, (took, now): (Duration, UnixMillis), pair: L,
+        failed: Option<L>,
+    ) {
+        let seconds = took.as_secs_f64();
+        let bucket = BUCKETS.iter().position(|bound| seconds <= *bound);
+        let exemplar = |value| Exemplar { trace: trace.to_string(), value, at: now };
+        if self.is_due(bucket.unwrap_or(BUCKETS.len()), now) {
+            let bound = bucket.map_or(f64::INFINITY, |at| BUCKETS[at]);
+            self.keep(line_of_bucket(bound, pair), exemplar(seconds));
+        }
+        if let Some(call) = failed.filter(|_| self.is_due(BUCKETS.len() + 1, now)) {
+            self.keep(line_of_count(call), exemplar(1.0));
+        }
+    }
+
+    fn is_due(&self, kind: usize, now: UnixMillis) -> bool {
+        let Some(last) = self.last.get(kind) else { return false };
+        let before = last.load(Ordering::Relaxed);
+        let due = now.0.abs_diff(before) >= EXEMPLARS_PAUSE_MS;
+        // of two at once one is enough
+        due && last.compare_exchange(before, now.0, Ordering::Relaxed, Ordering::Relaxed).is_ok()
+    }
+
+    fn keep(&self, line: String, exemplar: Exemplar) {
+        let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+        if lines.len() >= EXEMPLARS_MAX {
+            lines.clear();
+        }
+        lines.insert(line, exemplar);
+    }
+
+    /// `page`, which is OpenMetrics text, with them.
+    pub(crate) fn add_to(&self, page: &str) -> String {
+        let lines = self.lines();
+        let mut text = String::with_capacity(page.len() + 128 * lines.len());
+        for line in page.lines() {
+            text.push_str(line);
+            let series = line.rfind("} ").and_then(|end| line.get(..end + 2));
+            if let Some(exemplar) = series.and_then(|series| lines.get(series)) {
+                let _infallible = write!(text, "{exemplar}");
+            }
+            text.push('\n');
+        }
+        text
+    }
+
+    /// `page`, which is of Protocol Buffers, with them. Those of buckets are of the native histogram
+    /// beside them as well.
+    pub(crate) fn add_to_messages(&self, page: &[u8]) -> Vec<u8> {
+        let (lines, mut rest) = (self.lines(), page);
+        let mut with = Vec::with_capacity(page.len() + 128 * lines.len());
+        while !rest.is_empty() {
+            let Ok(mut family) = messages::MetricFamily::decode_length_delimited(&mut rest) else {
+                // better a page without them than none
+                return page.to_vec();
+            };
+            if [REQUESTS, LATENCY].contains(&family.name.as_str()) {
+                family.metric.iter_mut().for_each(|metric| add_to_metric(metric, &lines));
+            }
+            with.extend(family.encode_length_delimited_to_vec());
+        }
+        with
+    }
+
+    /// A copy: calls that have something to put do not wait for a long page.
+    fn lines(&self) -> Lines {
+        self.lines.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+fn add_to_metric(metric: &mut messages::Metric, lines: &Lines) {
+    let labels = metric.label.iter().map(|one| format!("{}=\"{}\"", one.name, one.value));
+    let labels = labels.collect::<Vec<_>>().join(",");
+    if let Some(counter) = &mut metric.counter {
+        counter.exemplar = lines.get(&line_of_count(&labels)).map(Exemplar::message);
+    }
+    if let Some(histogram) = &mut metric.histogram {
+        for bucket in &mut histogram.bucket {
+            let line = line_of_bucket(bucket.upper_bound, &labels);
+            bucket.exemplar = lines.get(&line).map(Exemplar::message);
+        }
+    }
+}
+
+fn line_of_count(labels: impl fmt::Display) -> String {
+    format!("{REQUESTS}{{{labels}}} ")
+}
+
+fn line_of_bucket(bound: f64, labels: impl fmt::Display) -> String {
+    let bound =
+        if bound.is_finite() { text::of(format_args!("{bound:?}")) } else { "+Inf".to_owned() };
+    text::of(format_args!("{LATENCY}_bucket{{le=\"{bound}\",{labels}}} "))
+}
+
+impl Exemplar {
+    fn message(&self) -> messages::Exemplar {
+        let trace = messages::LabelPair { name: "trace_id".to_owned(), value: self.trace.clone() };
+        let at = UNIX_EPOCH + Duration::from_millis(self.at.0);
+        messages::Exemplar { label: vec![trace], value: self.value, timestamp: Some(at.into()) }
+    }
+}
+
+/// As it stands behind a line of text.
+impl fmt::Display for Exemplar {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { trace, value, at } = self;
+        write!(f, " # {{trace_id=\"{trace}\"}} {value:?} {}", at.0 as f64 / 1000.0)
+    }
+}
+
+const REQUESTS: &str = "mesh_requests_total";
+const LATENCY: &str = "mesh_request_duration_seconds";
+
+#[cfg(test)]
+mod tests {
+    use prometheus_client::encoding::prometheus_protobuf::encode_to_vec;
+    use prometheus_client::metrics::counter::Counter;
+    use prometheus_client::metrics::family::Family;
+    use prometheus_client::metrics::histogram::Histogram;
+    use prometheus_client::registry::Registry;
+
+    use super::*;
+
+    #[test]
+    fn the_line_of_a_call_names_its_trace() {
+        let exemplars = Exemplars::default();
+        let pair = "side=\"inbound\",src=\"web\",dst=\"orders\"";
+        let call = format!("{pair},code=\"503\",flags=\"connect\"");
+        let at = UnixMillis(1_700_000_000_250);
+        exemplars.put(&"ab12", (Duration::from_millis(3), at), pair, Some(&call));
+        // too soon after it, and then one beyond all bounds
+        exemplars.put(&"cd34", (Duration::from_millis(4), at), pair, None);
+        exemplars.put(&"ef56", (Duration::from_secs(60), at), pair, None);
+        let bucket = |bound: &str| {
+            format!("mesh_request_duration_seconds_bucket{{le=\"{bound}\",{pair}}} 7")
+        };
+        let page = format!(
+            "# TYPE x counter\n{}\n{}\n{}\nmesh_requests_total{{{call}}} 3\nx_total 1\n# EOF\n",
+            bucket("0.0025"),
+            bucket("0.005"),
+            bucket("+Inf"),
+        );
+        let want = page
+            .replace(
+                &bucket("0.005"),
+                &(bucket("0.005") + " # {trace_id=\"ab12\"} 0.003 1700000000.25"),
+            )
+            .replace(
+                &bucket("+Inf"),
+                &(bucket("+Inf") + " # {trace_id=\"ef56\"} 60.0 1700000000.25"),
+            )
+            .replace("} 3\n", "} 3 # {trace_id=\"ab12\"} 1.0 1700000000.25\n");
+        assert_eq!(exemplars.add_to(&page), want);
+    }
+
+    #[test]
+    fn messages_name_the_same_traces() {
+        type Labels = Vec<(&'static str, &'static str)>;
+        let (mut registry, labels) = (Registry::default(), vec![("src", "web"), ("dst", "orders")]);
+        for name in ["mesh_requests", "mesh_connections"] {
+            let calls = Family::<Labels, Counter>::default();
+            calls.get_or_create(&labels).inc();
+            registry.register(name, "Calls", calls);
+        }
+        let new = || Histogram::new_classic_and_native(BUCKETS, mesh_net::metrics::native());
+        let latency = Family::<Labels, Histogram, fn() -> Histogram>::new_with_constructor(new);
+        latency.get_or_create(&labels).observe(0.003);
+        latency.get_or_create(&labels).observe(60.0);
+        registry.register("mesh_request_duration_seconds", "Time", latency);
+
+        let (exemplars, pair) = (Exemplars::default(), "src=\"web\",dst=\"orders\"");
+        let at = UnixMillis(1_700_000_000_250);
+        exemplars.put(&"ab12", (Duration::from_millis(3), at), pair, Some(pair));
+        exemplars.put(&"ef56", (Duration::from_secs(60), at), pair, None);
+        let page = exemplars.add_to_messages(&encode_to_vec(&registry).unwrap());
+
+        let (mut rest, mut found) = (page.as_slice(), Vec::new());
+        while !rest.is_empty() {
+            let family = messages::MetricFamily::decode_length_delimited(&mut rest).unwrap();
+            for metric in family.metric {
+                let of_count = metric.counter.and_then(|counter| counter.exemplar);
+                let buckets = metric.histogram.map(|all| all.bucket).unwrap_or_default();
+                let of_buckets = buckets.into_iter().filter_map(|bucket| bucket.exemplar);
+                for one in of_count.into_iter().chain(of_buckets) {
+                    let at = one.timestamp.map(|at| (at.seconds, at.nanos));
+                    assert_eq!(at, Some((1_700_000_000, 250_000_000)));
+                    found.push((family.name.clone(), one.label[0].value.clone(), one.value));
+                }
+            }
+        }
+        let want = [(REQUESTS, "ab12", 1.0), (LATENCY, "ab12", 0.003), (LATENCY, "ef56", 60.0)];
+        let want = want.map(|(name, trace, value)| (name.to_owned(), trace.to_owned(), value));
+        assert_eq!(found, want);
+    }
+}

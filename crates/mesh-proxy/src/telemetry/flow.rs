@@ -1,0 +1,141 @@
+//! Calls as flows have them, and what counts their bytes as they pass.
+//!
+//! Each call is counted on one side. The callee's agent knows which rule decided, so it counts what
+//! it answered; the caller's agent counts what came to no callee.
+
+use std::fmt::Display;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use http::StatusCode;
+use mesh_core::access::Reason;
+use mesh_core::flow::{Class, Verdict, Wire, template};
+use mesh_core::resource::RuleKind;
+use mesh_core::snapshot::ProxySnapshot;
+
+use crate::body::BodyError;
+use crate::connection::tracker::Asked;
+use crate::http::grpc;
+use crate::connection::peer::Verified;
+use crate::error::Refusal;
+use mesh_agent::flows::{Call, Table, Weight};
+use mesh_http::message::Part;
+
+/// A call that this side counts.
+pub(crate) struct Flow<'a> {
+    call: Call<'a>,
+    /// The routes by which paths are named are here.
+    snapshot: Option<&'a ProxySnapshot>,
+}
+
+/// What came of a call that reached the callee's agent.
+pub(crate) struct Answered<'a> {
+    /// The status; `None` for a connection.
+    pub(crate) status: Option<StatusCode>,
+    /// Why the mesh answered and not the application.
+    pub(crate) refusal: Option<&'a Refusal>,
+    /// By what it was decided.
+    pub(crate) reason: Option<&'a Reason>,
+    /// Whether it left the mesh.
+    pub(crate) is_outside: bool,
+}
+
+impl<'a> Flow<'a> {
+    /// A call of `peer` to `dst`, at the callee's agent.
+    pub(crate) fn inbound(
+        peer: &'a Verified, dst: &'a str, request: Option<(&'a str, &'a str)>,
+        answered: &Answered<'a>, snapshot: &'a ProxySnapshot,
+    ) -> Self {
+        let Answered { status, refusal, reason, is_outside } = *answered;
+        let (verdict, rule) = decided(refusal, reason);
+        let wire = if is_outside { Wire::Outside } else { peer.way.wire() };
+        let class = status.map_or(Class::Connection, |status| Class::of(status.as_u16()));
+        let flags = refusal.map_or("", Refusal::code);
+        let call = Call { src: &peer.name, dst, request, verdict, rule, class, flags, wire };
+        Self { call, snapshot: Some(snapshot) }
+    }
+
+    /// A call of `src` to `dst` that came to no callee, at the caller's agent: it was refused there,
+    /// or answered with `status` by policy.
+    pub(crate) fn outbound(
+        (src, dst): (&'a str, &'a str), request: Option<(&'a str, &'a str)>,
+        status: Option<StatusCode>, refusal: Option<&'a Refusal>,
+    ) -> Self {
+        let (verdict, rule) = decided(refusal, None);
+        let class = status.map_or(Class::Connection, |status| Class::of(status.as_u16()));
+        let (flags, wire) = (refusal.map_or("", Refusal::code), Wire::Nowhere);
+        let call = Call { src, dst, request, verdict, rule, class, flags, wire };
+        Self { call, snapshot: None }
+    }
+
+    /// Whether it might pass, and how it came.
+    pub(crate) fn passage(&self) -> (Verdict, Wire) {
+        (self.call.verdict, self.call.wire)
+    }
+
+    /// Counts it in `table`; gives what counts its bytes.
+    pub(crate) fn count(&self, table: &mut Table, took: Duration) -> Arc<Weight> {
+        table.count(&self.call, took, |path, out| {
+            let routes = self.snapshot.and_then(|all| all.routes.get(self.call.dst));
+            template(path, routes.map(|routes| &**routes), out);
+        })
+    }
+}
+
+/// Whether a call might pass, and the id of what decided that.
+fn decided<'a>(
+    refusal: Option<&'a Refusal>, reason: Option<&'a Reason>,
+) -> (Verdict, Option<&'a dyn Display>) {
+    match refusal {
+        Some(Refusal::Denied { rule, .. }) => return (Verdict::Denied, Some(rule)),
+        Some(
+            Refusal::CallerUnknown(_)
+            | Refusal::CallerNoService(_)
+            | Refusal::PortOfOther(_)
+            | Refusal::Withdrawn(_),
+        ) => return (Verdict::Denied, None),
+        Some(Refusal::Over(over)) => return (Verdict::Limited, Some(&over.limit)),
+        Some(Refusal::Limited(_)) => return (Verdict::Limited, None),
+        Some(_) | None => {}
+    }
+    let Some(reason) = reason else { return (Verdict::Undecided, None) };
+    let is_allowed = matches!(reason, Reason::Rule(rule) if rule.id.kind == RuleKind::Allow);
+    (if is_allowed { Verdict::Allowed } else { Verdict::Audited }, Some(reason))
+}
+
+/// Counts what passes of a body.
+#[derive(Debug)]
+pub(crate) enum Weighed {
+    /// Of a request: for its flow, which is known once it is answered.
+    Request(Arc<Asked>),
+    /// Of its answer; when that ends, the request has passed too.
+    Answer(Arc<Weight>, Arc<Asked>),
+}
+
+impl Weighed {
+    /// Counts a part that passes, or that none does.
+    pub(crate) fn see(&self, part: &Result<Part, BodyError>) {
+        match (self, part) {
+            (Self::Request(asked), Ok(Part::Data(data))) => {
+                asked.sent.fetch_add(data.len() as u64, Ordering::Relaxed);
+            }
+            (Self::Request(_), Ok(Part::Trailers(_)) | Err(_)) => {}
+            (Self::Answer(weight, _), Ok(Part::Data(data))) => weight.add(0, data.len() as u64),
+            (Self::Answer(weight, _), Ok(Part::Trailers(fields))) => {
+                if grpc::has_failed(fields) {
+                    weight.fail();
+                }
+            }
+            (Self::Answer(weight, _), Err(_)) => weight.fail(),
+        }
+    }
+}
+
+impl Drop for Weighed {
+    fn drop(&mut self) {
+        if let Self::Answer(weight, asked) = self {
+            weight.add(asked.sent.load(Ordering::Relaxed), 0);
+        }
+    }
+}

@@ -1,0 +1,388 @@
+//! What is counted and logged of each call, at both ends. Labels come from names we own.
+
+mod cache;
+mod series;
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub(crate) use crate::telemetry::deferred_record::Held;
+use cache::CallRef;
+pub(crate) use cache::Known;
+use mesh_core::access::{Decision, Reason};
+use mesh_core::flow::{Class, Verdict, Wire, template};
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::Registry;
+pub(crate) use series::{Bounded, Labels, OTHER};
+use tokio::time::Instant;
+
+use super::exemplars::{BUCKETS, Exemplars};
+use super::flow::Flow;
+use crate::http::grpc;
+use crate::http::grpc::GrpcMetrics;
+use crate::upstream::resilience::GuardMetrics;
+use super::flags::{Marks, SteeringMetrics};
+use crate::upstream::pool::LinkMetrics;
+use crate::error::Refusal;
+use mesh_telemetry::access_log::{Ended, Sizes, Tell};
+use mesh_agent::flows::Weight;
+use mesh_telemetry::trace::{Context, TraceId};
+
+/// Which end of a call counts it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Side {
+    /// The caller's agent.
+    Outbound,
+    /// The callee's agent.
+    Inbound,
+}
+
+impl Side {
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Outbound => "outbound",
+            Self::Inbound => "inbound",
+        }
+    }
+}
+
+/// One call or connection.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct Call {
+    side: &'static str,
+    src: String,
+    dst: String,
+    /// A status such as `200`, or how a connection ended.
+    code: String,
+    /// The refusal's code, or empty.
+    flags: &'static str,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct Pair {
+    side: &'static str,
+    src: String,
+    dst: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct Denial {
+    src: String,
+    dst: String,
+    rule: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct Why {
+    reason: &'static str,
+}
+
+/// The proxy's counters. Clones share them.
+#[derive(Clone, Debug)]
+pub struct ProxyMetrics {
+    requests: Bounded<Call, Counter>,
+    connections: Bounded<Call, Counter>,
+    open: Bounded<Pair, Gauge>,
+    /// All of them together.
+    lasting: Gauge,
+    latency: Bounded<Pair, Histogram>,
+    denied: Bounded<Denial, Counter>,
+    audited: Bounded<Denial, Counter>,
+    limited: Bounded<Denial, Counter>,
+    callers_refused: Family<Why, Counter>,
+    handshakes_refused: Family<Why, Counter>,
+    links: LinkMetrics,
+    steering: SteeringMetrics,
+    guards: GuardMetrics,
+    grpc: GrpcMetrics,
+    exemplars: Arc<Exemplars>,
+}
+
+fn latency_buckets() -> Histogram {
+    Histogram::new_classic_and_native(BUCKETS, mesh_net::metrics::native())
+}
+
+impl ProxyMetrics {
+    /// Counters, entered in `registry`.
+    pub fn register(registry: &mut Registry) -> Self {
+        let metrics = Self {
+            requests: Bounded::default(),
+            connections: Bounded::default(),
+            open: Bounded::default(),
+            lasting: Gauge::default(),
+            latency: Bounded::new(latency_buckets),
+            denied: Bounded::default(),
+            audited: Bounded::default(),
+            limited: Bounded::default(),
+            callers_refused: Family::default(),
+            handshakes_refused: Family::default(),
+            links: LinkMetrics::register(registry),
+            steering: SteeringMetrics::register(registry),
+            guards: GuardMetrics::register(registry),
+            grpc: GrpcMetrics::register(registry),
+            exemplars: Arc::default(),
+        };
+        let m = metrics.clone();
+        registry.register("mesh_requests", "HTTP requests by outcome", m.requests);
+        registry.register("mesh_connections", "TCP connections by how they ended", m.connections);
+        registry.register("mesh_connections_open", "TCP connections open now", m.open);
+        registry.register(
+            "mesh_request_duration_seconds",
+            "Time to the head of the answer",
+            m.latency,
+        );
+        registry.register("mesh_denied", "Calls denied, by deciding rule", m.denied);
+        registry.register(
+            "mesh_audited",
+            "Calls an audited rule would have decided otherwise",
+            m.audited,
+        );
+        registry.register("mesh_limited", "Calls refused for being over a limit", m.limited);
+        registry.register(
+            "mesh_callers_refused",
+            "Local connections whose caller may not use the port",
+            m.callers_refused,
+        );
+        registry.register(
+            "mesh_handshakes_refused",
+            "Inbound TLS handshakes that failed, by reason",
+            m.handshakes_refused,
+        );
+        metrics
+    }
+
+    /// Traces of calls that were counted.
+    pub(crate) fn exemplars(&self) -> Arc<Exemplars> {
+        Arc::clone(&self.exemplars)
+    }
+
+    /// Local connections refused so far because `reason`.
+    pub(crate) fn caller_refused(&self, reason: &'static str) {
+        self.callers_refused.get_or_create(&Why { reason }).inc();
+    }
+
+    pub(crate) fn links(&self) -> LinkMetrics {
+        self.links.clone()
+    }
+
+    pub(crate) fn steering(&self) -> &SteeringMetrics {
+        &self.steering
+    }
+
+    pub(crate) fn grpc(&self) -> &GrpcMetrics {
+        &self.grpc
+    }
+
+    pub(crate) fn guards(&self) -> GuardMetrics {
+        self.guards.clone()
+    }
+
+    pub(crate) fn handshake_refused(&self, reason: &'static str) {
+        self.handshakes_refused.get_or_create(&Why { reason }).inc();
+    }
+
+    /// How many of those that [`Proxy::open`](super::Proxy::open) counts there are.
+    pub(crate) fn lasting(&self) -> usize {
+        usize::try_from(self.lasting.get()).unwrap_or_default()
+    }
+
+    /// Counts a call over the limit `rule`.
+    pub(crate) fn limited(&self, src: &str, dst: &str, rule: &str) {
+        let (src, dst, rule) = (src.to_owned(), dst.to_owned(), rule.to_owned());
+        self.limited.get(Denial { src, dst, rule }).inc();
+    }
+
+    pub(crate) fn decided(&self, src: &str, dst: &str, decision: &Decision) {
+        let denial = |rule: String| Denial { src: src.to_owned(), dst: dst.to_owned(), rule };
+        if !decision.allowed {
+            self.denied.get(denial(decision.reason.id())).inc();
+        }
+        let would_deny = decision.allowed
+            && !matches!(&decision.reason,
+            Reason::Rule(rule) if rule.id.kind == mesh_core::resource::RuleKind::Allow);
+        if would_deny {
+            self.audited.get(denial(decision.reason.id())).inc();
+        }
+        for rule in &decision.audited {
+            self.audited.get(denial(rule.id.to_string())).inc();
+        }
+    }
+}
+
+/// See [`Proxy::open`](super::Proxy::open).
+#[derive(Debug)]
+pub(crate) struct OpenGuard(Gauge, Gauge);
+
+impl Drop for OpenGuard {
+    fn drop(&mut self) {
+        self.0.dec();
+        self.1.dec();
+    }
+}
+
+/// What is known of a call when it ends.
+pub(crate) struct Record<'a> {
+    pub(crate) side: Side,
+    pub(crate) src: &'a str,
+    pub(crate) dst: &'a str,
+    /// Method and canonical path; `None` for a connection.
+    pub(crate) request: Option<(&'a str, &'a str)>,
+    /// Status, or how a connection ended.
+    pub(crate) code: &'a str,
+    /// The other agent, or the application.
+    pub(crate) upstream: Option<&'a dyn Tell>,
+    /// What decided, where it was decided.
+    pub(crate) rule: Option<&'a dyn Tell>,
+    pub(crate) refusal: Option<&'a Refusal>,
+    pub(crate) took: Duration,
+    /// When it ended, if the time was asked for that.
+    pub(crate) at: Option<Instant>,
+    pub(crate) bytes: Sizes,
+    /// The call among flows, if this side counts it there: each is counted at one.
+    pub(crate) flow: Option<Flow<'a>>,
+    /// The trace that it belongs to; `None` for what carries none, as connections do.
+    pub(crate) trace: Option<TraceId>,
+    /// The route that took it, where it was made.
+    pub(crate) route: Option<&'a dyn fmt::Display>,
+    /// What its flow says, if that was counted when it began.
+    pub(crate) passage: Option<(Verdict, Wire)>,
+    /// The status of gRPC that it was refused with.
+    pub(crate) grpc: Option<u16>,
+    /// It is only counted now: logs and taps are told by [`Held`].
+    pub(crate) is_held: bool,
+}
+
+impl<'a> Record<'a> {
+    /// A call between `src` and `dst` that came to `code`, of which nothing else is known.
+    pub(crate) fn new(side: Side, (src, dst): (&'a str, &'a str), code: &'a str) -> Self {
+        Self {
+            side,
+            src,
+            dst,
+            request: None,
+            code,
+            upstream: None,
+            rule: None,
+            refusal: None,
+            took: Duration::ZERO,
+            at: None,
+            bytes: Sizes::default(),
+            flow: None,
+            trace: None,
+            route: None,
+            passage: None,
+            grpc: None,
+            is_held: false,
+        }
+    }
+}
+
+/// The template of a path, made when somebody asks for it.
+pub(crate) struct Templated<'a> {
+    pub(crate) proxy: &'a crate::Proxy,
+    pub(crate) dst: &'a str,
+    pub(crate) path: &'a str,
+}
+
+impl fmt::Display for Templated<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (snapshot, mut out) = (self.proxy.load(), String::new());
+        template(self.path, snapshot.routes.get(self.dst).map(|routes| &**routes), &mut out);
+        f.write_str(&out)
+    }
+}
+
+impl crate::Proxy {
+    /// Counts an open TCP connection until dropped.
+    pub(crate) fn open(&self, side: Side, src: &str, dst: &str) -> OpenGuard {
+        let gauge = self.known.open(&self.metrics, side, src, dst);
+        gauge.inc();
+        self.metrics.lasting.inc();
+        OpenGuard(gauge, self.metrics.lasting.clone())
+    }
+
+    /// Counts and logs a call that ended.
+    pub(crate) fn observe(&self, record: &Record<'_>) {
+        self.observe_marked(record, Marks::default());
+    }
+
+    /// [`Self::observe`] of a call that policy did something to. Gives what counts the bytes that are
+    /// still to pass, if this side is to.
+    pub(crate) fn observe_marked(&self, record: &Record<'_>, marks: Marks) -> Option<Arc<Weight>> {
+        let (marks, flags) = (marks.some(), record.refusal.map(Refusal::code));
+        let templated = |(_, path)| Templated { proxy: self, dst: record.dst, path };
+        let templated = record.request.map(templated);
+        let mut ended = Ended {
+            node: self.access_log.node(),
+            side: record.side.as_str(),
+            src: record.src,
+            dst: record.dst,
+            code: record.code,
+            flags,
+            common: None,
+            grpc: record.grpc.map(grpc::name_of),
+            passage: record.flow.as_ref().map(Flow::passage).or(record.passage),
+            request: record.request,
+            template: templated.as_ref().map(|templated| -> &dyn fmt::Display { templated }),
+            route: record.route,
+            why: record.refusal.map(|refusal| -> &dyn fmt::Display { refusal }),
+            rule: record.rule,
+            upstream: record.upstream,
+            trace: record.trace,
+            marks: marks.as_ref().map(|marks| -> &dyn fmt::Display { marks }),
+            took: record.took,
+            at: record.at,
+            sizes: record.bytes,
+        };
+        let Ended { side, src, dst, code, .. } = ended;
+        let call = CallRef { side, src, dst, code, flags: flags.unwrap_or_default() };
+        let flow = record.flow.as_ref();
+        let (weight, common) = if record.request.is_some() {
+            let line = || self.access_log.common(&ended);
+            self.known.request(&self.metrics, &call, (record.took, flow), line)
+        } else {
+            self.known.connection(&self.metrics, &call);
+            (flow.map(|flow| self.known.flow(flow, record.took)), None)
+        };
+        ended.common = common.as_deref();
+        if !record.is_held {
+            self.taps.see(&ended);
+            self.access_log.see(&ended);
+        }
+        weight
+    }
+
+    /// Keeps the trace of a request that was counted beside the counts, if somebody records it.
+    pub(crate) fn exemplify(&self, record: &Record<'_>, context: Context) {
+        if !context.is_sampled() {
+            return;
+        }
+        let Record { src, dst, code, refusal, took, .. } = *record;
+        let code = label_of(code);
+        let side = record.side.as_str();
+        let pair = format_args!("side=\"{side}\",src=\"{src}\",dst=\"{dst}\"");
+        let flags = refusal.map_or("", Refusal::code);
+        let call = format_args!("{pair},code=\"{code}\",flags=\"{flags}\"");
+        let failed = (refusal.is_some() || code.starts_with('5')).then_some(call);
+        self.metrics.exemplars.put(&context.trace, (took, mesh_net::clock::now()), pair, failed);
+    }
+}
+
+/// The status `code` as metrics have it. An application may answer with any, so those that IANA has not
+/// registered (RFC 9110 §16.2.1) are counted together, by their class.
+fn label_of(code: &str) -> &str {
+    match code.parse::<u16>() {
+        Ok(100..=104 | 200..=208 | 226 | 300..=308 | 400..=418 | 421..=426 | 428 | 429) => code,
+        // 499 is of no registry: the caller left
+        Ok(431 | 451 | 499 | 500..=508 | 510 | 511) | Err(_) => code,
+        Ok(other) => Class::of(other).as_str(),
+    }
+}
+
+#[cfg(test)]
+mod tests;

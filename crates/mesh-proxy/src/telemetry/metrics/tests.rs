@@ -1,0 +1,50 @@
+use mesh_core::filter::Filter;
+
+use super::*;
+use mesh_telemetry::access_log::testing::seen;
+
+#[test]
+fn an_application_that_makes_up_codes_makes_no_series() {
+    let (mut registry, known) = (Registry::default(), Known::default());
+    let metrics = ProxyMetrics::register(&mut registry);
+    for code in (100..1000).map(|code| code.to_string()) {
+        let call = CallRef { side: "inbound", src: "web", dst: "db", code: &code, flags: "" };
+        let took = (Duration::ZERO, None);
+        let (_, line) = known.request(&metrics, &call, took, || Some(code.as_str().into()));
+        assert_eq!(line.as_deref(), Some(code.as_str()), "logs have it as it came");
+    }
+    let mut page = String::new();
+    prometheus_client::encoding::text::encode(&mut page, &registry).unwrap();
+    let series = page.lines().filter(|line| line.starts_with("mesh_requests_total{"));
+    assert_eq!(series.count(), 65 + 5, "{page}");
+}
+
+#[test]
+fn the_usual_log_wants_what_is_a_fault_of_the_service() {
+    let failed = Filter::failed();
+    for status in 0..17 {
+        let call = Ended { grpc: Some(grpc::name_of(status)), ..seen("/") };
+        assert_eq!(failed.matches(&call), grpc::is_fault(status), "{status}");
+    }
+    assert!(failed.matches(&Ended { flags: Some("denied"), ..seen("/") }));
+    assert!(!failed.matches(&seen("/")));
+}
+
+#[test]
+fn connections_are_counted_on_after_a_worker_forgot_its_counters() {
+    let (mut registry, known) = (Registry::default(), Known::default());
+    let metrics = ProxyMetrics::register(&mut registry);
+    let call = CallRef { side: "inbound", src: "web", dst: "db", code: "closed", flags: "" };
+    known.connection(&metrics, &call);
+    known.connection(&metrics, &CallRef { flags: "denied", ..call });
+    for src in (0..crate::limits::proxy::KNOWN_CALLS_MAX).map(|n| format!("caller-{n}")) {
+        known.connection(&metrics, &CallRef { src: &src, ..call });
+    }
+    known.connection(&metrics, &call);
+    let mut page = String::new();
+    prometheus_client::encoding::text::encode(&mut page, &registry).unwrap();
+    let labels = r#"mesh_connections_total{side="inbound",src="web",dst="db",code="closed",flags="#;
+    for end in [r#"""} 2"#, r#""denied"} 1"#] {
+        assert!(page.contains(&format!("{labels}{end}")), "{end} in {page}");
+    }
+}

@@ -1,0 +1,179 @@
+//! [`Taps`]: calls as they end, for somebody who looks. Nobody pays for it while nobody does.
+
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+
+use mesh_core::ask::{SeenCall, TapFilter, TappedCall, TappedCalls};
+use mesh_core::limits::{TAPPED_CALLS_MAX, TAPPED_PATH_BYTES_MAX};
+use mesh_net::clock;
+
+use super::metrics::Side;
+use mesh_telemetry::access_log::Ended;
+
+/// Everybody who looks at calls of this host. State kind: *ephemeral*, shared by all workers.
+#[derive(Debug, Default)]
+pub(crate) struct Taps {
+    /// Whether anybody does: all that a call asks while nobody does.
+    open: AtomicBool,
+    all: RwLock<Vec<Arc<Tap>>>,
+}
+
+#[derive(Debug)]
+struct Tap {
+    filter: TapFilter,
+    caught: Mutex<TappedCalls>,
+}
+
+/// One who looks, until dropped.
+#[derive(Debug)]
+pub(crate) struct Looking {
+    taps: Arc<Taps>,
+    tap: Arc<Tap>,
+}
+
+impl Taps {
+    /// Catches calls that `filter` wants from now on.
+    pub(crate) fn open(self: &Arc<Self>, filter: TapFilter) -> Looking {
+        let tap = Arc::new(Tap { filter, caught: Mutex::default() });
+        let mut all = self.all.write().unwrap_or_else(PoisonError::into_inner);
+        all.push(Arc::clone(&tap));
+        self.open.store(true, Ordering::Relaxed);
+        Looking { taps: Arc::clone(self), tap }
+    }
+
+    /// Whether anybody looks.
+    pub(crate) fn is_open(&self) -> bool {
+        self.open.load(Ordering::Relaxed)
+    }
+
+    /// A call ended.
+    pub(crate) fn see(&self, ended: &Ended<'_>) {
+        if self.is_open() {
+            self.show(ended);
+        }
+    }
+
+    #[cold]
+    fn show(&self, ended: &Ended<'_>) {
+        let Ended { side, src, dst, request, code, .. } = *ended;
+        let inbound = side == Side::Inbound.as_str();
+        let call = SeenCall { inbound, src, dst, request, code };
+        let all = self.all.read().unwrap_or_else(PoisonError::into_inner);
+        for tap in all.iter().filter(|tap| tap.filter.matches(&call)) {
+            // before it is counted: of many calls only few may be those
+            if tap.filter.when.as_ref().is_some_and(|when| !when.matches(ended)) {
+                continue;
+            }
+            let mut caught = tap.caught.lock().unwrap_or_else(PoisonError::into_inner);
+            if caught.calls.len() < TAPPED_CALLS_MAX {
+                caught.calls.push(told(ended));
+            } else {
+                caught.left_out += 1;
+            }
+        }
+    }
+}
+
+impl Looking {
+    /// What was caught since the last time: so many at most, however many came.
+    pub(crate) fn take(&self) -> TappedCalls {
+        std::mem::take(&mut *self.tap.caught.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+impl Drop for Looking {
+    fn drop(&mut self) {
+        let mut all = self.taps.all.write().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|tap| !Arc::ptr_eq(tap, &self.tap));
+        self.taps.open.store(!all.is_empty(), Ordering::Relaxed);
+    }
+}
+
+fn told(ended: &Ended<'_>) -> TappedCall {
+    let text = |text: &str| cut(text).to_owned();
+    TappedCall {
+        at: clock::now(),
+        side: ended.side.to_owned(),
+        src: ended.src.to_owned(),
+        dst: ended.dst.to_owned(),
+        method: ended.request.map(|(method, _)| text(method)),
+        path: ended.request.map(|(_, path)| text(path)),
+        template: ended.template.map(shown),
+        route: ended.route.map(shown),
+        code: ended.code.to_owned(),
+        grpc: ended.grpc.map(text),
+        upstream: ended.upstream.map(|upstream| shown(&upstream)),
+        rule: ended.rule.map(|rule| shown(&rule)),
+        flags: ended.flags.map(text),
+        why: ended.why.map(shown),
+        trace: ended.trace.map(|trace| trace.to_string()),
+        marks: ended.marks.map(shown),
+        took_us: u64::try_from(ended.took.as_micros()).unwrap_or(u64::MAX),
+        sent: ended.sizes.sent,
+        received: ended.sizes.received,
+    }
+}
+
+fn shown(text: &dyn fmt::Display) -> String {
+    cut(&text.to_string()).to_owned()
+}
+
+/// `text` within the bound of what is told.
+pub(crate) fn cut(text: &str) -> &str {
+    let mut ends = (0..=text.len().min(TAPPED_PATH_BYTES_MAX)).rev();
+    ends.find_map(|end| text.get(..end)).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use std::time::Duration;
+
+    use super::*;
+
+    fn record<'a>(dst: &'a str, path: &'a str) -> Ended<'a> {
+        Ended { dst, rule: Some(&"allow.orders/all"), ..crate::access_log::testing::seen(path) }
+    }
+
+    #[test]
+    fn who_looks_sees_so_many_at_a_time_and_how_many_there_were() {
+        let taps = Arc::<Taps>::default();
+        let service = "orders".parse().unwrap();
+        let filter = TapFilter::of(service);
+        taps.see(&record("orders", "/before"));
+        let looking = taps.open(filter.clone());
+        let second = taps.open(filter.clone());
+        let long = "/é".repeat(TAPPED_PATH_BYTES_MAX);
+        taps.see(&record("orders", &long));
+        taps.see(&record("other", "/"));
+        let caught = looking.take();
+        assert_eq!((caught.calls.len(), caught.left_out), (1, 0));
+        let call = &caught.calls[0];
+        assert_eq!((call.took_us, call.rule.as_deref()), (1_500, Some("allow.orders/all")));
+        let path = call.path.as_deref().unwrap();
+        assert!(path.len() <= TAPPED_PATH_BYTES_MAX && long.starts_with(path), "{path}");
+        for _ in 0..TAPPED_CALLS_MAX + 7 {
+            taps.see(&record("orders", "/"));
+        }
+        let caught = looking.take();
+        assert_eq!((caught.calls.len(), caught.left_out), (TAPPED_CALLS_MAX, 7));
+        assert_eq!(looking.take(), TappedCalls::default());
+        drop(looking);
+        taps.see(&record("orders", "/"));
+        assert_eq!(second.take().left_out, 9, "another one still looks");
+        drop(second);
+        let mut slow = record("orders", "/slow");
+        slow.took = Duration::from_millis(300);
+        let picky = taps.open(TapFilter { when: Some("took > 250ms".parse().unwrap()), ..filter });
+        for _ in 0..10 * TAPPED_CALLS_MAX {
+            taps.see(&record("orders", "/"));
+        }
+        taps.see(&slow);
+        let caught = picky.take();
+        assert_eq!((caught.calls.len(), caught.left_out), (1, 0), "one among many");
+        drop(picky);
+        assert!(!taps.open.load(Ordering::Relaxed), "a call costs nothing again");
+    }
+}

@@ -1,0 +1,207 @@
+//! Services outside of the mesh: the caller's agent decides, counts, verifies, and tells nothing.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use mesh_core::resource::{Circuit, Outside, OutsideTls, Protocol};
+use mesh_net::testing::{TestCa, dns_name};
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::ServerConfig;
+
+use super::http2_requests;
+use super::rate_limits::limit;
+use super::world::{Client, World, access, service, swap};
+use crate::state::config_store::WANTED_MAX;
+
+/// Takes connections by TLS as `api.example.com`, on which one of `protocols` is spoken.
+fn acceptor(ca: &TestCa, protocols: &[&[u8]]) -> TlsAcceptor {
+    let leaf = ca.leaf(&ca.service_id("any"), |params| {
+        params.subject_alt_names.push(dns_name("api.example.com"));
+    });
+    let chain = CertificateDer::pem_slice_iter(leaf.chain_pem.as_bytes());
+    let key = PrivateKeyDer::try_from(leaf.key_der).unwrap();
+    let mut config = ServerConfig::builder_with_provider(mesh_net::tls::provider())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_single_cert(chain.map(Result::unwrap).collect(), key)
+        .unwrap();
+    config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
+    TlsAcceptor::from(Arc::new(config))
+}
+
+/// Answers each request with its head.
+async fn https(ca: &TestCa, tasks: &mut JoinSet<()>) -> SocketAddr {
+    let acceptor = acceptor(ca, &[]);
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tasks.spawn(async move {
+        let mut connections = 0;
+        while let Ok((stream, _)) = listener.accept().await {
+            connections += 1;
+            // who does not believe us says so, and leaves
+            let Ok(mut tls) = acceptor.accept(stream).await else { continue };
+            let mut seen = Vec::new();
+            let mut buffer = [0; 4096];
+            while let Ok(len @ 1..) = tls.read(&mut buffer).await {
+                seen.extend_from_slice(&buffer[..len]);
+                if seen.ends_with(b"\r\n\r\n") {
+                    let text = format!("{connections}\n{}", String::from_utf8_lossy(&seen));
+                    let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", text.len());
+                    tls.write_all(format!("{head}{text}").as_bytes()).await.unwrap();
+                    seen.clear();
+                }
+            }
+        }
+    });
+    address
+}
+
+/// Has `name` be at any of `hosts`, for callers of n1; `web` may call it.
+pub(super) fn outside(world: &World, name: &str, hosts: &[SocketAddr], tls: Option<OutsideTls>) {
+    swap(&world.n1, |snapshot| {
+        let protocol = snapshot.routes[&service(name)].protocol.unwrap();
+        access(&world.ca, snapshot, name, protocol, &["web"]);
+        let rules = snapshot.access.remove(&service(name)).unwrap();
+        let hosts = hosts.iter().map(|host| host.to_string().parse().unwrap()).collect();
+        let access = Arc::unwrap_or_clone(rules);
+        let outside = Outside { hosts, tls, connect_timeout_ms: 2_000, access };
+        Arc::make_mut(snapshot.routes.get_mut(&service(name)).unwrap()).outside =
+            Some(Box::new(outside));
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_leaves_the_mesh_is_allowed_verified_and_counted() {
+    let world = World::new().await;
+    let (mut tasks, dir) = (JoinSet::new(), tempfile::tempdir().unwrap());
+    let other = TestCa::new("other.example");
+    let host = https(&other, &mut tasks).await;
+    let file = |name: &str, ca: &TestCa| {
+        let path = dir.path().join(name);
+        std::fs::write(&path, ca.root_pem()).unwrap();
+        Some(path.to_str().unwrap().to_owned())
+    };
+    let (right, wrong) = (file("right.pem", &other), file("wrong.pem", &world.ca));
+    let name = |name: &str| Some(name.to_owned());
+    for (case, tls, says) in [
+        ("another CA", OutsideTls { name: name("api.example.com"), ca: wrong }, "certificate"),
+        (
+            "another name",
+            OutsideTls { name: name("example.com"), ca: right.clone() },
+            "certificate",
+        ),
+        ("no file", OutsideTls::default(), "/nowhere"),
+    ] {
+        outside(&world, "orders", &[host], Some(tls));
+        let (head, body) = Client::open(world.to_orders).await.get("/").await.unwrap();
+        assert!(head.starts_with("HTTP/1.1 502") && body.contains(says), "{case}: {head} {body}");
+    }
+    let tls = OutsideTls { name: name("api.example.com"), ca: right };
+    outside(&world, "orders", &[host], Some(tls));
+    let mut client = Client::open(world.to_orders).await;
+    let first = client.get("/v1?a=b").await.unwrap().1;
+    let (count, asked) = first.split_once('\n').unwrap();
+    assert!(asked.starts_with("GET /v1?a=b HTTP/1.1\r\n"), "{asked}");
+    assert!(asked.contains(&format!("host: api.example.com:{}\r\n", host.port())), "{asked}");
+    assert!(!asked.contains("mesh"), "it is told of the mesh: {asked}");
+    let second = client.get("/").await.unwrap().1;
+    assert_eq!(second.split_once('\n').unwrap().0, count, "the connection is kept");
+
+    let denied = Client::open(world.batch_to_orders).await.get("/").await.unwrap().0;
+    assert!(denied.starts_with("HTTP/1.1 403"), "{denied}");
+    swap(&world.n1, |snapshot| {
+        let routes = Arc::make_mut(snapshot.routes.get_mut(&service("orders")).unwrap());
+        routes.outside.as_mut().unwrap().access.limits.push(limit("orders", 1, &[]));
+    });
+    assert!(client.get("/").await.unwrap().0.starts_with("HTTP/1.1 200"));
+    assert!(client.get("/").await.unwrap().0.starts_with("HTTP/1.1 429"));
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_is_outside_may_speak_grpc() {
+    let world = World::new().await;
+    let (mut tasks, dir) = (JoinSet::new(), tempfile::tempdir().unwrap());
+    let other = TestCa::new("other.example");
+    let old = https(&other, &mut tasks).await;
+    let (acceptor, listener) = (acceptor(&other, &[b"h2"]), TcpListener::bind("127.0.0.1:0").await);
+    let listener = listener.unwrap();
+    let host = listener.local_addr().unwrap();
+    tasks.spawn(async move {
+        let mut connections = JoinSet::new();
+        while let Ok((stream, _)) = listener.accept().await {
+            let tls = acceptor.accept(stream).await.unwrap();
+            connections.spawn(http2_requests::serve(tls));
+        }
+    });
+    swap(&world.n1, |snapshot| {
+        let routes = Arc::make_mut(snapshot.routes.get_mut(&service("orders")).unwrap());
+        routes.protocol = Some(Protocol::Grpc);
+    });
+    let ca = dir.path().join("ca.pem");
+    std::fs::write(&ca, other.root_pem()).unwrap();
+    let ca = Some(ca.to_str().unwrap().to_owned());
+    let tls = OutsideTls { name: Some("api.example.com".to_owned()), ca };
+    outside(&world, "orders", &[host], Some(tls.clone()));
+    let mut client = http2_requests::client(world.to_orders, &mut tasks).await;
+    let sent = bytes::Bytes::from_static(b"some message");
+    let answer = client.send_request(http2_requests::grpc("/a.B/C", sent.clone())).await.unwrap();
+    let seen = |name: &str| answer.headers().get(name).map(|value| value.to_str().unwrap());
+    assert_eq!((seen("seen-te"), seen("seen-scheme")), (Some("trailers"), Some("https")));
+    assert_eq!(seen("seen-caller"), None, "it is told of the mesh");
+    let body = http_body_util::BodyExt::collect(answer.into_body()).await.unwrap();
+    assert_eq!(body.trailers().unwrap()["grpc-status"], "0");
+    assert_eq!(body.to_bytes(), sent);
+    outside(&world, "orders", &[old], Some(tls));
+    let refused = client.send_request(http2_requests::grpc("/a.B/C", sent)).await.unwrap();
+    let said = |name: &str| refused.headers().get(name).unwrap().to_str().unwrap();
+    assert_eq!(said("grpc-status"), "14");
+    assert!(said("grpc-message").contains("does not speak HTTP/2"), "{refused:?}");
+    drop(client);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connections_leave_the_mesh_as_long_as_they_are_allowed_to() {
+    let world = World::new().await;
+    assert_eq!(world.n1.live.load().routes[&service("db")].protocol, Some(Protocol::Tcp));
+    outside(&world, "db", &[world.db_app], None);
+    swap(&world.n1, |snapshot| {
+        let circuit = Circuit { max_connections: 1, max_pending: 0, ..Circuit::default() };
+        let routes = Arc::make_mut(snapshot.routes.get_mut(&service("db")).unwrap());
+        routes.resilience.circuit = Some(Box::new(circuit));
+    });
+    let mut greeting = [0; 6];
+    // one that was there before may still be ending
+    let mut stream = loop {
+        let mut stream = TcpStream::connect(world.to_db).await.unwrap();
+        if stream.read_exact(&mut greeting).await.is_ok() {
+            break stream;
+        }
+    };
+    assert_eq!(&greeting, b"hello\n");
+    let mut second = TcpStream::connect(world.to_db).await.unwrap();
+    assert!(second.read_exact(&mut greeting).await.is_err(), "there is no place for another");
+    swap(&world.n1, |snapshot| {
+        let routes = Arc::make_mut(snapshot.routes.get_mut(&service("db")).unwrap());
+        routes.outside.as_mut().unwrap().access.rules.clear();
+    });
+    let ended = tokio::time::timeout(std::time::Duration::from_secs(5), stream.read(&mut greeting));
+    assert!(matches!(ended.await, Ok(Ok(0) | Err(_))), "it is denied now");
+    // it has no endpoints, and is somebody all the same when room is made for other names
+    swap(&world.n1, |snapshot| {
+        Arc::make_mut(snapshot.endpoints.get_mut(&service("db")).unwrap()).endpoints.clear();
+    });
+    assert!(world.n1.live.want(&service("db")));
+    for number in 0..=WANTED_MAX {
+        world.n1.live.want(&service(&format!("nobody-{number}")));
+    }
+    assert!(world.n1.live.wanted().contains(&service("db")));
+    world.stop().await;
+}

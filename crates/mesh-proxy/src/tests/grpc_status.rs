@@ -1,0 +1,156 @@
+//! Calls of gRPC that end badly after their answer began, and who takes note of it.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http_body_util::BodyExt;
+use mesh_core::api::CircuitState;
+use mesh_core::policy::Respond;
+use mesh_core::resource::{Circuit, Fallback, Outlier, Protocol, Resilience};
+use tokio::task::JoinSet;
+
+use super::http2_requests::{Peers, client, grpc, h2_app};
+use super::rate_limits::{limit, limited};
+use super::paths::take_lines;
+use super::route_actions::steer;
+use super::world::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_trailers_say_counts_as_what_a_head_says() {
+    let peers = Peers::new().await;
+    let circuit =
+        Circuit { open_percent: 50, open_calls: 3, open_ms: 60_000, ..Circuit::default() };
+    let outlier = Outlier {
+        consecutive_5xx: 3,
+        eject_ms: 60_000,
+        max_ejected_percent: 100,
+        ..Outlier::default()
+    };
+    let with = |resilience: Resilience| {
+        swap(&peers.world.n1, |next| {
+            Arc::make_mut(next.routes.get_mut(&service("feed")).unwrap()).resilience = resilience;
+        });
+    };
+    let mut tasks = JoinSet::new();
+    let mut feed = client(peers.to_feed, &mut tasks).await;
+    let mut call = async |path: &str| {
+        let answer = feed.send_request(grpc(path, Bytes::new())).await.unwrap();
+        let at_once = answer.headers().get("grpc-status").cloned();
+        let body = answer.into_body().collect().await.unwrap();
+        let status = at_once.or_else(|| body.trailers()?.get("grpc-status").cloned());
+        status.unwrap().to_str().unwrap().to_owned()
+    };
+    let view = || peers.world.n1.handle.viewer().view();
+    let circuit_is = |state| view().circuits.iter().any(|one| one.state == state);
+    with(Resilience { circuit: Some(Box::new(circuit)), ..Resilience::default() });
+    assert!(circuit_is(CircuitState::Closed), "before anybody called");
+    for _ in 0..3 {
+        assert_eq!(call("/broken").await, "14");
+    }
+    until("the circuit opens", || circuit_is(CircuitState::Open)).await;
+    assert_eq!(call("/fine").await, "14", "nobody is asked");
+
+    with(Resilience { outlier: Some(Box::new(outlier)), ..Resilience::default() });
+    assert!(view().circuits.is_empty(), "nothing is counted any more");
+    assert_eq!(call("/fine").await, "0");
+    for _ in 0..3 {
+        assert_eq!(call("/broken").await, "14");
+    }
+    let left_out = || view().endpoints.iter().any(|one| one.ejected_ms.is_some());
+    until("the endpoint is left out", left_out).await;
+
+    for (agent, side) in [(&peers.world.n1, "outbound"), (&peers.world.n2, "inbound")] {
+        until(side, || answers(agent, side, "UNAVAILABLE", 6) && answers(agent, side, "OK", 1))
+            .await;
+    }
+    drop(tasks);
+    peers.stop().await;
+}
+
+/// What policy says in place of the service is of gRPC, too: a status that clients read.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn limits_routes_and_fallbacks_answer_in_the_words_of_grpc() {
+    let peers = Peers::new().await;
+    let mut tasks = JoinSet::new();
+    let mut feed = client(peers.to_feed, &mut tasks).await;
+    let mut call = async || {
+        let answer = feed.send_request(grpc("/fine", Bytes::new())).await.unwrap();
+        let told = |name| Some(answer.headers().get(name)?.to_str().unwrap().to_owned());
+        (told("grpc-status"), told("grpc-message"))
+    };
+    limited(&peers.world, limit("feed", 1, &[]));
+    assert_eq!(call().await.0, None, "its status comes in trailers");
+    let (status, why) = call().await;
+    assert_eq!(status.as_deref(), Some("8"), "RESOURCE_EXHAUSTED");
+    assert!(why.is_some_and(|why| why.starts_with("mesh: over limit.feed/api")));
+
+    let route = "[service.feed]\nprotocol = \"grpc\"\n[[service.feed.route]]\n";
+    steer(&peers.world, &format!("{route}respond = {{ grpc = 5, message = \"moved to news\" }}"));
+    let words = |code: &str, why: &str| (Some(code.to_owned()), Some(why.to_owned()));
+    assert_eq!(call().await, words("5", "moved to news"));
+
+    swap(&peers.world.n1, |next| {
+        let routes = Arc::make_mut(next.routes.get_mut(&service("feed")).unwrap());
+        let busy = Respond::grpc(14, "busy", Vec::new()).unwrap();
+        let circuit = Circuit { fallback: Some(Fallback::Answer(busy)), ..Circuit::default() };
+        (routes.routes, routes.resilience.circuit) = (Vec::new(), Some(Box::new(circuit)));
+        Arc::make_mut(next.endpoints.get_mut(&service("feed")).unwrap()).endpoints.clear();
+    });
+    assert_eq!(call().await, words("14", "busy"));
+    drop(tasks);
+    peers.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_call_within_one_host_counts_on_both_of_its_sides() {
+    let peers = Peers::new().await;
+    let (world, mut tasks) = (&peers.world, JoinSet::new());
+    let app = h2_app(&mut tasks).await;
+    world.n1.identities.put(&service("feed"), world.ca.svid(&world.ca.service_id("feed")));
+    swap(&world.n1, |next| {
+        access(&world.ca, next, "feed", Protocol::Grpc, &["web"]);
+        hosted(next, "feed", app, &[]);
+        endpoint(next, "feed", "n1", world.n1.handle.inbound());
+    });
+    let mut feed = client(peers.to_feed, &mut tasks).await;
+    let answer = feed.send_request(grpc("/broken", Bytes::new())).await.unwrap();
+    answer.into_body().collect().await.unwrap();
+    for side in ["outbound", "inbound"] {
+        until(side, || answers(&world.n1, side, "UNAVAILABLE", 1)).await;
+    }
+    drop(tasks);
+    peers.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_call_has_one_line_on_each_side_with_its_status() {
+    let peers = Peers::new().await;
+    let mut tasks = JoinSet::new();
+    let mut feed = client(peers.to_feed, &mut tasks).await;
+    limited(&peers.world, limit("feed", 1, &[]));
+    let cases = [("/told-grpc/broken", "UNAVAILABLE"), ("/told-grpc/over", "RESOURCE_EXHAUSTED")];
+    for (path, status) in cases {
+        let answer = feed.send_request(grpc(path, Bytes::new())).await.unwrap();
+        answer.into_body().collect().await.unwrap();
+        // a call is counted after its line was left
+        until(status, || {
+            answers(&peers.world.n1, "outbound", status, 1)
+                && answers(&peers.world.n2, "inbound", "UNAVAILABLE", 1)
+        })
+        .await;
+        let lines = take_lines("path", path);
+        let mut told: Vec<_> = lines.iter().map(|line| (&*line["side"], &*line["grpc"])).collect();
+        told.sort_unstable();
+        assert_eq!(told, [("inbound", status), ("outbound", status)], "{lines:?}");
+    }
+    drop(tasks);
+    peers.stop().await;
+}
+
+/// Whether so many answers of feed to web ended with `status`, as `side` of `agent` counts them.
+fn answers(agent: &Agent, side: &str, status: &str, want: u32) -> bool {
+    let mut text = String::new();
+    prometheus_client::encoding::text::encode(&mut text, &agent.registry).unwrap();
+    let labels = format!("side=\"{side}\",src=\"web\",dst=\"feed\",grpc=\"{status}\"");
+    text.contains(&format!("mesh_grpc_answers_total{{{labels}}} {want}\n"))
+}

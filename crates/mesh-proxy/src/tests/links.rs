@@ -1,0 +1,289 @@
+//! The life of links: made ahead, replaced before their end, doubled while crowded, closed when
+//! nobody uses them. Real TLS, real time.
+
+use std::time::Duration;
+
+use mesh_net::testing::set_life;
+use mesh_net::tls::{Expected, client_config};
+use rustls_pki_types::ServerName;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_rustls::TlsConnector;
+
+use crate::LinkLimits;
+use super::world::*;
+use mesh_link::{ALPN, Config, Target, TcpOpen};
+use mesh_http::message::Fields;
+
+/// The value of a metric of `agent`, such as `mesh_links_made_total{reason="call"}`.
+fn metric(agent: &Agent, name: &str) -> u64 {
+    let mut text = String::new();
+    prometheus_client::encoding::text::encode(&mut text, &agent.registry).unwrap();
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    value.map_or(0, |value| value.parse().unwrap())
+}
+
+fn made(agent: &Agent, reason: &str) -> u64 {
+    metric(agent, &format!("mesh_links_made_total{{reason=\"{reason}\"}}"))
+}
+
+fn all_made(agent: &Agent) -> u64 {
+    ["call", "ahead", "successor", "shared", "full", "bulk"]
+        .map(|why| made(agent, why))
+        .iter()
+        .sum()
+}
+
+fn open(agent: &Agent) -> u64 {
+    metric(agent, "mesh_links_open")
+}
+
+async fn until(what: &str, is: impl Fn() -> bool) {
+    let waiting = async {
+        while !is() {
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    assert!(timeout(Duration::from_secs(15), waiting).await.is_ok(), "not in time: {what}");
+}
+
+/// All that is declared is warm, web and batch to orders, web to db, and nothing more is made.
+async fn warm(world: &World) {
+    for _ in 0..20 {
+        let before = all_made(&world.n1);
+        sleep(Duration::from_millis(700)).await;
+        if open(&world.n1) >= 3 && all_made(&world.n1) == before {
+            return;
+        }
+    }
+    panic!("{} links are open, {} were made", open(&world.n1), all_made(&world.n1));
+}
+
+async fn greeted(world: &World) -> TcpStream {
+    let mut stream = TcpStream::connect(world.to_db).await.unwrap();
+    let mut greeting = [0; 6];
+    timeout(Duration::from_secs(5), stream.read_exact(&mut greeting)).await.unwrap().unwrap();
+    stream
+}
+
+async fn echoes(stream: &mut TcpStream) -> bool {
+    let mut echo = [0; 4];
+    let echoing = async {
+        stream.write_all(b"ping").await?;
+        stream.read_exact(&mut echo).await
+    };
+    matches!(timeout(Duration::from_secs(5), echoing).await, Ok(Ok(4))) && echo == *b"ping"
+}
+
+/// Gives every service of both agents a new certificate.
+fn renew(world: &World, life: i64) {
+    for (agent, names) in
+        [(&world.n1, ["web", "local", "batch"]), (&world.n2, ["orders", "db", "db"])]
+    {
+        for name in names {
+            let id = world.ca.service_id(name);
+            let leaf = world.ca.leaf(&id, |params| set_life(params, -300, life));
+            agent.identities.put(&service(name), leaf.svid());
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_call_fails_while_certificates_are_renewed_under_it() {
+    let life = 5;
+    let world = World::made(Setup { life, ..Setup::default() }).await;
+    warm(&world).await;
+    let until_then = Instant::now() + Duration::from_secs(11);
+    let mut callers = JoinSet::new();
+    for _ in 0..6 {
+        let address = world.to_orders;
+        callers.spawn(async move {
+            let (mut client, mut calls) = (Client::open(address).await, 0);
+            while Instant::now() < until_then {
+                let (head, _) = client.get("/").await.expect("an answer");
+                assert!(head.starts_with("HTTP/1.1 200"), "call {calls}: {head}");
+                calls += 1;
+                sleep(Duration::from_millis(2)).await;
+            }
+            calls
+        });
+    }
+    sleep(Duration::from_millis(300)).await;
+    let (called, ahead) = (made(&world.n1, "call"), made(&world.n1, "ahead"));
+    while Instant::now() < until_then {
+        renew(&world, life);
+        for _ in 0..20 {
+            assert!(echoes(&mut greeted(&world).await).await, "a new connection");
+            sleep(Duration::from_millis(80)).await;
+        }
+    }
+    let calls: u32 = callers.join_all().await.iter().sum();
+    let successors = made(&world.n1, "successor");
+    assert!(calls > 1_000, "{calls} calls in all");
+    // a life of 5 s is used for 3.5 to 4, twice in 11 s, by two keys at least
+    assert!(successors >= 3, "{successors} successors");
+    // half a second is enough for a handshake, if the machine is not too busy
+    let waited = made(&world.n1, "call") - called;
+    assert!(waited <= successors / 2, "{waited} handshakes for calls, {successors} ahead of them");
+    // batch calls nobody, and has a link all the same: one a life
+    let anew = made(&world.n1, "ahead") - ahead;
+    assert!((1..=5).contains(&anew), "{anew} links for who calls nobody");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn s_cert_a_connection_ends_with_its_certificates_and_no_new_one_is_made() {
+    let began = Instant::now();
+    let world = World::made(Setup { life: 6, ..Setup::default() }).await;
+    let made_at = Instant::now();
+    let mut lasting = greeted(&world).await;
+    assert!(echoes(&mut lasting).await);
+    let ended = timeout(Duration::from_secs(15), lasting.read(&mut [0; 1])).await;
+    assert!(matches!(ended, Ok(Ok(0) | Err(_))), "it outlives them: {ended:?}");
+    // certificates count in whole seconds, and are good in their last one
+    assert!(began.elapsed() > Duration::from_secs(4), "cut after {:?}", began.elapsed());
+    tokio::time::sleep_until(made_at + Duration::from_secs(7)).await;
+    let greeting = async {
+        let mut late = TcpStream::connect(world.to_db).await?;
+        late.read(&mut [0; 1]).await
+    };
+    let refused = timeout(Duration::from_secs(15), greeting).await;
+    assert!(matches!(refused, Ok(Ok(0) | Err(_))), "a new connection: {refused:?}");
+    let (head, _) = Client::open(world.to_orders).await.get("/").await.unwrap();
+    assert!(head.starts_with("HTTP/1.1 5"), "{head}");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connection_outlives_the_age_of_its_link() {
+    let links = LinkLimits { age: Duration::from_secs(1), ..LinkLimits::default() };
+    let world = World::made(Setup { links, ..Setup::default() }).await;
+    let mut lasting = greeted(&world).await;
+    let began = Instant::now();
+    while began.elapsed() < Duration::from_secs(3) {
+        assert!(echoes(&mut lasting).await, "after {:?}", began.elapsed());
+        assert!(echoes(&mut greeted(&world).await).await);
+        sleep(Duration::from_millis(20)).await;
+    }
+    let retired = metric(&world.n1, "mesh_links_retired_total{reason=\"aged\"}");
+    assert!(retired >= 2, "{retired} links aged");
+    drop(lasting);
+    until("retired links end", || open(&world.n1) <= 3).await;
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_peer_that_keeps_a_link_too_long_is_told_and_its_streams_finish() {
+    let links = LinkLimits { age: Duration::from_secs(1), ..LinkLimits::default() };
+    let world = World::made(Setup { links, ..Setup::default() }).await;
+    let source = world.ca.source(&world.ca.service_id("web"));
+    let expected = Expected::Id(world.ca.service_id("db"));
+    let config = client_config(Some(source), world.ca.trust(), expected, &[ALPN]).unwrap();
+    let tcp = TcpStream::connect(world.n2.handle.inbound()).await.unwrap();
+    let (trust_domain, dc) = (&world.ca.trust_domain, &world.ca.datacenter);
+    let sni = mesh_core::identity::server_name(trust_domain, dc, &service("db"));
+    let sni = ServerName::try_from(sni).unwrap();
+    let tls = TlsConnector::from(config).connect(sni, tcp).await.unwrap();
+    let (link, driver) = mesh_link::client(tls, Config::default());
+    let driver = tokio::spawn(driver);
+    let open = TcpOpen { target: Target::default(), fields: Fields::new() };
+    let mut stream = link.open_tcp(open.clone()).unwrap();
+    let mut greeting = [0; 6];
+    timeout(Duration::from_secs(5), stream.read_exact(&mut greeting)).await.unwrap().unwrap();
+    timeout(Duration::from_secs(5), link.draining()).await.expect("told of the end");
+    assert!(link.open_tcp(open).is_err_and(|why| why.unprocessed()));
+    sleep(Duration::from_millis(500)).await;
+    stream.write_all(b"late").await.unwrap();
+    stream.shutdown().await.unwrap();
+    let mut rest = Vec::new();
+    timeout(Duration::from_secs(5), stream.read_to_end(&mut rest)).await.unwrap().unwrap();
+    assert_eq!(rest, b"late");
+    drop(stream);
+    let ended = timeout(Duration::from_secs(5), driver).await.expect("it closes").unwrap();
+    assert_eq!(ended, Ok(()));
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_calls_of_a_declared_service_find_a_link() {
+    let world = World::new().await;
+    warm(&world).await;
+    let before = all_made(&world.n1);
+    // a few, so that both workers have callers and none is worth a link of its own
+    for _ in 0..6 {
+        let (head, _) = Client::open(world.to_orders).await.get("/").await.unwrap();
+        assert!(head.starts_with("HTTP/1.1 200"), "{head}");
+    }
+    assert_eq!(all_made(&world.n1), before, "a link was made by or for a call");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_service_that_comes_later_is_warmed_once_it_has_a_certificate() {
+    let world = World::new().await;
+    warm(&world).await;
+    let (before, port) = (all_made(&world.n1), free_port().await);
+    let here = free_port().await;
+    swap(&world.n1, |next| hosted(next, "late", here, &[("orders", port)]));
+    sleep(Duration::from_millis(700)).await;
+    assert_eq!(all_made(&world.n1), before, "it has nothing to show");
+    world.n1.identities.put(&service("late"), world.ca.svid(&world.ca.service_id("late")));
+    until("its link", || all_made(&world.n1) == before + 1).await;
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_declared_service_keeps_one_link_and_no_other_does() {
+    let links = LinkLimits { idle: Duration::from_millis(400), ..LinkLimits::default() };
+    let world = World::made(Setup { links, ..Setup::default() }).await;
+    warm(&world).await;
+    until("one link each", || open(&world.n1) == 3).await;
+    let before = all_made(&world.n1);
+    sleep(Duration::from_millis(1_500)).await;
+    assert_eq!((all_made(&world.n1), open(&world.n1)), (before, 3), "long after they idled out");
+    // batch calls nobody any more: nothing says that it might
+    swap(&world.n1, |next| drop(next.hosted.remove("batch-1")));
+    until("the link of batch closes", || open(&world.n1) == 2).await;
+    swap(&world.n1, |_| {});
+    sleep(Duration::from_millis(700)).await;
+    assert_eq!((all_made(&world.n1), open(&world.n1)), (before, 2), "made for nobody");
+    let (head, _) = Client::open(world.to_orders).await.get("/").await.unwrap();
+    assert!(head.starts_with("HTTP/1.1 200"), "{head}");
+    assert_eq!(all_made(&world.n1), before, "the call found one");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn while_a_stream_is_bulk_others_get_a_second_link_and_no_third() {
+    let links = LinkLimits { idle: Duration::from_millis(700), ..LinkLimits::default() };
+    let world = World::made(Setup { links, ..Setup::default() }).await;
+    let (mut read, mut write) = greeted(&world).await.into_split();
+    let writing = tokio::spawn(async move {
+        let block = vec![7; 64 << 10];
+        while write.write_all(&block).await.is_ok() {}
+    });
+    let reading = tokio::spawn(async move {
+        let mut block = vec![0; 64 << 10];
+        while let Ok(1..) = read.read(&mut block).await {}
+    });
+    let mut others = Vec::new();
+    while made(&world.n1, "bulk") == 0 {
+        assert!(others.len() < 400, "no second link");
+        others.push(greeted(&world).await);
+        sleep(Duration::from_millis(10)).await;
+    }
+    for _ in 0..20 {
+        others.push(greeted(&world).await);
+    }
+    assert_eq!(made(&world.n1, "bulk"), 1, "one worker has the bulk stream");
+    for other in &mut others {
+        assert!(echoes(other).await);
+    }
+    writing.abort();
+    reading.abort();
+    drop(others);
+    until("one a declared service is left", || open(&world.n1) == 3).await;
+    world.stop().await;
+}

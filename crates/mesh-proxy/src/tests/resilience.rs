@@ -1,0 +1,477 @@
+//! Services that are slow, failing or busy, and what their callers get.
+
+mod apps;
+mod timeouts;
+mod reporting;
+mod not_sent;
+mod backoff;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use apps::{App, Does};
+use mesh_core::policy::Field;
+use mesh_core::resource::{
+    Balancer, Circuit, Endpoint, Fallback, Hedge, Outlier, Protocol, Resilience, Respond, Retry,
+    RetryOn,
+};
+use tokio::task::JoinSet;
+
+use super::external::outside;
+use super::world::*;
+use crate::upstream::resilience::GUARD_LOOK;
+use mesh_traffic::overload::Takes;
+
+/// Puts `apps` behind orders, each as an instance, and has callers go by `policy`.
+fn put(world: &World, apps: &[&App], policy: &Resilience) {
+    swap(&world.n2, |next| {
+        let first = next.hosted.remove("orders-1").unwrap();
+        for (number, app) in apps.iter().enumerate() {
+            let mut instance = (*first).clone();
+            instance.id = format!("orders-{}", number + 1).parse().unwrap();
+            instance.address = app.address;
+            next.hosted.insert(instance.id.clone(), Arc::new(instance));
+        }
+    });
+    swap(&world.n1, |next| {
+        let all = Arc::make_mut(next.endpoints.get_mut(&service("orders")).unwrap());
+        let first = all.endpoints[0].clone();
+        let instance = |number: usize| format!("orders-{}", number + 1).parse().unwrap();
+        let one = |number| Endpoint { instance: instance(number), ..first.clone() };
+        all.endpoints = (0..apps.len()).map(one).collect();
+        let routes = Arc::make_mut(next.routes.get_mut(&service("orders")).unwrap());
+        routes.resilience = policy.clone();
+    });
+}
+
+fn retrying(on: &[RetryOn]) -> Retry {
+    let mut on: BTreeSet<RetryOn> = on.iter().copied().collect();
+    on.insert(RetryOn::Connect);
+    Retry { on, backoff_ms: 1, ..Retry::default() }
+}
+
+fn with_retry(retry: Retry) -> Resilience {
+    Resilience { retry: Some(Box::new(retry)), ..Resilience::default() }
+}
+
+fn with_circuit(circuit: Circuit) -> Resilience {
+    Resilience { circuit: Some(Box::new(circuit)), ..Resilience::default() }
+}
+
+async fn status(world: &World, request: &str) -> u16 {
+    let (head, _) = Client::open(world.to_orders).await.ask(request).await.unwrap();
+    head.split(' ').nth(1).unwrap().parse().unwrap()
+}
+
+const GET: &str = "GET / HTTP/1.1\r\nHost: orders\r\n\r\n";
+
+fn post(len: usize) -> String {
+    let body = "x".repeat(len);
+    format!("POST / HTTP/1.1\r\nHost: orders\r\nContent-Length: {len}\r\n\r\n{body}")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_is_sent_again_only_where_that_is_allowed() {
+    let world = World::new().await;
+    let all = [RetryOn::Reset, RetryOn::ServerError];
+    let usual = retrying(&all);
+    let unsafe_methods = Retry { unsafe_methods: true, ..usual.clone() };
+    let off = Retry { attempts: 0, ..usual.clone() };
+    let put_of = |len: usize| post(len).replace("POST", "PUT");
+    // what happens first, who asks, and how often the application is asked
+    let cases = [
+        ("an answer", Does::Answer(503), &usual, GET.to_owned(), 2),
+        ("a reset", Does::Close, &usual, GET.to_owned(), 2),
+        ("other answers", Does::Answer(404), &usual, GET.to_owned(), 1),
+        ("told to wait", Does::Wait(503), &usual, GET.to_owned(), 1),
+        ("no retries", Does::Answer(503), &off, GET.to_owned(), 1),
+        ("a POST after an answer", Does::Answer(503), &usual, post(0), 1),
+        ("a POST after a reset", Does::Close, &usual, post(9), 1),
+        ("a POST that may be", Does::Close, &unsafe_methods, post(9), 2),
+        ("a body that is kept", Does::Answer(503), &usual, put_of(60 << 10), 2),
+        ("a body that is not", Does::Answer(503), &usual, put_of(70 << 10), 1),
+    ];
+    for (name, first, retry, request, want) in cases {
+        let app = App::new(move |number| if number == 0 { first } else { Does::Answer(200) }).await;
+        put(&world, &[&app], &with_retry(retry.clone()));
+        let status = status(&world, &request).await;
+        assert_eq!(app.requests(), want, "{name}: {status}");
+        assert_eq!(status == 200, want == 2, "{name}: {status}");
+        let len = request.split_once("\r\n\r\n").unwrap().1.len();
+        assert_eq!(app.bodies(), vec![len; want], "{name}: each has the whole body");
+    }
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_storm_of_retries_stays_within_its_budget() {
+    let world = World::new().await;
+    let app = App::new(|_| Does::Answer(503)).await;
+    let retry = Retry { attempts: 5, ..retrying(&[RetryOn::ServerError]) };
+    put(&world, &[&app], &with_retry(retry));
+    let mut client = Client::open(world.to_orders).await;
+    let mut sent_for = async |calls| {
+        let before = app.requests();
+        for _ in 0..calls {
+            assert!(client.get("/").await.unwrap().0.starts_with("HTTP/1.1 503"));
+        }
+        app.requests() - before
+    };
+    let left = || world.n1.handle.viewer().view().retries[0].left;
+    assert_eq!(left(), 10, "what a quiet service has saved up");
+    assert_eq!((sent_for(5).await, left()), (15, 0));
+    assert_eq!(sent_for(300).await, 360, "1.2 times from then on");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_retry_is_waited_for_that_would_come_too_late() {
+    let world = World::new().await;
+    let app = App::new(|_| Does::Answer(503)).await;
+    let usual = retrying(&[RetryOn::ServerError]);
+    let retry = Retry { backoff_ms: 1 << 40, max_backoff_ms: 1 << 40, ..usual };
+    put(&world, &[&app], &with_retry(retry));
+    assert_eq!(status(&world, GET).await, 503, "the answer, and no timeout");
+    assert_eq!(app.requests(), 1);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_try_that_is_slow_is_given_up_for_another_endpoint() {
+    let world = World::new().await;
+    let (slow, fast) = (App::new(|_| Does::Hang).await, App::new(|_| Does::Answer(200)).await);
+    let policy =
+        Resilience { per_try_timeout_ms: Some(100), ..with_retry(retrying(&[RetryOn::Timeout])) };
+    put(&world, &[&slow, &fast], &policy);
+    for _ in 0..4 {
+        assert_eq!(status(&world, GET).await, 200);
+    }
+    assert!(fast.requests() >= 4);
+    put(&world, &[&slow], &policy);
+    assert_eq!(status(&world, GET).await, 504);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_good_answer_of_a_hedged_call_counts_and_the_other_call_is_cancelled() {
+    let world = World::new().await;
+    let (slow, fast) = (App::new(|_| Does::Hang).await, App::new(|_| Does::Answer(200)).await);
+    let hedge = Some(Hedge { after_ms: 50, max: 1 });
+    put(&world, &[&slow, &fast], &Resilience { hedge, ..Resilience::default() });
+    for _ in 0..8 {
+        assert_eq!(status(&world, GET).await, 200);
+    }
+    assert_eq!(fast.requests(), 8);
+    assert!(slow.requests() > 0, "none went there first");
+    until("the slow calls are cancelled", || slow.cancelled() == slow.requests()).await;
+    let before = slow.requests() + fast.requests();
+    put(&world, &[&slow], &Resilience { hedge, ..Resilience::default() });
+    assert_eq!(status(&world, &post(0)).await, 504);
+    assert_eq!(slow.requests() + fast.requests(), before + 1, "a POST is sent once");
+    world.stop().await;
+}
+
+/// gRPC sends everything by POST, with a body.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hedged_call_has_its_body_once_that_came_as_a_whole() {
+    let world = World::new().await;
+    let (slow, fast) = (App::new(|_| Does::Hang).await, App::new(|_| Does::Answer(200)).await);
+    let hedge = Some(Hedge { after_ms: 50, max: 1 });
+    let retry = Retry { unsafe_methods: true, ..retrying(&[]) };
+    put(&world, &[&slow, &fast], &Resilience { hedge, ..with_retry(retry) });
+    for _ in 0..8 {
+        assert_eq!(status(&world, &post(3_000)).await, 200);
+    }
+    assert_eq!(fast.requests(), 8);
+    assert!(slow.requests() > 0, "none went there first");
+    // what is more than may be kept goes to one endpoint
+    let before = slow.requests() + fast.requests();
+    status(&world, &post(100_000)).await;
+    assert_eq!(slow.requests() + fast.requests(), before + 1);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_circuit_is_full_at_exactly_its_limit_over_all_workers() {
+    let world = World::new().await;
+    let app = App::new(|_| Does::Hang).await;
+    let headers = vec![Field::new("x-why", "busy").unwrap()];
+    let busy = Fallback::Answer(Respond { status: 429, body: "later".to_owned(), headers });
+    let circuit = Circuit { max_requests: 5, max_pending: 0, ..Circuit::default() };
+    put(&world, &[&app], &with_circuit(circuit.clone()));
+    let mut calls = JoinSet::new();
+    for _ in 0..40 {
+        let to = world.to_orders;
+        calls.spawn(async move { Client::open(to).await.ask(GET).await });
+    }
+    let mut refused = 0;
+    while refused < 35 {
+        let (head, _) = calls.join_next().await.unwrap().unwrap().unwrap();
+        assert!(head.starts_with("HTTP/1.1 503") && head.contains("circuit_full"), "{head}");
+        refused += 1;
+    }
+    until("the others are under way", || app.requests() == 5).await;
+    put(&world, &[&app], &with_circuit(Circuit { fallback: Some(busy), ..circuit.clone() }));
+    let (head, body) = Client::open(world.to_orders).await.ask(GET).await.unwrap();
+    assert!(head.starts_with("HTTP/1.1 429") && head.contains("x-why: busy"), "{head}");
+    assert_eq!(body, "later");
+    let fallback = Some(Fallback::Service(service("local")));
+    put(&world, &[&app], &with_circuit(Circuit { fallback, ..circuit }));
+    let (head, body) = Client::open(world.to_orders).await.ask(GET).await.unwrap();
+    assert!(head.starts_with("HTTP/1.1 200") && body.starts_with("local\n"), "{head} {body}");
+    drop(calls);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_service_that_fails_is_left_alone_and_asked_again() {
+    let world = World::new().await;
+    let app = App::new(|number| Does::Answer(if number < 10 { 500 } else { 200 })).await;
+    let (open_percent, open_calls, open_ms, probes) = (50, 10, 300, 1);
+    let circuit = Circuit { open_percent, open_calls, open_ms, probes, ..Circuit::default() };
+    put(&world, &[&app], &with_circuit(circuit));
+    for _ in 0..10 {
+        assert_eq!(status(&world, GET).await, 500);
+    }
+    let mut seen = BTreeSet::new();
+    let ends = tokio::time::Instant::now() + Duration::from_secs(20);
+    while !seen.contains(&200) || status(&world, GET).await != 200 {
+        seen.insert(status(&world, GET).await);
+        assert!(tokio::time::Instant::now() < ends, "{seen:?}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    assert!(seen.contains(&503), "it never opened: {seen:?}");
+    world.stop().await;
+}
+
+/// The circuit is about how a service answers. While it has no endpoint there is nobody to spare, and
+/// when it has one again nobody is to wait.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_service_without_endpoints_is_called_as_soon_as_it_has_one() {
+    let world = World::new().await;
+    let app = App::new(|_| Does::Answer(200)).await;
+    let (open_percent, open_calls, open_ms) = (50, 10, 60_000);
+    let circuit = Circuit { open_percent, open_calls, open_ms, ..Circuit::default() };
+    put(&world, &[&app], &with_circuit(circuit.clone()));
+    let known = world.n1.live.load().endpoints[&service("orders")].clone();
+    swap(&world.n1, |next| {
+        let all = Arc::make_mut(next.endpoints.get_mut(&service("orders")).unwrap());
+        all.endpoints.clear();
+    });
+    for _ in 0..30 {
+        assert_eq!(status(&world, GET).await, 503);
+    }
+    // longer than anybody needs to look at what came of them
+    tokio::time::sleep(3 * GUARD_LOOK).await;
+    swap(&world.n1, |next| *next.endpoints.get_mut(&service("orders")).unwrap() = known);
+    assert_eq!(status(&world, GET).await, 200);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_endpoint_that_fails_gets_no_calls() {
+    let world = World::new().await;
+    let (bad, good) =
+        (App::new(|_| Does::Answer(500)).await, App::new(|_| Does::Answer(200)).await);
+    let outlier = Outlier { consecutive_5xx: 2, eject_ms: 60_000, ..Outlier::default() };
+    put(
+        &world,
+        &[&bad, &good],
+        &Resilience { outlier: Some(Box::new(outlier)), ..Resilience::default() },
+    );
+    let ejected = || {
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, &world.n1.registry).unwrap();
+        text.contains("mesh_ejections_total{dst=\"orders\"} 1")
+    };
+    let ends = tokio::time::Instant::now() + Duration::from_secs(20);
+    while !ejected() {
+        // latency alone would keep calls off it for a while
+        let mut calls = JoinSet::new();
+        for _ in 0..8 {
+            let to = world.to_orders;
+            calls.spawn(async move { Client::open(to).await.ask(GET).await });
+        }
+        while calls.join_next().await.is_some() {}
+        assert!(tokio::time::Instant::now() < ends, "{} calls failed", bad.requests());
+    }
+    let before = bad.requests();
+    for _ in 0..50 {
+        assert_eq!(status(&world, GET).await, 200);
+    }
+    assert_eq!(bad.requests(), before);
+    let seen = world.n1.handle.viewer().view().endpoints;
+    let out: Vec<u64> = seen.iter().filter_map(|endpoint| endpoint.ejected_ms).collect();
+    assert!(matches!(out[..], [left] if left > 0 && left <= 60_000), "{out:?}");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_endpoint_whose_answers_break_off_gets_no_calls() {
+    let world = World::new().await;
+    let (bad, good) = (App::new(|_| Does::Cut).await, App::new(|_| Does::Answer(200)).await);
+    let outlier = Outlier { consecutive_local: 2, eject_ms: 60_000, ..Outlier::default() };
+    let policy = Resilience { outlier: Some(Box::new(outlier)), ..Resilience::default() };
+    put(&world, &[&bad, &good], &policy);
+    swap(&world.n1, |next| {
+        // latency alone would keep calls off it for a while
+        let routes = Arc::make_mut(next.routes.get_mut(&service("orders")).unwrap());
+        routes.balance.by = Balancer::RoundRobin;
+    });
+    let ends = tokio::time::Instant::now() + Duration::from_secs(20);
+    while !world.n1.handle.viewer().view().endpoints.iter().any(|one| one.ejected_ms.is_some()) {
+        let mut client = Client::open(world.to_orders).await;
+        client.send(&GET.replace("\r\n\r\n", "\r\nConnection: close\r\n\r\n")).await;
+        let seen = client.until("no such end").await;
+        let (head, body) = seen.split_once("\r\n\r\n").unwrap();
+        // half an answer is never taken for a whole one
+        let is_half = head.contains("content-length: 8") && body.len() < 8;
+        assert!(is_half || head.contains("content-length: 0"), "{seen}");
+        assert!(tokio::time::Instant::now() < ends, "{} answers broke off", bad.requests());
+    }
+    let before = bad.requests();
+    for _ in 0..20 {
+        assert_eq!(status(&world, GET).await, 200);
+    }
+    assert_eq!(bad.requests(), before);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_endpoint_whose_answers_are_withdrawn_is_not_to_blame() {
+    let world = World::new().await;
+    let apps = [App::new(|_| Does::Stall).await, App::new(|_| Does::Stall).await];
+    let outlier = Outlier { consecutive_local: 1, eject_ms: 60_000, ..Outlier::default() };
+    let policy = Resilience { outlier: Some(Box::new(outlier)), ..Resilience::default() };
+    put(&world, &apps.each_ref(), &policy);
+    let mut clients = Vec::new();
+    while apps.iter().any(|app| app.requests() == 0) {
+        let mut client = Client::open(world.to_orders).await;
+        client.send(GET).await;
+        assert!(client.until("half").await.ends_with("half"));
+        clients.push(client);
+    }
+    world.deny("orders");
+    for client in &mut clients {
+        assert!(client.ends().await, "its answer may not go on");
+    }
+    tokio::time::sleep(4 * GUARD_LOOK).await;
+    let seen = world.n1.handle.viewer().view().endpoints;
+    assert!(seen.iter().all(|one| one.ejected_ms.is_none()), "{seen:?}");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn addresses_outside_of_the_mesh_are_tried_and_left_out_as_endpoints_are() {
+    let world = World::new().await;
+    let (bad, good) =
+        (App::new(|_| Does::Answer(500)).await, App::new(|_| Does::Answer(200)).await);
+    let nobody = free_port().await;
+    let outlier = Outlier { consecutive_5xx: 2, eject_ms: 60_000, ..Outlier::default() };
+    let with = |resilience: Resilience| {
+        swap(&world.n1, |next| {
+            let routes = Arc::make_mut(next.routes.get_mut(&service("orders")).unwrap());
+            routes.balance.by = Balancer::RoundRobin;
+            routes.resilience = resilience;
+        });
+    };
+    with(Resilience::default());
+    outside(&world, "orders", &[nobody, good.address], None);
+    for _ in 0..4 {
+        assert_eq!(status(&world, &post(100_000)).await, 200, "the body is still there");
+    }
+    assert_eq!(good.bodies(), [100_000; 4]);
+
+    outside(&world, "orders", &[bad.address, good.address], None);
+    let retrying = with_retry(retrying(&[RetryOn::ServerError]));
+    with(Resilience { outlier: Some(Box::new(outlier)), ..retrying });
+    let left_out = || {
+        let mut seen = world.n1.handle.viewer().view().endpoints.into_iter();
+        // not the one that could not be reached before
+        let fails = |why: &String| !why.ends_with("out of reach");
+        let out = seen.find(|one| one.ejected_for.as_ref().is_some_and(fails));
+        out.map(|one| one.endpoint.address)
+    };
+    let ends = tokio::time::Instant::now() + Duration::from_secs(20);
+    while left_out().is_none() {
+        assert_eq!(status(&world, GET).await, 200);
+        assert!(tokio::time::Instant::now() < ends, "{} calls failed", bad.requests());
+    }
+    assert_eq!(left_out(), Some(bad.address));
+    let before = bad.requests();
+    for _ in 0..10 {
+        assert_eq!(status(&world, GET).await, 200);
+    }
+    assert_eq!(bad.requests(), before);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_answer_that_stands_still_ends() {
+    let world = World::new().await;
+    let app = App::new(|_| Does::Stall).await;
+    let policy = Resilience { idle_timeout_ms: Some(100), ..Resilience::default() };
+    put(&world, &[&app], &policy);
+    let mut client = Client::open(world.to_orders).await;
+    client.send(GET).await;
+    let seen = client.until("no such end").await;
+    assert!(seen.starts_with("HTTP/1.1 200") && seen.ends_with("half"), "{seen}");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connections_are_counted_wait_and_end_when_they_rest() {
+    let world = World::new().await;
+    swap(&world.n1, |next| {
+        let routes = Arc::make_mut(next.routes.get_mut(&service("db")).unwrap());
+        assert_eq!(routes.protocol, Some(Protocol::Tcp));
+        let circuit = Circuit { max_connections: 1, max_pending: 0, ..Circuit::default() };
+        let idle_timeout_ms = Some(300);
+        routes.resilience = Resilience { idle_timeout_ms, ..with_circuit(circuit) };
+    });
+    let connected = async || {
+        loop {
+            let mut client = Client::open(world.to_db).await;
+            if client.until("hello\n").await == "hello\n" {
+                return client;
+            }
+        }
+    };
+    // one that was there before may still be ending
+    let mut first = connected().await;
+    let mut second = Client::open(world.to_db).await;
+    assert_eq!(second.until("hello\n").await, "", "there is no place");
+    assert!(first.ends().await, "nothing moved on it");
+    let again =
+        async { while Client::open(world.to_db).await.until("hello\n").await != "hello\n" {} };
+    tokio::time::timeout(Duration::from_secs(10), again).await.expect("its place is free");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_agent_that_is_overloaded_says_so_and_serves_again() {
+    let world = World::new().await;
+    let ends = tokio::time::Instant::now() + Duration::from_secs(20);
+    loop {
+        let mut client = Client::open(world.to_orders).await;
+        assert!(client.get("/").await.unwrap().0.starts_with("HTTP/1.1 200"));
+        // until it looks again, which it does often
+        world.n1.handle.workers[0].gate.put(Takes::Nothing);
+        let (head, _) = client.get("/").await.unwrap();
+        if head.starts_with("HTTP/1.1 503") {
+            assert!(head.contains("x-mesh-shed: 1") && head.contains("mesh-error: shed"), "{head}");
+            assert!(client.ends().await, "fewer connections are less load");
+            break;
+        }
+        assert!(tokio::time::Instant::now() < ends, "{head}");
+    }
+    until("it has room", || world.n1.handle.workers[0].gate.takes_calls()).await;
+    assert_eq!(status(&world, GET).await, 200);
+    // nor do links keep it from serving again
+    let workers = &world.n2.handle.workers;
+    let passing = || workers.iter().map(|worker| worker.connections.passing()).sum::<usize>();
+    until("only links are left", || passing() == 0).await;
+    assert!(workers.iter().any(|worker| worker.connections.open() > 0), "there are none");
+    world.stop().await;
+}

@@ -1,0 +1,94 @@
+//! What was done about a service is counted, and stands in the lines of its calls.
+
+use super::*;
+use crate::tests::paths::take_lines;
+use crate::tests::route_actions::steer;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_was_done_about_a_service_is_counted_and_logged() {
+    let world = World::new().await;
+    let ask = async |what: &str| {
+        status(&world, &GET.replace("GET / ", &format!("GET /told-{what} "))).await
+    };
+    let counted = |what: &str| {
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, &world.n1.registry).unwrap();
+        text.lines().any(|line| line.starts_with(what))
+    };
+    let busy = App::new(|number| Does::Answer(if number == 0 { 503 } else { 200 })).await;
+    put(&world, &[&busy], &with_retry(retrying(&[RetryOn::ServerError])));
+    assert_eq!(ask("retried").await, 200);
+    marked("retried").await;
+    assert!(counted("mesh_retries_total{dst=\"orders\",reason=\"status\"} 1"));
+
+    let (slow, good) = (App::new(|_| Does::Hang).await, App::new(|_| Does::Answer(200)).await);
+    let hedge = Some(Hedge { after_ms: 20, max: 1 });
+    put(&world, &[&slow, &good], &Resilience { hedge, ..Resilience::default() });
+    while slow.requests() == 0 {
+        assert_eq!(ask("hedged").await, 200);
+    }
+    marked("hedged").await;
+    assert!(counted("mesh_hedges_total{dst=\"orders\"} "));
+
+    let bad = App::new(|_| Does::Answer(500)).await;
+    let outlier = Outlier { consecutive_5xx: 1, eject_ms: 60_000, ..Outlier::default() };
+    put(
+        &world,
+        &[&bad, &good],
+        &Resilience { outlier: Some(Box::new(outlier)), ..Resilience::default() },
+    );
+    while bad.requests() == 0 {
+        ask("any").await;
+        // it may take thousands, and the log holds so many and no more
+        take_lines("path", "/told-any");
+    }
+    until("one is out", || counted("mesh_endpoints_ejected{dst=\"orders\"} 1")).await;
+    assert_eq!(ask("ejected").await, 200);
+    marked("ejected").await;
+
+    let fallback = Some(Fallback::Service(service("local")));
+    let (open_percent, open_calls, open_ms) = (50, 2, 60_000);
+    let circuit = Circuit { fallback, open_percent, open_calls, open_ms, ..Circuit::default() };
+    put(&world, &[&bad], &with_circuit(circuit.clone()));
+    for _ in 0..2 {
+        assert_eq!(ask("any").await, 500);
+    }
+    until("it is left alone", || counted("mesh_circuit_open{dst=\"orders\"} 1")).await;
+    assert_eq!(ask("fallback").await, 200);
+    marked("fallback").await;
+    assert!(counted("mesh_fallbacks_total{dst=\"orders\",reason=\"circuit_open\"} 1"));
+    put(&world, &[&bad], &with_circuit(Circuit { fallback: None, ..circuit }));
+    assert_eq!(ask("circuit_open").await, 503);
+    flagged("circuit_open").await;
+
+    put(&world, &[&good], &Resilience::default());
+    let faults = [
+        ("abort", "{ status = 418 }", 418),
+        ("delay", "{ time = \"1ms\" }", 200),
+        ("bandwidth", "\"1MiB/s\"", 200),
+    ];
+    for (fault, how, status) in faults {
+        steer(&world, &format!("[service.orders]\nfault = {{ {fault} = {how} }}"));
+        assert_eq!(ask(fault).await, status);
+        marked(fault).await;
+    }
+    world.stop().await;
+}
+
+/// Waits for the caller's line of the call that was told to be refused for `flag`.
+async fn flagged(flag: &str) {
+    let path = format!("/told-{flag}");
+    let is_flagged = |line: &mesh_telemetry::access_log::testing::Line| {
+        line["side"] == "outbound" && line["flags"] == flag
+    };
+    until(flag, || take_lines("path", &path).iter().any(is_flagged)).await;
+}
+
+/// Waits for the caller's line of the call that was told to be `mark`.
+async fn marked(mark: &str) {
+    let path = format!("/told-{mark}");
+    let is_marked = |line: &mesh_telemetry::access_log::testing::Line| {
+        line["side"] == "outbound" && line.get("marks").is_some_and(|marks| marks == mark)
+    };
+    until(mark, || take_lines("path", &path).iter().any(is_marked)).await;
+}

@@ -1,0 +1,203 @@
+//! CONNECT: to TCP services of the mesh, by whom their rules allow, and nowhere else.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_core::policy::{Circuit, Fallback, Protocol, Source};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
+
+use crate::LocalCallers;
+use super::rate_limits::{limit, limited};
+use super::paths::take_lines;
+use super::route_actions::steer;
+use super::world::*;
+use mesh_telemetry::access_log::testing::Line;
+
+/// A world whose node may call `db` on n2 and `near` on n1, both of TCP; and the listener that
+/// routes by Host.
+async fn world() -> (World, SocketAddr) {
+    let world = World::with(LocalCallers::Node).await;
+    here(&world, "near");
+    allow(&world, true);
+    let http = world.n1.handle.http().unwrap();
+    (world, http)
+}
+
+/// Has n1 host `name`, too, which is of TCP.
+fn here(world: &World, name: &str) {
+    world.n1.identities.put(&service(name), world.ca.svid(&world.ca.service_id(name)));
+    swap(&world.n1, |next| {
+        routes(&world.ca, next, name, Protocol::Tcp);
+        endpoint(next, name, "n1", world.n1.handle.inbound());
+        access(&world.ca, next, name, Protocol::Tcp, &[]);
+        hosted(next, name, world.db_app, &[]);
+    });
+}
+
+/// Lets everybody call both, or nobody.
+fn allow(world: &World, allowed: bool) {
+    for (agent, name) in [(&world.n2, "db"), (&world.n1, "near")] {
+        swap(agent, |next| {
+            let of = Arc::make_mut(next.access.get_mut(&service(name)).unwrap());
+            of.rules[0].from = if allowed { vec![Source::Any] } else { Vec::new() };
+        });
+    }
+}
+
+/// Sends `bytes`; the head of the answer, and the connection behind it.
+async fn ask(to: SocketAddr, bytes: &[u8]) -> (String, TcpStream) {
+    let mut stream = TcpStream::connect(to).await.unwrap();
+    stream.write_all(bytes).await.unwrap();
+    let mut head = Vec::new();
+    let reading = async {
+        while !head.ends_with(b"\r\n\r\n") {
+            head.push(stream.read_u8().await.unwrap());
+        }
+    };
+    timeout(Duration::from_secs(10), reading).await.expect("an answer in time");
+    (String::from_utf8(head).unwrap(), stream)
+}
+
+async fn rest(mut stream: TcpStream) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    let reading = timeout(Duration::from_secs(10), stream.read_to_end(&mut bytes));
+    drop(reading.await.expect("an end in time"));
+    bytes
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn b_connect_leads_to_a_tcp_service_with_half_close() {
+    let (world, http) = world().await;
+    for request in [
+        "CONNECT db.mesh:5432 HTTP/1.1\r\nHost: db.mesh:5432\r\n\r\n",
+        "CONNECT DB:1 HTTP/1.1\r\nHost: db:1\r\nProxy-Connection: Keep-Alive\r\n\r\n",
+        "CONNECT db:5432 HTTP/1.0\r\n\r\n",
+        "CONNECT near.mesh:5432 HTTP/1.1\r\nHost: near.mesh:5432\r\n\r\n",
+    ] {
+        let (head, mut stream) = ask(http, request.as_bytes()).await;
+        assert!(head.starts_with("HTTP/1.1 200 OK\r\n"), "{request:?}: {head}");
+        assert!(!head.contains("content-length") && !head.contains("transfer"), "{head}");
+        stream.write_all(b"GET /x HTTP/1.1\r\n\r\n").await.unwrap();
+        stream.shutdown().await.unwrap();
+        assert_eq!(rest(stream).await, b"hello\nGET /x HTTP/1.1\r\n\r\n", "{request:?}");
+    }
+    // what comes with the request is of the connection already
+    let (_, stream) = ask(http, b"CONNECT db:1 HTTP/1.1\r\nHost: db:1\r\n\r\nearly").await;
+    let mut all = [0; 11];
+    let mut stream = stream;
+    timeout(Duration::from_secs(10), stream.read_exact(&mut all)).await.unwrap().unwrap();
+    assert_eq!(&all, b"hello\nearly");
+    // and policy that changes ends it
+    allow(&world, false);
+    assert_eq!(rest(stream).await, b"");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn b_connect_is_decided_by_the_callee_and_denied_by_default() {
+    let (world, http) = world().await;
+    allow(&world, false);
+    for name in ["db", "near"] {
+        // 200 would mean that it is open, whatever it says of itself
+        let grpc = "Content-Type: application/grpc\r\n";
+        let request = format!("CONNECT {name}:1 HTTP/1.1\r\nHost: {name}:1\r\n{grpc}\r\n");
+        let (head, stream) = ask(http, request.as_bytes()).await;
+        assert!(head.starts_with("HTTP/1.1 403") && head.contains("mesh-error: denied"), "{head}");
+        drop(stream);
+    }
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_limit_refuses_connect_and_is_no_failure_of_the_service() {
+    let (world, http) = world().await;
+    let connect = async || ask(http, b"CONNECT db:1 HTTP/1.1\r\nHost: db:1\r\n\r\n").await.0;
+    swap(&world.n1, |next| {
+        let circuit = Circuit { open_percent: 1, open_calls: 1, ..Circuit::default() };
+        let routes = Arc::make_mut(next.routes.get_mut(&service("db")).unwrap());
+        routes.resilience.circuit = Some(Box::new(circuit));
+    });
+    limited(&world, limit("db", 1, &[]));
+    connect().await;
+    for _ in 0..10 {
+        let head = connect().await;
+        assert!(head.starts_with("HTTP/1.1 429") && head.contains("mesh-error: limited"), "{head}");
+    }
+    steer(&world, "[service.db]\nfault = { abort = {} }");
+    let head = connect().await;
+    assert!(head.starts_with("HTTP/1.1 503") && head.contains("mesh-error: fault"), "{head}");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_stands_in_for_a_service_is_named_also_with_connect() {
+    let (world, http) = world().await;
+    here(&world, "near-spare");
+    swap(&world.n1, |next| {
+        let of = Arc::make_mut(next.access.get_mut(&service("near-spare")).unwrap());
+        of.rules[0].from = vec![Source::Any];
+        let fallback = Some(Fallback::Service(service("near-spare")));
+        let routes = Arc::make_mut(next.routes.get_mut(&service("db")).unwrap());
+        let circuit = Circuit { fallback, ..Circuit::default() };
+        routes.resilience.circuit = Some(Box::new(circuit));
+        Arc::make_mut(next.endpoints.get_mut(&service("db")).unwrap()).endpoints.clear();
+    });
+    let (head, stream) = ask(http, b"CONNECT db:1 HTTP/1.1\r\nHost: db:1\r\n\r\n").await;
+    assert!(head.starts_with("HTTP/1.1 200"), "{head}");
+    drop(stream);
+    let is_told = |line: &Line| line.get("marks").is_some_and(|marks| marks == "fallback");
+    until("its line", || take_lines("dst", "near-spare").iter().any(is_told)).await;
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn b_connect_leads_nowhere_else() {
+    let (world, http) = world().await;
+    // an address that answers, and is no service
+    let outside = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = outside.local_addr().unwrap().port();
+    let connect = |target: &str, host: &str, more: &str| {
+        // what follows must not be taken for a request of its own
+        format!(
+            "CONNECT {target} HTTP/1.1\r\n{host}{more}\r\nGET / HTTP/1.1\r\nHost: orders\r\n\r\n"
+        )
+    };
+    let same = |target: &str| connect(target, &format!("Host: {target}\r\n"), "");
+    let cases = [
+        (same(&format!("127.0.0.1:{port}")), 404),
+        (same(&format!("[::1]:{port}")), 404),
+        (same("example.org:443"), 404),
+        (same("db.mesh.example.org:443"), 404),
+        // it speaks HTTP, and is called by it
+        (same("orders:80"), 502),
+        (same("db"), 400),
+        (same("db:0"), 400),
+        (same("db:99999"), 400),
+        (same("db:x"), 400),
+        (same("u@db:1"), 400),
+        (connect("/", "Host: db:1\r\n", ""), 400),
+        (connect("http://db:1/", "Host: db:1\r\n", ""), 400),
+        (connect("db:1", "", ""), 400),
+        (connect("db:1", "Host: near:1\r\n", ""), 400),
+        (connect("db:1", "Host: db:1\r\nHost: db:1\r\n", ""), 400),
+        (connect("db:1", "Host: db:1\r\n", "Content-Length: 0\r\n"), 400),
+        (connect("db:1", "Host: db:1\r\n", "Transfer-Encoding: chunked\r\n"), 400),
+    ];
+    for (request, want) in cases {
+        let (head, stream) = ask(http, request.as_bytes()).await;
+        assert!(head.starts_with(&format!("HTTP/1.1 {want} ")), "{request:?}: {head}");
+        assert!(head.contains("connection: close"), "{request:?}: {head}");
+        let body = String::from_utf8(rest(stream).await).unwrap();
+        assert!(!body.contains("HTTP/1.1 "), "one answer to {request:?}: {body}");
+    }
+    // a port leads to its own service
+    let request = "CONNECT db:1 HTTP/1.1\r\nHost: db:1\r\n\r\n";
+    let (head, _) = ask(world.to_orders, request.as_bytes()).await;
+    assert!(head.starts_with("HTTP/1.1 400"), "{head}");
+    let accepted = timeout(Duration::from_millis(100), outside.accept()).await;
+    assert!(accepted.is_err(), "nobody came from outside the mesh's names");
+    world.stop().await;
+}

@@ -1,0 +1,146 @@
+//! Calls by a service's own address, where its name leads.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use mesh_core::policy::Source;
+use mesh_net::listeners::Listeners;
+use tokio::io::AsyncReadExt;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+
+use crate::listener::virtual_ip::follow;
+use crate::{LocalCallers, NameState, NameStates, Named};
+use super::world::{Client, World, free_port, service, swap};
+
+const SOON: Duration = Duration::from_secs(10);
+
+/// The listeners of `world`'s first agent for some names.
+struct Followed {
+    names: watch::Sender<BTreeSet<mesh_core::name::ServiceName>>,
+    states: watch::Receiver<NameStates>,
+    others: watch::Sender<BTreeSet<u16>>,
+}
+
+impl Followed {
+    fn new(world: &World, names: &[&str]) -> Self {
+        Self::after(world, names, [].into())
+    }
+
+    /// After a start before which other programs were found on these ports.
+    fn after(world: &World, names: &[&str], others: BTreeSet<u16>) -> Self {
+        let others = watch::Sender::new(others);
+        let names = watch::Sender::new(names.iter().map(|name| service(name)).collect());
+        let (sender, states) = watch::channel(NameStates::default());
+        let workers = world.n1.handle.workers.clone();
+        let named = Named {
+            services: names.subscribe(),
+            left: BTreeSet::new(),
+            others: others.clone(),
+            redirected: None,
+        };
+        workers[0].spawn(follow(workers.clone(), Listeners::default(), named, sender));
+        Self { names, states, others }
+    }
+
+    async fn until(&mut self, name: &str, is_so: impl Fn(&NameState) -> bool) -> NameState {
+        let name = service(name);
+        let found = self.states.wait_for(|states| states.get(&name).is_some_and(&is_so));
+        let found = tokio::time::timeout(SOON, found).await.expect("in time").unwrap();
+        found[&name].clone()
+    }
+}
+
+/// Gives `name` an address with `port`, at the callers' agent.
+fn place(world: &World, name: &str, address: [u8; 4], port: u16) {
+    swap(&world.n1, |next| {
+        let mut of = (*next.endpoints[name]).clone();
+        of.address = Some(address.into());
+        of.endpoints[0].port = port;
+        next.endpoints.insert(service(name), of.into());
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn who_calls_by_name_is_told_by_the_kernel_and_carried() {
+    let world = World::with(LocalCallers::Node).await;
+    swap(&world.n2, |next| {
+        for name in ["orders", "db"] {
+            let mut access = (*next.access[name]).clone();
+            access.rules[0].from = vec![Source::Node("n1".parse().unwrap())];
+            next.access.insert(service(name), access.into());
+        }
+    });
+    let (http, tcp) = (free_port().await.port(), free_port().await.port());
+    place(&world, "orders", [127, 65, 0, 1], http);
+    place(&world, "db", [127, 65, 0, 2], tcp);
+    let mut followed = Followed::new(&world, &["orders", "db"]);
+    followed.until("orders", |state| state.ports.contains(&http)).await;
+    let mut client = Client::open(([127, 65, 0, 1], http).into()).await;
+    let (head, body) = client.ask("GET /x HTTP/1.1\r\nHost: orders.mesh\r\n\r\n").await.unwrap();
+    assert!(
+        head.starts_with("HTTP/1.1 200") && body.starts_with("orders\nGET /x"),
+        "{head} {body}"
+    );
+    assert!(body.contains("/node/n1"), "the application is told who calls: {body}");
+
+    let state = followed.until("db", |state| !state.ports.is_empty()).await;
+    assert_eq!(
+        state,
+        NameState { address: [127, 65, 0, 2].into(), ports: vec![tcp], problem: None }
+    );
+    let mut stream = TcpStream::connect(("127.65.0.2", tcp)).await.unwrap();
+    let mut greeting = [0; 6];
+    tokio::time::timeout(SOON, stream.read_exact(&mut greeting)).await.unwrap().unwrap();
+    assert_eq!(&greeting, b"hello\n");
+
+    followed.names.send_replace([service("db")].into());
+    let gone = followed.states.wait_for(|states| !states.contains_key("orders"));
+    drop(tokio::time::timeout(SOON, gone).await.expect("in time").unwrap());
+    let closed = async { while TcpStream::connect(("127.65.0.1", http)).await.is_ok() {} };
+    tokio::time::timeout(SOON, closed).await.expect("nobody calls it by name any more");
+    world.stop().await;
+}
+
+/// A listener here would keep an application from listening there on all addresses.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ports_of_this_host_are_left_to_who_listens_on_all_addresses() {
+    let world = World::new().await;
+    let own = world.n1.live.load().hosted["web-1"].address;
+    place(&world, "db", [127, 65, 0, 3], own.port());
+    let mut followed = Followed::new(&world, &["db"]);
+    let state = followed.until("db", |state| state.problem.is_some()).await;
+    let why = format!("port {} is left to web-1, which does not listen there yet", own.port());
+    assert_eq!((state.ports, state.problem), (vec![], Some(why)));
+
+    let everywhere = TcpListener::bind(("0.0.0.0", own.port())).await.expect("it can start");
+    followed.names.send_modify(|_| {});
+    let is_taken = |state: &NameState| {
+        state.problem.as_ref().is_some_and(|why| why.ends_with("listens on all addresses"))
+    };
+    let state = followed.until("db", is_taken).await;
+    assert_eq!(state.ports, Vec::<u16>::new());
+    assert_eq!(*followed.others.borrow(), [own.port()].into(), "for the next start");
+    drop(everywhere);
+
+    let _alone = TcpListener::bind(own).await.unwrap();
+    followed.names.send_modify(|_| {});
+    let state = followed.until("db", |state| state.problem.is_none()).await;
+    assert_eq!(state.ports, [own.port()], "neither is in the other's way");
+    assert!(followed.others.borrow().is_empty());
+    world.stop().await;
+}
+
+/// A program that starts after the agent finds its port free, as it did before.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn who_was_found_on_a_port_gets_it_again_after_a_start() {
+    let world = World::new().await;
+    let port = free_port().await.port();
+    place(&world, "db", [127, 65, 0, 4], port);
+    let mut followed = Followed::after(&world, &["db"], [port].into());
+    let state = followed.until("db", |state| state.problem.is_some()).await;
+    let why = state.problem.unwrap();
+    assert!(state.ports.is_empty() && why.contains("left to whoever had it last"), "{why}");
+    let _late = TcpListener::bind(("0.0.0.0", port)).await.expect("it can start");
+    world.stop().await;
+}

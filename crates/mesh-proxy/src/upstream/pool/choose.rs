@@ -1,0 +1,87 @@
+//! Which of the links of one key a call takes, and when another is worth its handshake. Pure.
+
+use mesh_link::Load;
+
+/// Links of one source, destination and agent at one worker.
+pub(crate) const LINKS_PER_KEY_MAX: usize = 2;
+
+/// What a call does, given the links of its key; the number is a link's place among them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Choice {
+    /// It takes this one.
+    Use(usize),
+    /// It takes this one, and another is made beside it.
+    Add(usize, Crowded),
+    /// It waits for one that is made now.
+    Make,
+}
+
+/// Why one link is not enough.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Crowded {
+    /// It has nearly all the streams that its peer takes.
+    Full,
+    /// A stream on it moves so much that others wait behind it in the transport's buffers.
+    Bulk,
+}
+
+/// Chooses among `loads`, in the order in which links are preferred: a second one is used only
+/// while the first is crowded, so that it rests again when that is over.
+pub(super) fn choose(loads: &[Load]) -> Choice {
+    let open = || loads.iter().enumerate().filter(|(_, load)| load.open);
+    if let Some((at, _)) = open().find(|(_, load)| crowded(load).is_none()) {
+        return Choice::Use(at);
+    }
+    let best = open().min_by_key(|(_, load)| (is_nearly_full(load), load.bulk, load.streams));
+    let Some((at, load)) = best else { return Choice::Make };
+    match crowded(load) {
+        Some(why) if open().count() < LINKS_PER_KEY_MAX => {
+            let refuses = load.streams >= load.streams_max;
+            if refuses { Choice::Make } else { Choice::Add(at, why) }
+        }
+        _ => Choice::Use(at),
+    }
+}
+
+fn crowded(load: &Load) -> Option<Crowded> {
+    if is_nearly_full(load) {
+        return Some(Crowded::Full);
+    }
+    (load.bulk > 0).then_some(Crowded::Bulk)
+}
+
+/// A handshake takes a while, in which more streams come.
+fn is_nearly_full(load: &Load) -> bool {
+    load.streams >= load.streams_max - load.streams_max / 4
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_second_link_is_made_for_a_reason_and_used_only_then() {
+        let load = |streams, bulk| Load { open: true, streams, streams_max: 100, bulk };
+        let shut = Load { open: false, ..load(0, 0) };
+        use Choice::{Add, Make, Use};
+        let cases: &[(&str, &[Load], Choice)] = &[
+            ("none", &[], Make),
+            ("retired", &[shut], Make),
+            ("idle", &[load(0, 0)], Use(0)),
+            ("busy", &[load(74, 0)], Use(0)),
+            ("nearly full", &[load(75, 0)], Add(0, Crowded::Full)),
+            ("full", &[load(100, 0)], Make),
+            ("bulk", &[load(3, 1)], Add(0, Crowded::Bulk)),
+            ("bulk, and another retired", &[shut, load(3, 1)], Add(1, Crowded::Bulk)),
+            ("the first is preferred", &[load(70, 0), load(0, 0)], Use(0)),
+            ("the second while there is bulk", &[load(1, 1), load(9, 0)], Use(1)),
+            ("the second while the first is full", &[load(100, 0), load(9, 0)], Use(1)),
+            ("bulk on both: the one with less", &[load(2, 2), load(40, 1)], Use(1)),
+            ("bulk rather than full", &[load(100, 0), load(9, 4)], Use(1)),
+            ("both full: no third", &[load(100, 0), load(99, 0)], Use(1)),
+        ];
+        for (name, loads, want) in cases {
+            assert_eq!(choose(loads), *want, "{name}");
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! One link: how it is made, and what becomes of it.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use mesh_core::identity;
+use mesh_net::tls::{self, Expected, SvidSource};
+use rustls_pki_types::ServerName;
+use tokio::net::TcpStream;
+
+use super::lifetime::{Life, Stage};
+use super::metrics::{Made, Retired};
+use super::slots::{Host, Kept, Slot};
+use super::{LinkKey, prepare};
+use mesh_link::tls::Session;
+use mesh_link::Role;
+use crate::Proxy;
+use crate::connection::tracker::Check;
+use crate::connection::peer::{Verified, Way};
+use crate::error::Refusal;
+
+/// A second one, which was made while the first was crowded.
+const LINK_EXTRA_IDLE: Duration = Duration::from_secs(30);
+
+/// A link to be made.
+#[derive(Clone, Copy)]
+pub(super) struct Making<'a> {
+    pub(super) key: &'a LinkKey,
+    pub(super) svid: &'a Arc<SvidSource>,
+    pub(super) slot: &'a Arc<Slot>,
+    pub(super) why: Made,
+}
+
+impl Proxy {
+    /// Makes a link and keeps it. Put a deadline around it; cancelled it leaves nothing behind.
+    pub(super) async fn make(self: &Arc<Self>, making: Making<'_>) -> Result<Arc<Kept>, Refusal> {
+        let Making { key, svid, slot, why } = making;
+        let failed = |why: String| {
+            tracing::debug!(peer = %key.address, destination = %key.destination, why, "link failed");
+            Refusal::Connect(format!("{}: {why}", key.address))
+        };
+        let host = &self.links.host;
+        let place = host.place().await.ok_or_else(|| failed("too many links".to_owned()))?;
+        let now = mesh_net::clock::now();
+        let Some((dc, service)) = key.destination.as_service() else {
+            return Err(failed("the destination is no service".to_owned()));
+        };
+        let sni = identity::server_name(&key.destination.trust_domain, dc, service);
+        let sni = ServerName::try_from(sni).map_err(|why| failed(why.to_string()))?;
+        let expected = Expected::Id(key.destination.clone());
+        let trust = self.identities.trust();
+        // before the handshake shows it, or what it swaps to would be taken for what was shown
+        let shown_until = svid.current().not_after;
+        let config = tls::client_config(Some(Arc::clone(svid)), trust, expected, &[mesh_link::ALPN])
+            .map_err(|why| failed(why.to_string()))?;
+        let mut tcp =
+            TcpStream::connect(key.address).await.map_err(|why| failed(why.to_string()))?;
+        prepare(&tcp).map_err(|why| failed(why.to_string()))?;
+        let shaken = mesh_link::tls::connect(&mut tcp, config, sni).await;
+        let shaken = shaken.map_err(|why| failed(tls::describe(&why)))?;
+        let peer = tls::peer_identity(shaken.chain.as_deref())
+            .map_err(|why| failed(why.to_string()))?
+            .ok_or_else(|| failed("it showed no certificate".to_owned()))?;
+        let end = peer.not_after.min(shown_until);
+        let life = Life::of(Role::Client, now, end, self.limits.links.age, self.endpoints.draw());
+        let peer = Verified::new(peer, Way::Link);
+        let registered = self.connections.register(Check::Link(Arc::clone(&peer)));
+        // after it is registered: what is revoked from now on closes it
+        if self.identities.trust().is_revoked(&peer.identity) {
+            return Err(failed("its certificate was revoked".to_owned()));
+        }
+        let (client, driver) = mesh_link::client(Session::new(tcp, shaken), mesh_link::Config::default());
+        let kept = host.keep(slot, client, &place);
+        let open = host.metrics.made(why);
+        let mind = Mind {
+            host: Arc::clone(host),
+            key: key.clone(),
+            slot: Arc::clone(slot),
+            kept: Arc::clone(&kept),
+            idle: self.limits.links.idle,
+        };
+        self.spawn(async move {
+            tokio::select! {
+                ended = driver => {
+                    if let Err(why) = ended {
+                        tracing::debug!(%why, "link ended");
+                    }
+                }
+                () = registered.close.closed() => {}
+                () = mind.outlive(&life) => {}
+            }
+            mind.host.retire(&mind.slot, &mind.kept, Retired::Peer);
+            mind.host.changed.notify_one();
+            drop((place, open));
+        });
+        Ok(kept)
+    }
+}
+
+/// Who looks after one link.
+struct Mind {
+    host: Arc<Host>,
+    key: LinkKey,
+    slot: Arc<Slot>,
+    kept: Arc<Kept>,
+    idle: Duration,
+}
+
+impl Mind {
+    /// Retires the link in time, and resolves when it must end.
+    async fn outlive(&self, life: &Life) {
+        let mut draining = false;
+        loop {
+            let now = mesh_net::clock::now();
+            match life.stage(now) {
+                Stage::Over => return,
+                Stage::Draining => self.host.retire(&self.slot, &self.kept, Retired::Aged),
+                Stage::Aging => self.age(),
+                Stage::Serving => {}
+            }
+            let rested = if draining { None } else { Some(self.rest()) };
+            let wait = life.until_look(now).min(rested.unwrap_or(Duration::MAX));
+            tokio::select! {
+                () = tokio::time::sleep(wait) => {}
+                () = self.kept.link.draining(), if !draining => {
+                    draining = true;
+                    self.host.retire(&self.slot, &self.kept, Retired::Peer);
+                    self.host.changed.notify_one();
+                }
+            }
+        }
+    }
+
+    /// Has a successor made, if calls are still to be expected.
+    fn age(&self) {
+        if !self.kept.aging.swap(true, Ordering::Relaxed) {
+            self.host.changed.notify_one();
+        }
+    }
+
+    /// Retires the link if nobody used it; says when to look again.
+    fn rest(&self) -> Duration {
+        let extra = self.slot.is_extra(&self.kept);
+        let idle = if extra { self.idle.min(LINK_EXTRA_IDLE) } else { self.idle };
+        let rested = self.host.rested(&self.kept);
+        if self.kept.link.load().streams > 0 {
+            return idle;
+        }
+        if rested >= idle {
+            self.host.idled(&self.key, &self.slot, &self.kept);
+            return idle;
+        }
+        idle - rested
+    }
+}

@@ -1,0 +1,364 @@
+//! How many calls of this host are under way to one service: exactly, over all workers.
+
+use std::borrow::Cow;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+
+use mesh_core::resource::{Circuit, Protocol, Resilience};
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
+
+use super::Guard;
+use mesh_traffic::breaker::{Calls, State};
+use mesh_traffic::concurrency::{Limit, Sample};
+use mesh_traffic::retry::Outcome;
+
+/// Counts of calls, and what holds for the next ones.
+#[derive(Debug)]
+pub(super) struct Places {
+    taken: AtomicU32,
+    /// Calls whose answer has not begun, of services for which it is learned how many they bear: what
+    /// goes on for long takes no place from others.
+    awaited: AtomicU32,
+    waiting: AtomicU32,
+    freed: Notify,
+    /// How many more calls pass; [`CLOSED`] for all.
+    gate: AtomicU32,
+    /// The most at once that the service was found to bear.
+    bears: AtomicU32,
+    calls: Tally,
+    /// Of calls that were let through to see how they fare.
+    probes: Tally,
+    took_us: AtomicU64,
+    /// Calls that took too long.
+    late: AtomicU32,
+}
+
+#[derive(Debug, Default)]
+struct Tally {
+    good: AtomicU32,
+    failed: AtomicU32,
+    spoiled: AtomicU32,
+    lasting: AtomicU32,
+}
+
+impl Tally {
+    fn count(&self, good: bool) {
+        let count = if good { &self.good } else { &self.failed };
+        count.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn take(&self) -> Calls {
+        let take = |count: &AtomicU32| count.swap(0, Ordering::Relaxed);
+        Calls {
+            good: take(&self.good),
+            failed: take(&self.failed),
+            spoiled: take(&self.spoiled),
+            lasting: self.lasting.load(Ordering::Relaxed),
+        }
+    }
+}
+
+/// The gate of a closed circuit.
+const CLOSED: u32 = u32::MAX;
+
+impl Default for Places {
+    fn default() -> Self {
+        Self {
+            taken: AtomicU32::new(0),
+            awaited: AtomicU32::new(0),
+            waiting: AtomicU32::new(0),
+            freed: Notify::new(),
+            gate: AtomicU32::new(CLOSED),
+            bears: AtomicU32::new(Limit::default().get()),
+            calls: Tally::default(),
+            probes: Tally::default(),
+            took_us: AtomicU64::new(0),
+            late: AtomicU32::new(0),
+        }
+    }
+}
+
+/// Why a call got no place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NoPlace {
+    /// The service fails, and is left alone.
+    Open,
+    /// As much as may be is under way and waits.
+    Full,
+}
+
+/// A call's place, until dropped.
+#[derive(Debug)]
+pub(crate) struct Place {
+    guard: Arc<Guard>,
+    is_probe: bool,
+    /// Counts among those whose answer has not begun.
+    awaits: bool,
+    took: Took,
+    /// Whether the call went well, as far as that is known.
+    judged: Option<bool>,
+}
+
+/// How many calls may be under way at once.
+#[derive(Clone, Copy, Debug)]
+struct Most {
+    all: u32,
+    /// Those whose answer has not begun, if it is learned how many the service bears.
+    awaited: Option<u32>,
+}
+
+/// How long a call took.
+#[derive(Clone, Copy, Debug)]
+enum Took {
+    /// It was let through then.
+    Since(Instant),
+    /// So many microseconds until its answer began.
+    Us(u64),
+}
+
+impl Guard {
+    /// A place for one more call, waiting for one until `by`; `None` if policy does not count.
+    pub(crate) async fn enter(
+        self: &Arc<Self>, resilience: &Resilience, protocol: Protocol, by: Instant,
+    ) -> Result<Option<Place>, NoPlace> {
+        let Some(circuit) = counts(resilience) else { return Ok(None) };
+        let places = &self.places;
+        let is_probe = places.pass().ok_or(NoPlace::Open)?;
+        let most = || places.most(&circuit, protocol, resilience.adaptive);
+        let awaits = most().awaited.is_some();
+        if places.take(most()) {
+            return Ok(Some(self.place(is_probe, awaits)));
+        }
+        places.wait(most, circuit.max_pending, by).await?;
+        let place = self.place(is_probe, awaits);
+        // what the others came to may have opened it meanwhile
+        let is_open = !is_probe && places.gate.load(Ordering::Relaxed) != CLOSED;
+        if is_open { Err(NoPlace::Open) } else { Ok(Some(place)) }
+    }
+
+    /// The same for a call that is made only if there is room at once.
+    pub(crate) fn enter_now(
+        self: &Arc<Self>, resilience: &Resilience, protocol: Protocol,
+    ) -> Result<Option<Place>, NoPlace> {
+        let Some(circuit) = counts(resilience) else { return Ok(None) };
+        let places = &self.places;
+        if places.gate.load(Ordering::Relaxed) != CLOSED {
+            return Err(NoPlace::Open);
+        }
+        let most = places.most(&circuit, protocol, resilience.adaptive);
+        match places.take(most) {
+            true => Ok(Some(self.place(false, most.awaited.is_some()))),
+            false => Err(NoPlace::Full),
+        }
+    }
+
+    /// The place that was taken.
+    fn place(self: &Arc<Self>, is_probe: bool, awaits: bool) -> Place {
+        let took = Took::Since(Instant::now());
+        Place { guard: Arc::clone(self), is_probe, awaits, took, judged: None }
+    }
+
+    /// How many calls are under way, and how many may be; `None` if policy does not count.
+    pub(super) fn under_way(
+        &self, resilience: &Resilience, protocol: Protocol,
+    ) -> Option<(u32, u32)> {
+        let circuit = counts(resilience)?;
+        let Most { all, awaited } = self.places.most(&circuit, protocol, resilience.adaptive);
+        let (now, most) = match awaited.filter(|awaited| *awaited < all) {
+            Some(awaited) => (&self.places.awaited, awaited),
+            None => (&self.places.taken, all),
+        };
+        Some((now.load(Ordering::Relaxed), most))
+    }
+
+    /// Counts of this moment, for the keeper.
+    pub(super) fn calls(&self) -> (Calls, Calls, Sample) {
+        let places = &self.places;
+        let (calls, probes) = (places.calls.take(), places.probes.take());
+        let sample = Sample {
+            answers: calls.good,
+            took_us: places.took_us.swap(0, Ordering::Relaxed),
+            late: places.late.swap(0, Ordering::Relaxed),
+            in_flight: places.awaited.load(Ordering::Relaxed),
+        };
+        (calls, probes, sample)
+    }
+
+    /// Has the next calls pass or not, and so many at once.
+    pub(super) fn publish(&self, state: State, probes: u32, bears: u32) {
+        let gate = match state {
+            State::Closed => CLOSED,
+            State::Open { .. } => 0,
+            State::HalfOpen { .. } => probes,
+        };
+        self.places.gate.store(gate, Ordering::Relaxed);
+        let before = self.places.bears.swap(bears, Ordering::Relaxed);
+        if bears > before {
+            self.places.freed.notify_waiters();
+        }
+    }
+}
+
+/// By what calls are counted; `None` if they are not.
+fn counts(resilience: &Resilience) -> Option<Cow<'_, Circuit>> {
+    let usual = || resilience.adaptive.then(|| Cow::Owned(Circuit::default()));
+    resilience.circuit.as_deref().map(Cow::Borrowed).or_else(usual)
+}
+
+impl Places {
+    /// How many calls there may be at once.
+    fn most(&self, circuit: &Circuit, protocol: Protocol, is_adaptive: bool) -> Most {
+        if !protocol.is_http() {
+            return Most { all: circuit.max_connections, awaited: None };
+        }
+        let awaited = is_adaptive.then(|| self.bears.load(Ordering::Relaxed));
+        Most { all: circuit.max_requests, awaited }
+    }
+
+    /// Whether a call passes the gate, and if so whether as a probe.
+    fn pass(&self) -> Option<bool> {
+        if self.gate.load(Ordering::Relaxed) == CLOSED {
+            return Some(false);
+        }
+        let less = |left: u32| if left == CLOSED { Some(CLOSED) } else { left.checked_sub(1) };
+        let before = self.gate.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).ok()?;
+        Some(before != CLOSED)
+    }
+
+    fn take(&self, most: Most) -> bool {
+        // in one order with `waiting`, or who frees a place and who waits for one might both miss
+        let one_of = |taken: &AtomicU32, most: u32| {
+            let more = |taken: u32| (taken < most).then(|| taken + 1);
+            taken.fetch_update(Ordering::SeqCst, Ordering::SeqCst, more).is_ok()
+        };
+        let Some(awaited) = most.awaited else { return one_of(&self.taken, most.all) };
+        loop {
+            if !one_of(&self.awaited, awaited) {
+                return false;
+            }
+            if one_of(&self.taken, most.all) {
+                return true;
+            }
+            self.awaited.fetch_sub(1, Ordering::SeqCst);
+            // whoever freed one meanwhile may have found nobody who waits
+            if self.taken.load(Ordering::SeqCst) >= most.all {
+                return false;
+            }
+        }
+    }
+
+    /// Gives one back of those that `taken` counts.
+    fn free(&self, taken: &AtomicU32) {
+        taken.fetch_sub(1, Ordering::SeqCst);
+        if self.waiting.load(Ordering::SeqCst) > 0 {
+            self.freed.notify_one();
+        }
+    }
+
+    async fn wait(
+        &self, most: impl Fn() -> Most, pending: u32, by: Instant,
+    ) -> Result<(), NoPlace> {
+        let more = |waiting: u32| (waiting < pending).then(|| waiting + 1);
+        if self.waiting.fetch_update(Ordering::SeqCst, Ordering::SeqCst, more).is_err() {
+            return Err(NoPlace::Full);
+        }
+        let _waiting = Waiting(&self.waiting);
+        loop {
+            let mut freed = pin!(self.freed.notified());
+            freed.as_mut().enable();
+            if self.take(most()) {
+                return Ok(());
+            }
+            timeout_at(by, freed).await.map_err(|_| NoPlace::Full)?;
+        }
+    }
+}
+
+/// Counts as waiting until dropped.
+struct Waiting<'a>(&'a AtomicU32);
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+impl Place {
+    /// The answer began, and what came of the call is still to come.
+    pub(crate) fn answered(&mut self) {
+        self.took = Took::Us(self.took.us());
+        self.awaits_no_more();
+    }
+
+    fn awaits_no_more(&mut self) {
+        if std::mem::take(&mut self.awaits) {
+            let places = &self.guard.places;
+            places.free(&places.awaited);
+        }
+    }
+
+    /// What came of the call. The first word counts, and one that it broke off after it began well.
+    pub(crate) fn judge(&mut self, outcome: Outcome) {
+        self.awaits_no_more();
+        let places = &self.guard.places;
+        let good = outcome.is_good();
+        match self.judged.replace(good) {
+            None if self.is_probe && good => {
+                // it is one only once it is over
+                places.probes.lasting.fetch_add(1, Ordering::Relaxed);
+                return;
+            }
+            None => {}
+            Some(true) if !good => {
+                if self.is_probe {
+                    places.probes.lasting.fetch_sub(1, Ordering::Relaxed);
+                    places.probes.count(false);
+                } else {
+                    places.calls.spoiled.fetch_add(1, Ordering::Relaxed);
+                }
+                return self.guard.seen.notify_one();
+            }
+            Some(before) => {
+                self.judged = Some(before);
+                return;
+            }
+        }
+        if self.is_probe {
+            places.probes.count(false);
+            return self.guard.seen.notify_one();
+        }
+        places.calls.count(good);
+        if good {
+            places.took_us.fetch_add(self.took.us(), Ordering::Relaxed);
+            return;
+        }
+        if outcome == Outcome::TooSlow {
+            places.late.fetch_add(1, Ordering::Relaxed);
+        }
+        self.guard.seen.notify_one();
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        self.awaits_no_more();
+        let places = &self.guard.places;
+        if self.is_probe && self.judged == Some(true) {
+            places.probes.lasting.fetch_sub(1, Ordering::Relaxed);
+            places.probes.count(true);
+            self.guard.seen.notify_one();
+        }
+        places.free(&places.taken);
+    }
+}
+
+impl Took {
+    fn us(self) -> u64 {
+        match self {
+            Self::Since(began) => u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX),
+            Self::Us(us) => us,
+        }
+    }
+}

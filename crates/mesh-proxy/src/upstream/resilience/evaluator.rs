@@ -1,0 +1,131 @@
+//! The one task that decides what holds for guarded services.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use mesh_core::name::ServiceName;
+use mesh_core::resource::{Circuit, Endpoint, Outlier};
+use mesh_core::snapshot::ProxySnapshot;
+use tokio::time::sleep;
+
+use crate::Proxy;
+use super::{Guard, Guards, KeyRef, Learned};
+use crate::upstream::resilience::GUARD_LOOK;
+use mesh_traffic::breaker::State;
+use mesh_traffic::outlier::{Standing, step};
+
+/// ... and how soon after something was seen that may change what holds.
+const GUARD_PAUSE: Duration = Duration::from_millis(2);
+
+/// Keeps what is said of services as it is seen, until the worker ends.
+pub(crate) async fn keep(proxy: Arc<Proxy>) {
+    let guards = &proxy.guards;
+    loop {
+        let is_idle = guards.services.read().unwrap_or_else(PoisonError::into_inner).is_empty();
+        let due = async {
+            if is_idle {
+                std::future::pending::<()>().await;
+            }
+            sleep(GUARD_LOOK).await;
+        };
+        tokio::select! {
+            () = due => {}
+            // what fails fast is seen often
+            () = guards.seen.notified() => sleep(GUARD_PAUSE).await,
+        }
+        guards.look(&proxy.load());
+    }
+}
+
+impl Guards {
+    /// One look at all that was seen.
+    pub(super) fn look(&self, snapshot: &ProxySnapshot) {
+        let now_ms = self.now_ms();
+        let mut services = self.services.write().unwrap_or_else(PoisonError::into_inner);
+        services.retain(|service, _| {
+            let stays = snapshot.endpoints.contains_key(service);
+            if !stays {
+                self.metrics.forget(service);
+            }
+            stays
+        });
+        let all: Vec<_> =
+            services.iter().map(|(service, guard)| (service.clone(), Arc::clone(guard))).collect();
+        drop(services);
+        let (usual, mut out) = (Circuit::default(), 0);
+        for (service, guard) in all {
+            let Some(routes) = snapshot.routes.get(&service) else { continue };
+            let policy = &routes.resilience;
+            let circuit = policy.circuit.as_deref().unwrap_or(&usual);
+            self.look_at_calls(&service, &guard, circuit, now_ms);
+            let outside = routes.outside.as_ref().and_then(|_| self.names.endpoints(&service));
+            let endpoints = outside.as_ref().or(snapshot.endpoints.get(&service));
+            let usable: Vec<&Endpoint> = endpoints
+                .iter()
+                .flat_map(|all| &all.endpoints)
+                .filter(|endpoint| policy.outlier.is_some() && endpoint.state.usable())
+                .collect();
+            let outlier = policy.outlier.as_deref().copied().unwrap_or_default();
+            let left_out = self.look_at_endpoints(&service, &guard, outlier, &usable, now_ms);
+            guard.out.store(left_out, Ordering::Relaxed);
+            out += left_out;
+        }
+        self.out.store(out, Ordering::Relaxed);
+    }
+
+    fn look_at_calls(&self, service: &ServiceName, guard: &Guard, circuit: &Circuit, now_ms: u64) {
+        let (calls, probes, sample) = guard.calls();
+        let mut learned = guard.learned.lock().unwrap_or_else(PoisonError::into_inner);
+        learned.add(sample, now_ms);
+        let Learned { breaker, limit, .. } = &mut *learned;
+        let before = breaker.state();
+        *breaker = breaker.step(circuit, now_ms, calls, probes);
+        let state = breaker.state();
+        if state != before {
+            tracing::info!(%service, ?state, "circuit changed");
+            self.metrics.circuit(service, state != State::Closed);
+        }
+        // half open, the gate is what is left of its probes
+        if state != before || !matches!(state, State::HalfOpen { .. }) {
+            guard.publish(state, circuit.probes, limit.get());
+        }
+    }
+
+    /// Says how many endpoints of `service` take no calls; forgets those that are not `usable`,
+    /// which begin anew once they are.
+    fn look_at_endpoints(
+        &self, service: &ServiceName, guard: &Guard, policy: Outlier, usable: &[&Endpoint],
+        now_ms: u64,
+    ) -> usize {
+        let all = guard.endpoints.read().unwrap_or_else(PoisonError::into_inner);
+        if all.is_empty() {
+            return 0;
+        }
+        let known = all.len();
+        let watched: Vec<_> = usable
+            .iter()
+            .filter_map(|endpoint| all.get_key_value(&KeyRef(&endpoint.node, &endpoint.instance)))
+            .map(|(key, watched)| (key.clone(), Arc::clone(watched)))
+            .collect();
+        drop(all);
+        let mut seen: Vec<_> = watched.iter().map(|(_, watched)| watched.take()).collect();
+        step(&policy, now_ms, usable.len(), &mut seen);
+        let mut out = 0;
+        for (((node, instance), watched), (record, _)) in watched.iter().zip(seen) {
+            if watched.put(record) {
+                tracing::warn!(%service, %node, %instance, "endpoint fails and is left out");
+                self.metrics.ejected(service);
+            }
+            out += usize::from(record.standing() != Standing::In);
+        }
+        if watched.len() < known {
+            let mut all = guard.endpoints.write().unwrap_or_else(PoisonError::into_inner);
+            all.retain(|(node, instance), _| {
+                usable.iter().any(|one| one.node == *node && one.instance == *instance)
+            });
+        }
+        self.metrics.out(service, out);
+        out
+    }
+}

@@ -1,0 +1,95 @@
+//! What is counted of services that are slow, failing or busy.
+
+use mesh_core::name::ServiceName;
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+
+use mesh_traffic::retry::Outcome;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct To {
+    dst: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct Why {
+    dst: String,
+    reason: &'static str,
+}
+
+/// Counters of the caller's side. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct GuardMetrics {
+    retries: Family<Why, Counter>,
+    hedges: Family<To, Counter>,
+    fallbacks: Family<Why, Counter>,
+    ejections: Family<To, Counter>,
+    ejected: Family<To, Gauge>,
+    circuits: Family<To, Gauge>,
+    broken: Family<To, Counter>,
+}
+
+impl GuardMetrics {
+    /// Counters, entered in `registry`.
+    pub(crate) fn register(registry: &mut Registry) -> Self {
+        let metrics = Self::default();
+        let m = metrics.clone();
+        registry.register("mesh_retries", "Tries after the first, by what failed", m.retries);
+        registry.register("mesh_hedges", "Calls sent beside one that was slow", m.hedges);
+        registry.register("mesh_fallbacks", "Answers given instead of a refusal", m.fallbacks);
+        registry.register("mesh_ejections", "Endpoints left out because they fail", m.ejections);
+        registry.register("mesh_endpoints_ejected", "Endpoints left out now", m.ejected);
+        registry.register("mesh_circuit_open", "1 while a service is left alone", m.circuits);
+        let help = "Answers of HTTP that broke off after they began";
+        registry.register("mesh_answers_broken", help, m.broken);
+        metrics
+    }
+
+    /// Counts answers of `service` that break off.
+    pub(crate) fn broken(&self, service: &ServiceName) -> Counter {
+        self.broken.get_or_create_owned(&To::new(service))
+    }
+
+    pub(crate) fn retried(&self, service: &ServiceName, after: Outcome) {
+        let reason = after.as_str();
+        self.retries.get_or_create(&Why { dst: service.to_string(), reason }).inc();
+    }
+
+    pub(crate) fn hedged(&self, service: &ServiceName) {
+        self.hedges.get_or_create(&To::new(service)).inc();
+    }
+
+    /// `reason` is the code of the refusal that was not given.
+    pub(crate) fn fell_back(&self, service: &ServiceName, reason: &'static str) {
+        self.fallbacks.get_or_create(&Why { dst: service.to_string(), reason }).inc();
+    }
+
+    pub(super) fn ejected(&self, service: &ServiceName) {
+        self.ejections.get_or_create(&To::new(service)).inc();
+    }
+
+    pub(super) fn out(&self, service: &ServiceName, endpoints: usize) {
+        let endpoints = i64::try_from(endpoints).unwrap_or(i64::MAX);
+        self.ejected.get_or_create(&To::new(service)).set(endpoints);
+    }
+
+    /// What holds now of a service that is called no more; what was counted of it stays.
+    pub(super) fn forget(&self, service: &ServiceName) {
+        let to = To::new(service);
+        self.ejected.remove(&to);
+        self.circuits.remove(&to);
+    }
+
+    pub(super) fn circuit(&self, service: &ServiceName, is_open: bool) {
+        self.circuits.get_or_create(&To::new(service)).set(i64::from(is_open));
+    }
+}
+
+impl To {
+    fn new(service: &ServiceName) -> Self {
+        Self { dst: service.to_string() }
+    }
+}

@@ -1,0 +1,268 @@
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+use std::sync::atomic::AtomicU32;
+use std::time::Duration;
+
+use mesh_core::resource::{
+    Circuit, EndpointState, Protocol, Resilience, ServiceEndpoints, ServiceRoutes,
+};
+use mesh_core::revision::Revision;
+use mesh_core::snapshot::ProxySnapshot;
+use tokio::time::{Instant, timeout};
+
+use super::concurrency::NoPlace;
+use super::*;
+use crate::state::config_store::tests::empty;
+use mesh_traffic::retry::Outcome;
+
+fn guards() -> Arc<Guards> {
+    Guards::new(GuardMetrics::default(), Arc::default())
+}
+
+fn orders() -> ServiceName {
+    "orders".parse().unwrap()
+}
+
+fn with(circuit: Circuit) -> Resilience {
+    Resilience { circuit: Some(Box::new(circuit)), ..Resilience::default() }
+}
+
+fn endpoint(instance: &str) -> Endpoint {
+    Endpoint {
+        instance: instance.parse().unwrap(),
+        node: "n1".parse().unwrap(),
+        address: "127.0.0.1:7443".parse().unwrap(),
+        weight: 100,
+        zone: None,
+        subsets: Vec::new(),
+        state: EndpointState::Healthy,
+        port: 8080,
+    }
+}
+
+fn snapshot(resilience: Resilience, instances: &[&str]) -> ProxySnapshot {
+    let mut snapshot = empty();
+    let routes = ServiceRoutes {
+        service: orders(),
+        id: snapshot.host.service_id(&orders()),
+        revision: Revision::ZERO,
+        protocol: Some(Protocol::Http),
+        timeout_ms: 1_000,
+        connect_timeout_ms: 1_000,
+        balance: Default::default(),
+        resilience,
+        fault: None,
+        trace: None,
+        path_allows: Default::default(),
+        outside: None,
+        origin: None,
+        version: 1,
+        routes: Vec::new(),
+    };
+    let endpoints = instances.iter().map(|name| endpoint(name)).collect();
+    let revision = Revision::ZERO;
+    let endpoints = ServiceEndpoints { service: orders(), revision, endpoints, address: None };
+    snapshot.routes.insert(orders(), Arc::new(routes));
+    snapshot.endpoints.insert(orders(), Arc::new(endpoints));
+    snapshot
+}
+
+const SOON: Duration = Duration::from_secs(30);
+const GOOD: Outcome = Outcome::Answered(200, None);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_limit_is_exact_over_all_workers() {
+    let guard = guards().of(&orders());
+    let policy =
+        Arc::new(with(Circuit { max_requests: 7, max_pending: 1_000, ..Circuit::default() }));
+    let (now, most) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicU32::new(0)));
+    let mut calls = tokio::task::JoinSet::new();
+    for _ in 0..400 {
+        let (guard, policy) = (Arc::clone(&guard), Arc::clone(&policy));
+        let (now, most) = (Arc::clone(&now), Arc::clone(&most));
+        calls.spawn(async move {
+            let by = Instant::now() + SOON;
+            let place = guard.enter(&policy, Protocol::Http, by).await.unwrap().unwrap();
+            most.fetch_max(now.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+            tokio::task::yield_now().await;
+            now.fetch_sub(1, Ordering::SeqCst);
+            drop(place);
+        });
+    }
+    while let Some(ended) = calls.join_next().await {
+        ended.unwrap();
+    }
+    assert_eq!(most.load(Ordering::SeqCst), 7);
+}
+
+#[tokio::test]
+async fn so_many_wait_and_the_next_is_refused() {
+    let guard = guards().of(&orders());
+    let policy = with(Circuit { max_requests: 2, max_pending: 1, ..Circuit::default() });
+    let enter = |by| guard.enter(&policy, Protocol::Http, Instant::now() + by);
+    let first = enter(SOON).await.unwrap().unwrap();
+    let _second = enter(SOON).await.unwrap().unwrap();
+    let waiting = enter(SOON);
+    tokio::pin!(waiting);
+    assert!(timeout(Duration::from_millis(20), &mut waiting).await.is_err());
+    assert_eq!(enter(SOON).await.unwrap_err(), NoPlace::Full);
+    drop(first);
+    let _third = waiting.await.unwrap().unwrap();
+    assert_eq!(
+        enter(Duration::from_millis(5)).await.unwrap_err(),
+        NoPlace::Full,
+        "it waits so long"
+    );
+    let none = guard.enter(&Resilience::default(), Protocol::Http, Instant::now()).await;
+    assert!(none.unwrap().is_none(), "nobody counts without policy");
+}
+
+#[tokio::test]
+async fn what_goes_on_takes_no_place_where_the_limit_is_learned() {
+    let guard = guards().of(&orders());
+    let policy = Resilience { adaptive: true, ..Resilience::default() };
+    let bears = guard.under_way(&policy, Protocol::Grpc).unwrap().1;
+    let mut streams = Vec::new();
+    for _ in 0..3 * bears {
+        let mut place = guard.enter_now(&policy, Protocol::Grpc).unwrap().unwrap();
+        place.answered();
+        streams.push(place);
+    }
+    let waiting: Vec<_> =
+        (0..bears).map(|_| guard.enter_now(&policy, Protocol::Grpc).unwrap()).collect();
+    assert_eq!(guard.enter_now(&policy, Protocol::Grpc).unwrap_err(), NoPlace::Full);
+    assert_eq!(guard.under_way(&policy, Protocol::Grpc), Some((bears, bears)));
+    drop((streams, waiting));
+    assert_eq!(guard.under_way(&policy, Protocol::Grpc), Some((0, bears)));
+}
+
+#[test]
+fn a_learned_limit_goes_a_step_at_a_time_however_often_somebody_looks() {
+    let late = Sample { late: 1, ..Sample::default() };
+    let (mut learned, mut limits) = (Learned::default(), Vec::new());
+    for now_ms in 0..=200 {
+        learned.add(late, now_ms);
+        limits.push(learned.limit.get());
+    }
+    limits.dedup();
+    let one = Limit::default().step(late);
+    assert_eq!(limits, [one.get(), one.step(late).get(), one.step(late).step(late).get()]);
+}
+
+#[tokio::test]
+async fn an_open_circuit_lets_probes_through_and_closes_after_them() {
+    let guards = guards();
+    let guard = guards.of(&orders());
+    let circuit =
+        Circuit { open_percent: 50, open_calls: 4, open_ms: 20, probes: 2, ..Circuit::default() };
+    let policy = with(circuit);
+    let snapshot = snapshot(policy.clone(), &[]);
+    let enter = async || guard.enter(&policy, Protocol::Http, Instant::now() + SOON).await;
+    for _ in 0..4 {
+        enter().await.unwrap().unwrap().judge(Outcome::Broken);
+    }
+    guards.look(&snapshot);
+    assert_eq!(enter().await.unwrap_err(), NoPlace::Open);
+    tokio::time::sleep(Duration::from_millis(25)).await;
+    guards.look(&snapshot);
+    let mut probes = [enter().await.unwrap().unwrap(), enter().await.unwrap().unwrap()];
+    assert_eq!(enter().await.unwrap_err(), NoPlace::Open, "more than its probes");
+    probes.iter_mut().for_each(|probe| probe.judge(GOOD));
+    guards.look(&snapshot);
+    assert_eq!(enter().await.unwrap_err(), NoPlace::Open, "an answer that began may break off");
+    probes[0].judge(Outcome::Broken);
+    drop(probes);
+    guards.look(&snapshot);
+    tokio::time::sleep(Duration::from_millis(25)).await;
+    guards.look(&snapshot);
+    for _ in 0..2 {
+        enter().await.unwrap().unwrap().judge(GOOD);
+    }
+    guards.look(&snapshot);
+    assert!(enter().await.is_ok());
+}
+
+#[tokio::test]
+async fn who_waits_for_a_place_is_not_sent_to_a_circuit_that_opened() {
+    let guards = guards();
+    let guard = guards.of(&orders());
+    let policy =
+        with(Circuit { max_requests: 1, open_percent: 60, open_calls: 1, ..Circuit::default() });
+    let enter = || guard.enter(&policy, Protocol::Http, Instant::now() + SOON);
+    let mut first = enter().await.unwrap().unwrap();
+    assert_eq!(guard.enter_now(&policy, Protocol::Http).unwrap_err(), NoPlace::Full);
+    let waiting = enter();
+    tokio::pin!(waiting);
+    assert!(timeout(Duration::from_millis(20), &mut waiting).await.is_err());
+    // it began well, and broke off
+    first.judge(GOOD);
+    first.judge(Outcome::Broken);
+    guards.look(&snapshot(policy.clone(), &[]));
+    drop(first);
+    assert_eq!(waiting.await.unwrap_err(), NoPlace::Open);
+    assert_eq!(guard.enter_now(&policy, Protocol::Http).unwrap_err(), NoPlace::Open);
+}
+
+#[tokio::test]
+async fn an_endpoint_that_fails_is_out_until_one_call_went_well() {
+    let guards = guards();
+    let outlier = Outlier { eject_ms: 20, ..Outlier::default() };
+    let policy = Resilience { outlier: Some(Box::new(outlier)), ..Resilience::default() };
+    let snapshot = snapshot(policy, &["a", "b"]);
+    let (guard, a, b) = (guards.of(&orders()), endpoint("a"), endpoint("b"));
+    let call = |outcome| guard.begin(&a, outlier).ended(outcome);
+    call(Outcome::Broken);
+    call(Outcome::Unseen);
+    call(GOOD);
+    call(Outcome::Broken);
+    call(Outcome::Broken);
+    guards.look(&snapshot);
+    assert!(!guards.ejected(&orders(), &a), "never three in a row");
+    call(Outcome::TooSlow);
+    guards.look(&snapshot);
+    assert!(guards.ejected(&orders(), &a) && !guards.ejected(&orders(), &b));
+    tokio::time::sleep(Duration::from_millis(25)).await;
+    guards.look(&snapshot);
+    assert!(!guards.ejected(&orders(), &a), "it takes one call");
+    let trial = guard.begin(&a, outlier);
+    assert!(guards.ejected(&orders(), &a), "and no second one");
+    trial.ended(GOOD);
+    guards.look(&snapshot);
+    assert!(!guards.ejected(&orders(), &a));
+    assert_eq!(guards.out.load(Ordering::Relaxed), 0);
+}
+
+#[tokio::test]
+async fn a_status_counts_the_same_in_the_head_and_after_it() {
+    let guards = guards();
+    let outlier = Outlier { consecutive_5xx: 4, ..Outlier::default() };
+    let policy = Resilience { outlier: Some(Box::new(outlier)), ..Resilience::default() };
+    let (snapshot, guard, a) = (snapshot(policy, &["a", "b"]), guards.of(&orders()), endpoint("a"));
+    let internal = Outcome::Answered(200, Some(13));
+    let open = || guard.begin(&a, outlier).open().unwrap();
+    let is_out = |first: Option<Outcome>| {
+        guard.begin(&a, outlier).ended(internal);
+        open().see(Some(internal));
+        open().see(first);
+        guard.begin(&a, outlier).ended(internal);
+        guards.look(&snapshot);
+        guards.ejected(&orders(), &a)
+    };
+    assert!(!is_out(None), "a message came between");
+    guard.begin(&a, outlier).ended(GOOD);
+    assert!(is_out(Some(internal)), "four in a row");
+}
+
+#[tokio::test]
+async fn what_policy_guards_no_more_is_forgotten() {
+    let guards = guards();
+    let outlier = Outlier { consecutive_local: 1, ..Outlier::default() };
+    let policy = Resilience { outlier: Some(Box::new(outlier)), ..Resilience::default() };
+    guards.of(&orders()).begin(&endpoint("a"), outlier).ended(Outcome::Unseen);
+    guards.look(&snapshot(policy, &["a", "b"]));
+    assert!(guards.ejected(&orders(), &endpoint("a")));
+    guards.look(&snapshot(Resilience::default(), &["a", "b"]));
+    assert!(!guards.ejected(&orders(), &endpoint("a")));
+    guards.look(&empty());
+    assert!(guards.services.read().unwrap().is_empty());
+}

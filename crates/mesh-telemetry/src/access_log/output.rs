@@ -1,0 +1,261 @@
+//! [`Output`]: where lines go. It may be away, full or slow: then it says so, and is tried again.
+
+use std::fs::{self, File, OpenOptions, Permissions};
+use std::io::{self, ErrorKind, Seek, Write};
+use std::num::NonZeroU64;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::PathBuf;
+use std::time::Instant;
+use std::{mem, thread};
+
+use rustix::fs::{Advice, OFlags, fadvise};
+use tokio::io::AsyncWriteExt;
+use tokio::net::{TcpStream, UdpSocket, UnixDatagram, lookup_host};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use super::frames::Frames;
+use super::limits::{CACHED_BYTES, PIECE_BYTES, PIECES_BYTES_MAX, PIECES_WITHIN, SEND_WITHIN};
+
+/// Where lines go, open or not.
+#[derive(Debug)]
+pub(super) enum Output {
+    File(LogFile),
+    /// A socket of this host that takes messages.
+    Local(PathBuf, Option<UnixDatagram>),
+    Udp(String, Option<UdpSocket>),
+    Tcp(String, Option<TcpStream>),
+}
+
+impl Output {
+    /// Whether it takes any number of lines at once, as a file on a disk does.
+    pub(super) fn takes_all(&self) -> bool {
+        matches!(self, Self::File(file) if !file.is_pipe)
+    }
+
+    /// Writes `frames`, or as many as go; the rest may be given to it again.
+    ///
+    /// Dropped before its end, it may lose what it was given.
+    ///
+    /// # Errors
+    /// Why there is a rest.
+    pub(super) async fn send(&mut self, frames: &mut Frames) -> io::Result<()> {
+        match self {
+            Self::File(file) => write_file(file, frames).await,
+            Self::Local(path, open) => {
+                let socket = match open.take() {
+                    Some(socket) => socket,
+                    None => {
+                        let socket = UnixDatagram::unbound()?;
+                        socket.connect(&*path)?;
+                        socket
+                    }
+                };
+                while !frames.is_done() {
+                    within(socket.send(frames.next())).await?;
+                    frames.advance(frames.next().len());
+                }
+                *open = Some(socket);
+                Ok(())
+            }
+            Self::Udp(host, open) => {
+                let socket = match open.take() {
+                    Some(socket) => socket,
+                    None => within(dial_udp(host)).await?,
+                };
+                while !frames.is_done() {
+                    within(socket.send(frames.next())).await?;
+                    frames.advance(frames.next().len());
+                }
+                *open = Some(socket);
+                Ok(())
+            }
+            Self::Tcp(host, open) => {
+                let mut stream = match open.take() {
+                    Some(stream) => stream,
+                    None => {
+                        frames.again();
+                        within(TcpStream::connect(&*host)).await?
+                    }
+                };
+                while !frames.is_done() {
+                    match within(stream.write(frames.rest())).await? {
+                        0 => return Err(ErrorKind::WriteZero.into()),
+                        written => frames.advance(written),
+                    }
+                }
+                *open = Some(stream);
+                Ok(())
+            }
+        }
+    }
+}
+
+async fn within<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(SEND_WITHIN, work).await.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
+}
+
+async fn dial_udp(host: &str) -> io::Result<UdpSocket> {
+    let mut last = io::Error::new(ErrorKind::NotFound, "the name has no address");
+    for address in lookup_host(host).await? {
+        let any = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+        let dialled = async {
+            let socket = UdpSocket::bind(any).await?;
+            socket.connect(address).await?;
+            Ok(socket)
+        };
+        match dialled.await {
+            Ok(socket) => return Ok(socket),
+            Err(why) => last = why,
+        }
+    }
+    Err(last)
+}
+
+/// Disks may be slow, and no task may wait for one.
+async fn write_file(file: &mut LogFile, frames: &mut Frames) -> io::Result<()> {
+    let (mut own, mut all) = (mem::take(file), mem::take(frames));
+    let writing = spawn_blocking(move || (own.write(&mut all), own, all));
+    let (written, own, all) = writing.await.map_err(io::Error::other)?;
+    (*file, *frames) = (own, all);
+    written
+}
+
+/// A file that grows, and may be moved away at any time.
+#[derive(Debug, Default)]
+pub(super) struct LogFile {
+    path: PathBuf,
+    open: Option<File>,
+    /// It was a pipe or a device when it was opened last.
+    is_pipe: bool,
+    /// How long it was when the kernel was last told what it need not keep.
+    advised: u64,
+}
+
+impl LogFile {
+    pub(super) fn new(path: PathBuf) -> Self {
+        Self { path, ..Self::default() }
+    }
+
+    fn write(&mut self, frames: &mut Frames) -> io::Result<()> {
+        if !self.is_there() {
+            // what was begun is in the other one
+            frames.again();
+            self.open = None;
+            let file = self.open()?;
+            self.is_pipe = !file.metadata()?.is_file();
+            self.open = Some(file);
+        }
+        let Some(file) = &mut self.open else { return Ok(()) };
+        // Calls that share the core pass between the pieces. Who has much to write, or has waited
+        // too long, writes the rest at once: lines would be lost otherwise.
+        let is_little = (PIECE_BYTES..=PIECES_BYTES_MAX).contains(&frames.rest().len());
+        let (began, in_pieces) = (Instant::now(), is_little && !self.is_pipe);
+        while !frames.is_done() {
+            let gives_way = in_pieces && began.elapsed() < PIECES_WITHIN;
+            if gives_way {
+                thread::yield_now();
+            }
+            match file.write(if gives_way { frames.piece(PIECE_BYTES) } else { frames.rest() }) {
+                Ok(written) => frames.advance(written),
+                Err(why) if why.kind() == ErrorKind::Interrupted => {}
+                Err(why) => {
+                    if why.kind() == ErrorKind::BrokenPipe {
+                        self.open = None;
+                    }
+                    return Err(why);
+                }
+            }
+        }
+        self.let_go();
+        Ok(())
+    }
+
+    /// Has the kernel keep only the file's end in memory, where its readers are. A busy log would push
+    /// the applications' files out, and each of its pages would be a cold one.
+    fn let_go(&mut self) {
+        // a pipe has no place
+        let Some(Ok(len)) = self.open.as_mut().map(Seek::stream_position) else { return };
+        if len.abs_diff(self.advised) < CACHED_BYTES {
+            return;
+        }
+        self.advised = len;
+        // each part several times: at first it is only written out
+        let (from, to) = (len.saturating_sub(8 * CACHED_BYTES), len.saturating_sub(CACHED_BYTES));
+        if let Some((file, bytes)) = self.open.as_ref().zip(NonZeroU64::new(to - from)) {
+            let _only_advice = fadvise(file, from, Some(bytes), Advice::DontNeed);
+        }
+    }
+
+    /// Whether the path still leads to the file that is open.
+    fn is_there(&self) -> bool {
+        let Some(open) = &self.open else { return false };
+        let same = |there: fs::Metadata| {
+            let here = open.metadata()?;
+            Ok((there.dev(), there.ino()) == (here.dev(), here.ino()))
+        };
+        fs::metadata(&self.path).and_then(same).unwrap_or(false)
+    }
+
+    fn open(&self) -> io::Result<File> {
+        // one without a reader, or a full one, is told as an error
+        let flags = OFlags::NONBLOCK.bits().cast_signed();
+        let mut options = OpenOptions::new();
+        options.append(true).custom_flags(flags);
+        match options.clone().create_new(true).open(&self.path) {
+            Ok(file) => {
+                // whatever the process's mask takes away
+                file.set_permissions(Permissions::from_mode(MODE))?;
+                Ok(file)
+            }
+            Err(why) if why.kind() == ErrorKind::AlreadyExists => options.open(&self.path),
+            Err(why) => Err(why),
+        }
+    }
+}
+
+/// Its group may read it.
+const MODE: u32 = 0o640;
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+    use mesh_core::time::UnixMillis;
+    use rustix::fs::{CWD, Mode, mkfifoat};
+
+    use crate::access_log::entry::{Batch, Keeps};
+    use crate::access_log::format::Format;
+    use crate::access_log::frames::{Framer, Wrap};
+    use crate::access_log::testing::seen;
+    use super::*;
+
+    #[test]
+    fn lines_are_written_in_pieces_that_end_with_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
+        let mut batch = Batch::default();
+        (0..1_000).for_each(|at| batch.push(UnixMillis(at), &seen("/"), Keeps::Line));
+        batch.settle();
+        let framer = Framer { format: Format::Json, wrap: Wrap::Line, node: "n".parse().unwrap() };
+        let mut frames = framer.frames(&mut batch);
+        let (all, line) = (frames.rest().to_vec(), frames.next().len());
+        let piece = frames.piece(PIECE_BYTES);
+        assert!((PIECE_BYTES..PIECE_BYTES + line).contains(&piece.len()) && piece.ends_with(b"\n"));
+        assert_eq!(frames.piece(all.len() + 1), all);
+        LogFile::new(path.clone()).write(&mut frames).unwrap();
+        assert_eq!(fs::read(path).unwrap(), all);
+    }
+
+    #[tokio::test]
+    async fn a_pipe_is_not_given_as_much_at_once_as_a_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, pipe) = (dir.path().join("file"), dir.path().join("pipe"));
+        mkfifoat(CWD, &pipe, Mode::RWXU).unwrap();
+        let _reader = OpenOptions::new().read(true).write(true).open(&pipe).unwrap();
+        for (path, want) in [(file, true), (pipe, false)] {
+            let mut output = Output::File(LogFile::new(path));
+            output.send(&mut Frames::default()).await.unwrap();
+            assert_eq!(output.takes_all(), want, "{output:?}");
+        }
+    }
+}

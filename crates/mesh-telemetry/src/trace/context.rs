@@ -1,0 +1,349 @@
+//! [`Context`]: `traceparent` and `tracestate`, as W3C Trace Context level 2 has them.
+
+use std::fmt;
+use std::num::{NonZeroU64, NonZeroU128};
+
+use super::Ids;
+use mesh_http::message::{Fields, name};
+use mesh_traffic::balance::split_mix;
+
+/// Members of a `tracestate`, and characters of a member's key and value, as the standard has them.
+const MEMBERS_MAX: usize = 32;
+const MEMBER_CHARS_MAX: usize = 256;
+
+/// Which calls belong together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct TraceId(pub(super) NonZeroU128);
+
+/// One step of a trace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct SpanId(pub(super) NonZeroU64);
+
+impl TraceId {
+    pub(super) fn bytes(self) -> [u8; 16] {
+        self.0.get().to_be_bytes()
+    }
+
+    /// The inverse of [`Self::digits`].
+    pub(crate) fn parse(digits: &[u8]) -> Option<Self> {
+        NonZeroU128::new(number(Some(digits).filter(|digits| digits.len() == 32)?)?).map(Self)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn of(id: u128) -> Self {
+        Self(NonZeroU128::new(id).unwrap_or(NonZeroU128::MIN))
+    }
+
+    /// 32 hexadecimal digits.
+    pub(crate) fn digits(self) -> [u8; 32] {
+        let mut digits = [0; 32];
+        write_hex(&mut digits, self.0.get());
+        digits
+    }
+
+    /// A number that is drawn evenly: the same wherever it is asked for.
+    pub(super) fn draw(self) -> u64 {
+        split_mix(self.0.get() as u64)
+    }
+}
+
+impl SpanId {
+    pub(super) fn bytes(self) -> [u8; 8] {
+        self.0.get().to_be_bytes()
+    }
+}
+
+/// Its [digits](Self::digits).
+impl fmt::Display for TraceId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(str::from_utf8(&self.digits()).unwrap_or_default())
+    }
+}
+
+/// 16 hexadecimal digits.
+impl fmt::Display for SpanId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// What a call carries of its trace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Context {
+    /// The same on all hops.
+    pub(crate) trace: TraceId,
+    /// The step that what is next belongs to.
+    pub(crate) span: SpanId,
+    flags: u8,
+    /// It began here.
+    is_new: bool,
+}
+
+/// Whoever began the trace had it recorded.
+const SAMPLED: u8 = 1;
+/// The last 7 bytes of the trace's id are random.
+const RANDOM: u8 = 1 << 1;
+/// `00-`, 32 digits, `-`, 16 digits, `-`, 2 digits.
+const LEN: usize = 55;
+/// What one takes among [`Fields`].
+pub(crate) const FIELD_BYTES: usize = LEN + name::TRACEPARENT.len() + 3;
+
+impl Context {
+    /// Whether somebody records the trace.
+    pub(crate) fn is_sampled(self) -> bool {
+        self.flags & SAMPLED != 0
+    }
+
+    /// The context that `fields` carry, or a new one if they have no valid one.
+    pub(crate) fn enter(fields: &Fields, ids: &Ids) -> Self {
+        Self::of(fields).unwrap_or_else(|| Self::begin(ids.trace(), ids))
+    }
+
+    /// The context in the one `traceparent` of `fields`.
+    pub(crate) fn of(fields: &Fields) -> Option<Self> {
+        let mut parents = fields.get_all(name::TRACEPARENT);
+        Self::parse(parents.next()?).filter(|_| parents.next().is_none())
+    }
+
+    /// The context of a `trace` that begins in the mesh. It lacks the random flag: OpenTelemetry for Go
+    /// before 1.42 rejects a `traceparent` that has both flags.
+    pub(crate) fn begin(trace: TraceId, ids: &Ids) -> Self {
+        Self { trace, span: ids.span(), flags: 0, is_new: true }
+    }
+
+    /// Whether the request came without a valid `traceparent`.
+    pub(crate) fn is_new(self) -> bool {
+        self.is_new
+    }
+
+    /// The step that this hop's belongs to, unless the trace began here.
+    pub(super) fn parent(self) -> Option<SpanId> {
+        (!self.is_new).then_some(self.span)
+    }
+
+    pub(super) fn flags(self) -> u8 {
+        self.flags
+    }
+
+    /// The context of what is next, where this hop is recorded as `span`.
+    pub(crate) fn within(self, span: SpanId) -> Self {
+        Self { span, flags: self.flags | SAMPLED, ..self }
+    }
+
+    /// Writes it into `fields`. Only a recorded hop does this, because an application that sees "not
+    /// sampled" stops its own tracing.
+    pub(crate) fn put(self, fields: &mut Fields) {
+        // §3.3: a state without a valid parent is discarded, and so is one that is malformed.
+        if fields.contains(name::TRACESTATE)
+            && (self.is_new || !is_state(fields.get_all(name::TRACESTATE)))
+        {
+            fields.remove(name::TRACESTATE);
+        }
+        fields.set(name::TRACEPARENT, &self.text());
+    }
+
+    /// §3.2: of a later version than ours, what ours has too.
+    fn parse(value: &[u8]) -> Option<Self> {
+        let (known, more) = value.split_at_checked(LEN)?;
+        let [v0, v1, b'-', rest @ ..] = known else { return None };
+        let version = number(&[*v0, *v1])?;
+        let is_whole = more.is_empty() || (version > 0 && more.starts_with(b"-"));
+        let (trace, rest) = rest.split_at_checked(32)?;
+        let (span, rest) = rest.strip_prefix(b"-")?.split_at_checked(16)?;
+        let flags = number(rest.strip_prefix(b"-")?)?;
+        if version == 0xff || !is_whole {
+            return None;
+        }
+        let trace = TraceId(NonZeroU128::new(number(trace)?)?);
+        let span = SpanId(NonZeroU64::new(u64::try_from(number(span)?).ok()?)?);
+        let flags =
+            if flags & 1 == 1 { SAMPLED } else { 0 } | if flags & 2 == 2 { RANDOM } else { 0 };
+        Some(Self { trace, span, flags, is_new: false })
+    }
+
+    fn text(self) -> [u8; LEN] {
+        let mut text = *b"00-00000000000000000000000000000000-0000000000000000-00";
+        write_hex(&mut text[3..35], self.trace.0.get());
+        write_hex(&mut text[36..52], self.span.0.get().into());
+        text[53..].copy_from_slice(&digits_of(self.flags.into())[6..]);
+        text
+    }
+}
+
+/// `digits` in lower case, as the format wants them; 32 at most.
+fn number(digits: &[u8]) -> Option<u128> {
+    // every call is read: two halves of 64 bits take half of the time that one of 128 does
+    let (high, low) = digits.split_at(digits.len().saturating_sub(16));
+    let (mut number, mut wrong) = (0, 0);
+    for half in [high, low] {
+        let mut value = 0_u64;
+        for digit in half {
+            let digit = VALUES[usize::from(*digit)];
+            wrong |= digit;
+            value = value << 4 | u64::from(digit & 0xf);
+        }
+        number = number << 64 | u128::from(value);
+    }
+    (wrong < 0x10).then_some(number)
+}
+
+/// What each digit is worth; more than that for what is none.
+const VALUES: [u8; 256] = {
+    let mut values = [0xf0; 256];
+    let mut at = 0;
+    while at < DIGITS.len() {
+        values[DIGITS[at] as usize] = at as u8;
+        at += 1;
+    }
+    values
+};
+const DIGITS: &[u8; 16] = b"0123456789abcdef";
+
+/// Writes the last digits of `number` into all of `out`, whose length is a multiple of 8.
+fn write_hex(out: &mut [u8], mut number: u128) {
+    for eight in out.rchunks_exact_mut(8) {
+        eight.copy_from_slice(&digits_of(number as u32));
+        number >>= 32;
+    }
+}
+
+/// The digits of `number`, all at once: they stand in every request.
+fn digits_of(number: u32) -> [u8; 8] {
+    const EACH: u64 = 0x0101_0101_0101_0101;
+    // each into a byte of its own, by halves
+    let spread = |wide: u64, bits: u32, mask: u64| (wide | wide << bits) & mask;
+    let halves = spread(number.into(), 16, 0x0000_ffff_0000_ffff);
+    let digits = spread(spread(halves, 8, 0x00ff_00ff_00ff_00ff), 4, EACH * 0x0f);
+    let letters = ((digits + EACH * 6) >> 4) & EACH;
+    let text = digits + EACH * u64::from(b'0') + letters * u64::from(b'a' - b'0' - 10);
+    text.to_be_bytes()
+}
+
+/// Whether `values` are one list of members, none of whose keys stands there twice (§3.3.1).
+fn is_state<'a>(values: impl Iterator<Item = &'a [u8]>) -> bool {
+    let mut keys = [b"".as_slice(); MEMBERS_MAX];
+    let mut count = 0;
+    for member in values.flat_map(|value| value.split(|byte| *byte == b',')) {
+        let member = member.trim_ascii();
+        // empty ones are allowed, for some senders leave them
+        if member.is_empty() {
+            continue;
+        }
+        let Some(at) = member.iter().position(|byte| *byte == b'=') else { return false };
+        let (key, value) = (&member[..at], &member[at + 1..]);
+        let known = &keys[..count];
+        if !is_key(key) || !is_state_value(value) || known.contains(&key) || count == MEMBERS_MAX {
+            return false;
+        }
+        keys[count] = key;
+        count += 1;
+    }
+    count > 0
+}
+
+fn is_key(key: &[u8]) -> bool {
+    let begins = |b: &u8| b.is_ascii_lowercase() || b.is_ascii_digit();
+    key.len() <= MEMBER_CHARS_MAX
+        && key.first().is_some_and(begins)
+        && key.iter().all(|b| begins(b) || b"_-*/@".contains(b))
+}
+
+fn is_state_value(value: &[u8]) -> bool {
+    let is_char = |b: &u8| matches!(b, b' '..=b'~') && !matches!(b, b',' | b'=');
+    !value.is_empty() && value.len() <= MEMBER_CHARS_MAX && value.iter().all(is_char)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+    use super::*;
+
+    const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
+    const SPAN: &str = "b7ad6b7169203331";
+
+    #[test]
+    fn a_context_is_read_as_the_standard_has_it() {
+        let cases = [
+            ("sampled", format!("00-{TRACE}-{SPAN}-01"), Some("01")),
+            ("not sampled", format!("00-{TRACE}-{SPAN}-00"), Some("00")),
+            ("random", format!("00-{TRACE}-{SPAN}-03"), Some("03")),
+            ("flags of nobody go", format!("00-{TRACE}-{SPAN}-fd"), Some("01")),
+            ("a later version", format!("cc-{TRACE}-{SPAN}-01"), Some("01")),
+            ("a later version has more", format!("cc-{TRACE}-{SPAN}-01-what"), Some("01")),
+            ("but behind a dash", format!("cc-{TRACE}-{SPAN}-01.what"), None),
+            ("ours has no more", format!("00-{TRACE}-{SPAN}-01-what"), None),
+            ("no version", format!("ff-{TRACE}-{SPAN}-01"), None),
+            ("upper case", format!("00-{}-{SPAN}-01", TRACE.to_uppercase()), None),
+            ("no trace", format!("00-{}-{SPAN}-01", "0".repeat(32)), None),
+            ("no span", format!("00-{TRACE}-{}-01", "0".repeat(16)), None),
+            ("too short", format!("00-{TRACE}-{SPAN}-0"), None),
+            ("another separator", format!("00-{TRACE}_{SPAN}-01"), None),
+            ("no digits", format!("00-{TRACE}-{SPAN}-0x"), None),
+            ("a sign", format!("00-{TRACE}-{SPAN}-+1"), None),
+            ("nothing", String::new(), None),
+        ];
+        for (name, text, flags) in cases {
+            let read = Context::parse(text.as_bytes());
+            let again = read.map(|context| String::from_utf8(context.text().to_vec()).unwrap());
+            let wanted = flags.map(|flags| format!("00-{TRACE}-{SPAN}-{flags}"));
+            assert_eq!(again, wanted, "{name}");
+        }
+    }
+
+    fn recorded(pairs: &[(&str, &str)]) -> (Context, Fields) {
+        let mut fields = pairs.iter().copied().collect();
+        let context = Context::enter(&fields, &Ids::default());
+        context.put(&mut fields);
+        (context, fields)
+    }
+
+    #[test]
+    fn a_recorded_hop_keeps_a_valid_context_and_replaces_an_invalid_one() {
+        let parent = format!("00-{TRACE}-{SPAN}-01");
+        let whole = [("traceparent", parent.as_str()), ("tracestate", "a=1,,b@c=2 3 ")];
+        let (context, fields) = recorded(&whole);
+        assert_eq!(
+            (context.trace.to_string(), context.span.to_string().as_str()),
+            (TRACE.into(), SPAN)
+        );
+        assert_eq!(fields, whole.into_iter().collect());
+
+        let junk: [&[(&str, &str)]; 4] = [
+            &[("accept", "*/*")],
+            &[("traceparent", "00-1-2-01"), ("tracestate", "a=1")],
+            &[("traceparent", &parent), ("traceparent", &parent), ("tracestate", "a=1")],
+            &[("tracestate", "a=1"), ("tracestate", "b=1")],
+        ];
+        for came in junk {
+            let (context, fields) = recorded(came);
+            assert_ne!(context.trace.to_string(), TRACE);
+            assert_eq!(fields.get_all("traceparent").collect::<Vec<_>>(), [context.text()]);
+            assert!(!fields.contains("tracestate"), "{fields:?}");
+        }
+    }
+
+    #[test]
+    fn a_state_that_is_none_goes_and_its_parent_stays() {
+        let parent = format!("00-{TRACE}-{SPAN}-00");
+        let members =
+            |count: usize| (0..count).map(|n| format!("k{n}=v")).collect::<Vec<_>>().join(",");
+        let cases = [
+            ("so many", members(32), true),
+            ("too many", members(33), false),
+            ("a long value", format!("a={}", "v".repeat(256)), true),
+            ("a longer one", format!("a={}", "v".repeat(257)), false),
+            ("no value", "a=".to_owned(), false),
+            ("no key", "=a".to_owned(), false),
+            ("no member", "a".to_owned(), false),
+            ("upper case", "A=1".to_owned(), false),
+            ("twice the same", "a=1,b=1,a=2".to_owned(), false),
+            ("two signs", "a=1=2".to_owned(), false),
+            ("nothing", " , ".to_owned(), false),
+        ];
+        for (name, state, stays) in cases {
+            let (context, fields) = recorded(&[("traceparent", &parent), ("tracestate", &state)]);
+            assert_eq!(context.trace.to_string(), TRACE, "{name}");
+            assert_eq!(fields.contains("tracestate"), stays, "{name}");
+        }
+    }
+}

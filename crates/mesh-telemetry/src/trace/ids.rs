@@ -1,0 +1,61 @@
+//! [`Ids`]: new traces and spans get theirs here.
+
+use std::collections::hash_map::RandomState;
+use std::hash::BuildHasher;
+use std::num::{NonZeroU64, NonZeroU128};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::context::{SpanId, TraceId};
+use mesh_traffic::balance::{GOLDEN, split_mix};
+
+/// One worker's generator: random, but not secret. 128 bits of its seed are the kernel's, so that no
+/// two workers of a fleet ever give the same.
+#[derive(Debug)]
+pub(crate) struct Ids {
+    high: AtomicU64,
+    low: AtomicU64,
+}
+
+impl Default for Ids {
+    fn default() -> Self {
+        // keyed by the kernel's randomness, and unlike reading that itself it cannot fail
+        let seed = || AtomicU64::new(RandomState::new().hash_one(std::process::id()));
+        Self { high: seed(), low: seed() }
+    }
+}
+
+impl Ids {
+    /// A number that no other worker gives.
+    pub(crate) fn unique(&self) -> u128 {
+        u128::from(draw(&self.high)) << 64 | u128::from(draw(&self.low))
+    }
+
+    pub(crate) fn trace(&self) -> TraceId {
+        TraceId(NonZeroU128::new(self.unique()).unwrap_or(NonZeroU128::MIN))
+    }
+
+    pub(super) fn span(&self) -> SpanId {
+        SpanId(NonZeroU64::new(draw(&self.low)).unwrap_or(NonZeroU64::MIN))
+    }
+}
+
+fn draw(state: &AtomicU64) -> u64 {
+    split_mix(state.fetch_add(GOLDEN, Ordering::Relaxed))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use super::*;
+
+    #[test]
+    fn no_two_workers_give_the_same_id() {
+        let workers = [Ids::default(), Ids::default(), Ids::default()];
+        let of = |ids: &Ids| (0..10_000).map(|_| ids.trace()).collect::<Vec<_>>();
+        let all: HashSet<_> = workers.iter().flat_map(of).collect();
+        assert_eq!(all.len(), 30_000);
+        let spans: HashSet<_> = (0..10_000).map(|_| workers[0].span()).collect();
+        assert_eq!(spans.len(), 10_000);
+    }
+}

@@ -1,0 +1,285 @@
+//! [`Span`]: one hop of a call, as it is recorded: OTLP's message `Span`, written field by field.
+//!
+//! It is one piece of memory from the start. A message that is built first takes sixty.
+
+use std::time::Duration;
+
+use opentelemetry_proto::tonic::trace::v1::span::{Event, SpanKind};
+use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
+use opentelemetry_proto::tonic::trace::v1::{self as otlp, Status};
+use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
+
+use super::encode::pair;
+use super::{Context, SpanId};
+
+/// One hop of a call.
+#[derive(Clone, Debug)]
+pub(crate) struct Span {
+    /// The name of the service whose side it is, then the message.
+    bytes: Vec<u8>,
+    service_len: usize,
+    began_ns: u64,
+}
+
+/// What every span has.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Extent<'a> {
+    /// The context that the hop found.
+    pub(crate) context: Context,
+    /// Its own id.
+    pub(crate) id: SpanId,
+    /// Whether this is the callee's side.
+    pub(crate) is_server: bool,
+    /// The service whose side it is.
+    pub(crate) service: &'a str,
+    /// When it began, in nanoseconds since 1970.
+    pub(crate) began_ns: u64,
+    /// Until the end of the answer.
+    pub(crate) took: Duration,
+}
+
+/// A try after which the call was sent again.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Retried {
+    /// When it had failed, since the call's beginning.
+    pub(crate) after: Duration,
+    /// What came of it, in a word.
+    pub(crate) reason: &'static str,
+    /// The host, and the instance there.
+    pub(crate) endpoint: (String, String),
+}
+
+/// The W3C trace flag that every recorded span has. The context of a root span lacks it, because the
+/// sampling decision is made after the context.
+const SAMPLED: u32 = 1;
+
+/// Most spans fit, and glibc keeps pieces of this size at hand.
+const SPAN_SIZE: usize = 1_000;
+
+/// The numbers of fields in `trace.proto` and `common.proto`.
+mod field {
+    pub(super) const TRACE_ID: u32 = 1;
+    pub(super) const SPAN_ID: u32 = 2;
+    pub(super) const PARENT_SPAN_ID: u32 = 4;
+    pub(super) const NAME: u32 = 5;
+    pub(super) const KIND: u32 = 6;
+    pub(super) const START: u32 = 7;
+    pub(super) const END: u32 = 8;
+    pub(super) const ATTRIBUTES: u32 = 9;
+    pub(super) const FLAGS: u32 = 16;
+    /// Of `KeyValue`.
+    pub(super) const KEY: u32 = 1;
+    pub(super) const VALUE: u32 = 2;
+    /// Of `AnyValue`.
+    pub(super) const STRING: u32 = 1;
+    pub(super) const INT: u32 = 3;
+}
+
+impl Span {
+    /// One without a name and attributes.
+    pub(crate) fn new(extent: &Extent<'_>) -> Self {
+        let Extent { context, id, is_server, service, began_ns, took } = *extent;
+        let mut bytes = Vec::with_capacity(SPAN_SIZE);
+        bytes.extend_from_slice(service.as_bytes());
+        let mut span = Self { bytes, service_len: service.len(), began_ns };
+        span.put(field::TRACE_ID, &context.trace.bytes());
+        span.put(field::SPAN_ID, &id.bytes());
+        if let Some(parent) = context.parent() {
+            span.put(field::PARENT_SPAN_ID, &parent.bytes());
+        }
+        let kind = if is_server { SpanKind::Server } else { SpanKind::Client };
+        span.put_number(field::KIND, kind as u64);
+        for (field, at) in [(field::START, began_ns), (field::END, span.after(took))] {
+            encode_key(field, WireType::SixtyFourBit, &mut span.bytes);
+            span.bytes.extend(at.to_le_bytes());
+        }
+        encode_key(field::FLAGS, WireType::ThirtyTwoBit, &mut span.bytes);
+        span.bytes.extend((u32::from(context.flags()) | SAMPLED).to_le_bytes());
+        span
+    }
+
+    /// Names it by what calls of its kind have in common: these texts, one after the other.
+    pub(crate) fn name(&mut self, parts: &[&str]) {
+        self.begin(field::NAME, parts.iter().map(|part| part.len()).sum());
+        parts.iter().for_each(|part| self.bytes.extend_from_slice(part.as_bytes()));
+    }
+
+    /// Adds an attribute (docs/traces.md) that is a text.
+    pub(crate) fn text(&mut self, key: &str, text: &str) {
+        self.begin_attribute(key, field_len(text.len()));
+        self.put(field::STRING, text.as_bytes());
+    }
+
+    /// Adds one that is a number.
+    pub(crate) fn number(&mut self, key: &str, number: u64) {
+        let number = number.min(i64::MAX.cast_unsigned());
+        self.begin_attribute(key, 1 + encoded_len_varint(number));
+        self.put_number(field::INT, number);
+    }
+
+    /// Adds a try that was made again.
+    pub(crate) fn retried(&mut self, retried: &Retried) {
+        let (node, instance) = &retried.endpoint;
+        let event = Event {
+            time_unix_nano: self.after(retried.after),
+            name: "retry".to_owned(),
+            attributes: vec![
+                pair("mesh.reason", retried.reason),
+                pair("mesh.node", node),
+                pair("mesh.instance", instance),
+            ],
+            ..Event::default()
+        };
+        self.merge(&otlp::Span { events: vec![event], ..otlp::Span::default() });
+    }
+
+    /// Says why it failed.
+    pub(crate) fn failed(&mut self, message: String) {
+        let status = Some(Status { message, code: StatusCode::Error.into() });
+        self.merge(&otlp::Span { status, ..otlp::Span::default() });
+    }
+
+    /// The name of the service whose side it is, and the message.
+    pub(super) fn parts(&self) -> (&[u8], &[u8]) {
+        self.bytes.split_at(self.service_len)
+    }
+
+    /// Messages of protobuf that follow each other are read as one.
+    fn merge(&mut self, more: &otlp::Span) {
+        more.encode_raw(&mut self.bytes);
+    }
+
+    fn after(&self, time: Duration) -> u64 {
+        self.began_ns.saturating_add(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX))
+    }
+
+    /// All of an attribute before its value, which has `value_len` bytes.
+    fn begin_attribute(&mut self, key: &str, value_len: usize) {
+        self.begin(field::ATTRIBUTES, field_len(key.len()) + field_len(value_len));
+        self.put(field::KEY, key.as_bytes());
+        self.begin(field::VALUE, value_len);
+    }
+
+    fn begin(&mut self, field: u32, len: usize) {
+        encode_key(field, WireType::LengthDelimited, &mut self.bytes);
+        encode_varint(len as u64, &mut self.bytes);
+    }
+
+    fn put(&mut self, field: u32, bytes: &[u8]) {
+        self.begin(field, bytes.len());
+        self.bytes.extend_from_slice(bytes);
+    }
+
+    fn put_number(&mut self, field: u32, number: u64) {
+        encode_key(field, WireType::Varint, &mut self.bytes);
+        encode_varint(number, &mut self.bytes);
+    }
+}
+
+/// Bytes of a field with a number below 16 that holds `len` bytes.
+fn field_len(len: usize) -> usize {
+    1 + encoded_len_varint(len as u64) + len
+}
+
+#[cfg(test)]
+pub(crate) mod testing {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+    use opentelemetry_proto::tonic::common::v1::any_value::Value;
+
+    use super::*;
+
+    /// A span as a collector reads it.
+    #[derive(Debug)]
+    pub(crate) struct Read {
+        pub(crate) service: String,
+        pub(crate) span: otlp::Span,
+    }
+
+    impl Read {
+        pub(crate) fn of(span: &Span) -> Self {
+            let (service, message) = span.parts();
+            let service = str::from_utf8(service).unwrap().to_owned();
+            Self { service, span: otlp::Span::decode(message).unwrap() }
+        }
+
+        /// What it says by `key`; empty if nothing.
+        pub(crate) fn said(&self, key: &str) -> String {
+            let found = self.span.attributes.iter().find(|pair| pair.key == key);
+            match found.and_then(|pair| pair.value.clone()?.value) {
+                Some(Value::StringValue(text)) => text,
+                Some(Value::IntValue(number)) => number.to_string(),
+                _ => String::new(),
+            }
+        }
+
+        pub(crate) fn took_ns(&self) -> u64 {
+            self.span.end_time_unix_nano - self.span.start_time_unix_nano
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::testing::Read;
+    use super::*;
+    use mesh_http::message::Fields;
+    use crate::trace::Ids;
+
+    #[test]
+    fn recorded_root_span_is_sampled() {
+        let ids = Ids::default();
+        let (context, id) = (Context::enter(&Fields::default(), &ids), ids.span());
+        let took = Duration::ZERO;
+        let extent = Extent { context, id, is_server: false, service: "web", began_ns: 7, took };
+        let span = Read::of(&Span::new(&extent)).span;
+        assert_eq!((span.parent_span_id.len(), span.flags & 1), (0, 1));
+    }
+
+    #[test]
+    fn opentelemetry_reads_what_was_written() {
+        let parent = format!("00-{}-{}-01", "0a".repeat(16), "0b".repeat(8));
+        let fields: Fields = [("traceparent", &*parent)].into_iter().collect();
+        let ids = Ids::default();
+        let (context, id) = (Context::enter(&fields, &ids), ids.span());
+        let took = Duration::from_nanos(30);
+        let extent = Extent { context, id, is_server: true, service: "web", began_ns: 7, took };
+        let mut span = Span::new(&extent);
+        span.name(&["GET", " ", "/a"]);
+        // each of the three lengths around a text grows by a byte somewhere here
+        let texts: Vec<String> = (0..140).chain([20_000]).map(|len| "x".repeat(len)).collect();
+        texts.iter().for_each(|text| span.text("key", text));
+        let endpoint = ("n2".to_owned(), "orders-1".to_owned());
+        span.retried(&Retried { after: Duration::from_nanos(3), reason: "reset", endpoint });
+        span.failed("why".to_owned());
+        let numbers = [("none", 0), ("two", 200), ("most", u64::MAX)];
+        numbers.into_iter().for_each(|(key, number)| span.number(key, number));
+
+        let read = Read::of(&span);
+        assert_eq!(numbers.map(|(key, _)| read.said(key)), ["0", "200", &i64::MAX.to_string()]);
+        let mut found = read.span;
+        found.attributes.truncate(texts.len());
+        let endpoint =
+            [("mesh.reason", "reset"), ("mesh.node", "n2"), ("mesh.instance", "orders-1")];
+        let want = otlp::Span {
+            trace_id: vec![0x0a; 16],
+            span_id: id.bytes().to_vec(),
+            parent_span_id: vec![0x0b; 8],
+            flags: 1,
+            name: "GET /a".to_owned(),
+            kind: SpanKind::Server.into(),
+            start_time_unix_nano: 7,
+            end_time_unix_nano: 37,
+            attributes: texts.iter().map(|text| pair("key", text)).collect(),
+            events: vec![Event {
+                time_unix_nano: 10,
+                name: "retry".to_owned(),
+                attributes: endpoint.map(|(key, text)| pair(key, text)).into(),
+                ..Event::default()
+            }],
+            status: Some(Status { message: "why".to_owned(), code: StatusCode::Error.into() }),
+            ..otlp::Span::default()
+        };
+        assert_eq!((&*read.service, found), ("web", want));
+    }
+}

@@ -1,0 +1,198 @@
+//! [`Tracer`]: which hops are recorded, and what takes them to a collector.
+
+use std::sync::Arc;
+
+use mesh_core::name::NodeName;
+use mesh_core::resource::Percent;
+use mesh_net::otlp::{Collector, Exporter, TRACES};
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::registry::Registry;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::{Context, Ids, Span, SpanId, encode};
+use crate::per_second_limit::Rate;
+
+/// Hops a second that are recorded because their caller has the trace recorded.
+const ASKED_PER_SECOND_MAX: u32 = 500;
+
+/// Spans that wait to be sent, of some 1,500 bytes each.
+const WAITING_MAX: usize = 4_096;
+
+/// Shared by all workers. State kind: *ephemeral*.
+#[derive(Debug)]
+pub struct Tracer {
+    /// `None` if there is no collector: then nothing is recorded.
+    spans: Option<mpsc::Sender<Span>>,
+    asked: Rate,
+    began: Instant,
+    metrics: SpanMetrics,
+}
+
+/// What goes to a collector.
+#[derive(Debug)]
+pub struct Outgoing {
+    spans: mpsc::Receiver<Span>,
+    collector: Collector,
+    metrics: SpanMetrics,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct What {
+    outcome: &'static str,
+}
+
+#[derive(Clone, Debug, Default)]
+struct SpanMetrics(Family<What, Counter>);
+
+impl SpanMetrics {
+    fn count(&self, outcome: &'static str, count: usize) {
+        self.0.get_or_create(&What { outcome }).inc_by(count as u64);
+    }
+}
+
+impl Tracer {
+    /// One that records nothing.
+    pub fn off() -> Arc<Self> {
+        let (asked, metrics) = (Rate::new(ASKED_PER_SECOND_MAX), SpanMetrics::default());
+        Arc::new(Self { spans: None, asked, began: Instant::now(), metrics })
+    }
+
+    /// One that records for `collector`, if there is one.
+    pub fn new(
+        collector: Option<Collector>, registry: &mut Registry,
+    ) -> (Arc<Self>, Option<Outgoing>) {
+        let Some(collector) = collector else { return (Self::off(), None) };
+        let metrics = SpanMetrics::default();
+        registry.register("mesh_spans", "Spans, by what became of them", metrics.0.clone());
+        let (to, spans) = mpsc::channel(WAITING_MAX);
+        let outgoing = Outgoing { spans, collector, metrics: metrics.clone() };
+        let (spans, asked) = (Some(to), Rate::new(ASKED_PER_SECOND_MAX));
+        (Arc::new(Self { spans, asked, began: Instant::now(), metrics }), Some(outgoing))
+    }
+
+    /// One that records for a test.
+    #[cfg(test)]
+    pub(crate) fn kept() -> (Arc<Self>, mpsc::Receiver<Span>) {
+        let (to, spans) = mpsc::channel(WAITING_MAX);
+        let (asked, metrics) = (Rate::new(ASKED_PER_SECOND_MAX), SpanMetrics::default());
+        (Arc::new(Self { spans: Some(to), asked, began: Instant::now(), metrics }), spans)
+    }
+
+    /// The span of a hop, if it is recorded. Where the trace began here, `share` says how many are;
+    /// otherwise whoever began it has decided, as long as that does not come too often.
+    pub(crate) fn begin(
+        &self, context: Context, ids: &Ids, share: impl FnOnce() -> Option<Percent>,
+    ) -> Option<SpanId> {
+        self.spans.as_ref()?;
+        let is_wanted = match context.parent() {
+            None => share().is_some_and(|share| share.takes(context.trace.draw())),
+            Some(_) => context.is_sampled() && self.may_ask(),
+        };
+        is_wanted.then(|| ids.span())
+    }
+
+    fn may_ask(&self) -> bool {
+        let may = self.asked.takes(self.began.elapsed().as_secs());
+        if !may {
+            self.metrics.count("left_out", 1);
+        }
+        may
+    }
+
+    /// A hop ended. Never waits: what finds no room is lost.
+    pub(crate) fn tell(&self, span: Span) {
+        let Some(spans) = &self.spans else { return };
+        let is_taken = spans.try_reserve().map(|place| place.send(span)).is_ok();
+        self.metrics.count(if is_taken { "recorded" } else { "lost" }, 1);
+    }
+}
+
+impl Outgoing {
+    /// Sends spans of `node` until `stop`.
+    pub(crate) async fn run(self, node: NodeName, stop: CancellationToken) {
+        let Self { spans, collector, metrics } = self;
+        let encode = |spans: Vec<Span>| encode::request(&node, &spans);
+        let lost = |count| metrics.count("undelivered", count);
+        Exporter::new(collector).run(TRACES, spans, encode, lost, stop.cancelled()).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+    use std::time::Duration;
+
+    use super::*;
+    use mesh_http::message::Fields;
+    use crate::trace::Extent;
+
+    fn tracer() -> (Arc<Tracer>, Outgoing) {
+        let collector = Collector {
+            url: "http://127.0.0.1:9".to_owned(),
+            headers: None,
+            ca_bundle: "/nowhere".into(),
+            timeout: Duration::from_secs(1),
+        };
+        let (tracer, outgoing) = Tracer::new(Some(collector), &mut Registry::default());
+        (tracer, outgoing.unwrap())
+    }
+
+    fn context(flags: Option<&str>, ids: &Ids) -> Context {
+        let parent = |flags| format!("00-{}1-{}1-{flags}", "0".repeat(31), "0".repeat(15));
+        let fields: Fields = flags.map(parent).iter().map(|p| ("traceparent", &**p)).collect();
+        Context::enter(&fields, ids)
+    }
+
+    #[test]
+    fn who_began_a_trace_decides_whether_it_is_recorded() {
+        let (ids, (tracer, _outgoing)) = (Ids::default(), tracer());
+        let all = Some(Percent::ALL);
+        for (name, flags, share, is_recorded) in [
+            ("a caller that records", Some("01"), None, true),
+            ("one that does not", Some("00"), all, false),
+            ("nobody, and policy wants all", None, all, true),
+            ("nobody, and policy wants none", None, None, false),
+        ] {
+            let context = context(flags, &ids);
+            assert_eq!(tracer.begin(context, &ids, || share).is_some(), is_recorded, "{name}");
+            assert_eq!(Tracer::off().begin(context, &ids, || share), None, "{name}");
+        }
+    }
+
+    #[test]
+    fn policy_records_its_share_of_traces() {
+        let (ids, (tracer, _outgoing)) = (Ids::default(), tracer());
+        let share = Some("10".parse().unwrap());
+        let begin = |_: &u32| tracer.begin(context(None, &ids), &ids, || share).is_some();
+        let recorded = (0..20_000).filter(begin).count();
+        assert!((1_700..2_300).contains(&recorded), "{recorded}");
+    }
+
+    #[test]
+    fn who_tells_of_a_hop_never_waits() {
+        let (ids, (tracer, spans)) = (Ids::default(), Tracer::kept());
+        let context = context(Some("01"), &ids);
+        let (id, took) = (ids.span(), Duration::ZERO);
+        let extent = Extent { context, id, is_server: false, service: "web", began_ns: 0, took };
+        let span = Span::new(&extent);
+        for _ in 0..WAITING_MAX + 7 {
+            tracer.tell(span.clone());
+        }
+        let count = |outcome| tracer.metrics.0.get_or_create(&What { outcome }).get();
+        assert_eq!((spans.len(), count("lost")), (WAITING_MAX, 7));
+    }
+
+    #[test]
+    fn no_caller_has_more_recorded_than_the_bound() {
+        let (ids, (tracer, _outgoing)) = (Ids::default(), tracer());
+        let asked = context(Some("01"), &ids);
+        let most = ASKED_PER_SECOND_MAX as usize;
+        let tries = 0..4 * most;
+        let taken = tries.filter(|_| tracer.begin(asked, &ids, || None).is_some()).count();
+        assert!((most..=2 * most).contains(&taken), "{taken}: a second may end meanwhile");
+    }
+}

@@ -1,0 +1,197 @@
+//! Choices by chance, by cost and in turn, each honouring shares.
+//!
+//! A *share* is from 0 to 1, and the largest of all candidates is 1.
+//!
+//! Source: Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing" (1996).
+
+use super::{GOLDEN, unit};
+
+/// So many times the cost is more than chance.
+const MUCH: f64 = 2.0;
+
+/// What one more call to a candidate costs.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Cost {
+    /// How long a call there takes, in any unit.
+    pub each: f64,
+    /// How many are under way there, by its share.
+    pub load: f64,
+}
+
+impl Cost {
+    /// Of a candidate that nobody wants.
+    pub const MOST: Self = Self { each: f64::MAX, load: 0.0 };
+
+    /// How long one more call is expected to wait.
+    pub fn total(self) -> f64 {
+        self.each * (self.load + 1.0)
+    }
+
+    /// Whether a call had better go here than to `other`.
+    fn is_below(self, other: Self) -> bool {
+        // calls that come one after another find as little under way at both: who was a little
+        // faster once would get them all
+        let alike = self.load.total_cmp(&other.load).is_eq();
+        let least = if alike { MUCH } else { 1.0 };
+        self.total() * least < other.total()
+    }
+}
+
+/// Two different indices below `len` from `draw`, any number; the same one twice if `len` is 1.
+/// `None` if there is nothing to choose from.
+pub fn two(len: usize, draw: u64) -> Option<(usize, usize)> {
+    match len {
+        0 => None,
+        1 => Some((0, 0)),
+        _ => {
+            let len = len as u64;
+            let first = draw % len;
+            let second = (first + 1 + (draw / len) % (len - 1)) % len;
+            Some((first as usize, second as usize))
+        }
+    }
+}
+
+/// The cheaper of two random candidates, or the first if they cost about the same. `cost` is asked
+/// for those two only.
+pub fn cheaper(len: usize, draw: u64, cost: impl Fn(usize) -> Cost) -> Option<usize> {
+    let (a, b) = two(len, draw)?;
+    Some(if a != b && cost(b).is_below(cost(a)) { b } else { a })
+}
+
+/// [`cheaper`] for candidates of different shares: the one [`at`] `point`, unless another is much
+/// cheaper. So each gets what it is due as long as all do about equally well.
+pub fn cheaper_by_share(
+    len: usize, (point, draw): (f64, u64), share: impl Fn(usize) -> f64,
+    cost: impl Fn(usize) -> Cost,
+) -> Option<usize> {
+    let first = at(len, point, share)?;
+    let others = len as u64 - 1;
+    let Some(step) = draw.checked_rem(others) else { return Some(first) };
+    let second = ((first as u64 + 1 + step) % len as u64) as usize;
+    Some(if cost(second).total() * MUCH < cost(first).total() { second } else { first })
+}
+
+/// The candidate at `point` (0 to below 1) when all lie side by side, each as wide as its share.
+pub fn at(len: usize, point: f64, share: impl Fn(usize) -> f64) -> Option<usize> {
+    let total: f64 = (0..len).map(&share).sum();
+    let mut left = point * total;
+    for index in 0..len {
+        left -= share(index);
+        if left < 0.0 {
+            return Some(index);
+        }
+    }
+    len.checked_sub(1)
+}
+
+/// Where turn number `turn` lies for [`at`]: steps of the golden ratio, which come to every part in
+/// proportion to its width soon, and to none twice in a row that others are owed.
+pub fn turn(turn: u64) -> f64 {
+    unit(turn.wrapping_mul(GOLDEN))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use crate::balance::split_mix;
+    use super::*;
+
+    const EVEN: fn(usize) -> f64 = |_| 1.0;
+
+    /// Parts of 10,000 choices in permille, rounded.
+    fn shares(choose: impl Fn(u64) -> Option<usize>, len: usize) -> Vec<f64> {
+        let mut seen = vec![0.0; len];
+        (0..10_000).for_each(|n| seen[choose(n).unwrap()] += 1.0 / 10_000.0);
+        seen
+    }
+
+    fn pick(n: u64, shares: &[f64], cost: impl Fn(usize) -> f64) -> Option<usize> {
+        let cost = |at| Cost { each: cost(at), load: 0.0 };
+        cheaper_by_share(shares.len(), (turn(n), split_mix(n)), |at| shares[at], cost)
+    }
+
+    #[test]
+    fn what_is_under_way_decides_where_both_are_about_as_fast() {
+        let cost = |(each, load)| Cost { each, load };
+        for (name, a, b, want) in [
+            ("as much at both", (1.9, 0.0), (1.0, 0.0), false),
+            ("as much, and one is slow", (2.1, 0.0), (1.0, 0.0), true),
+            ("one rests", (1.0, 1.0), (1.9, 0.0), true),
+            ("one rests, but is slow", (1.0, 1.0), (2.1, 0.0), false),
+            ("one more or less", (1.0, 9.0), (1.0, 8.0), true),
+        ] {
+            assert_eq!(cost(b).is_below(cost(a)), want, "{name}");
+            assert!(!(cost(a).is_below(cost(b)) && want), "{name}: each is below the other");
+        }
+    }
+
+    #[test]
+    fn over_many_draws_the_fast_one_gets_more() {
+        let cost = |at| Cost { each: if at == 0 { 1.0 } else { 10.0 }, load: 0.0 };
+        let seen = shares(|n| cheaper(3, split_mix(n), cost), 3);
+        assert!((0.6..0.74).contains(&seen[0]), "{seen:?}");
+    }
+
+    #[test]
+    fn who_is_slow_gets_nothing_however_heavy() {
+        let slow = |at: usize| if at == 0 { 10.0 } else { 1.0 };
+        assert!((0..10_000).all(|n| pick(n, &[1.0, 0.1], slow) == Some(1)));
+    }
+
+    #[test]
+    fn weights_hold_within_one_percent_over_10_000_choices() {
+        let cases: [&[f64]; 5] =
+            [&[1.0, 0.5], &[1.0, 1.0, 1.0], &[0.1, 1.0, 0.25], &[1.0, 0.001], &[0.9, 1.0]];
+        for weights in cases {
+            let total: f64 = weights.iter().sum();
+            let in_turn = shares(|n| at(weights.len(), turn(n), |i| weights[i]), weights.len());
+            for (got, weight) in in_turn.iter().zip(weights) {
+                assert!((got - weight / total).abs() < 0.002, "{weights:?}: {in_turn:?}");
+            }
+            // costs by chance: what a steady load looks like; and none at all
+            let cost = |n: u64| move |at: usize| 1.0 + unit(split_mix(n << 8 | at as u64));
+            let balanced = shares(|n| pick(n, weights, cost(n)), weights.len());
+            let idle = shares(|n| pick(n, weights, |_| 1.0), weights.len());
+            for (at, weight) in weights.iter().enumerate() {
+                let want = weight / total;
+                assert!((balanced[at] - want).abs() < 0.01, "{weights:?}: {balanced:?}");
+                assert!((idle[at] - want).abs() < 0.01, "{weights:?}: {idle:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_heavy_one_among_many_light_ones_gets_its_share() {
+        let mut weights = [0.01; 101];
+        weights[7] = 1.0;
+        let seen = shares(|n| pick(n, &weights, |_| 1.0), 101);
+        assert!((seen[7] - 0.5).abs() < 0.02, "{}", seen[7]);
+    }
+
+    #[test]
+    fn nothing_and_one_are_edges() {
+        assert_eq!(two(0, 7), None);
+        assert_eq!(two(1, 7), Some((0, 0)));
+        let cost = |_| Cost::MOST;
+        assert_eq!((cheaper(0, 7, cost), cheaper(1, 7, cost)), (None, Some(0)));
+        assert_eq!((pick(7, &[], EVEN), pick(7, &[0.1], EVEN)), (None, Some(0)));
+        assert_eq!((at(0, 0.5, EVEN), at(1, 0.999, EVEN)), (None, Some(0)));
+    }
+
+    proptest! {
+        #[test]
+        fn two_are_different_and_in_range(len in 2usize..200, draw: u64) {
+            let (a, b) = two(len, draw).unwrap();
+            prop_assert!(a < len && b < len && a != b);
+        }
+
+        #[test]
+        fn a_choice_is_in_range(len in 1usize..50, draw: u64, share in 0.0f64..=1.0) {
+            let cost = |at| Cost { each: at as f64, load: 0.0 };
+            prop_assert!(cheaper_by_share(len, (unit(draw), draw), |_| share, cost).unwrap() < len);
+            prop_assert!(at(len, unit(draw), |_| share).unwrap() < len);
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! Consistent hashing on a ring: one who comes takes keys from others, and nothing else moves. But if
+//! all weigh less than usual, a new heaviest one changes how many points each of the others has.
+//!
+//! Source: Karger et al., "Consistent Hashing and Random Trees" (1997). Shares are as even as the
+//! points are many; Maglev's are more even.
+
+use super::split_mix;
+use super::table::{Placed, Table};
+use crate::balance::MEMBERS_MAX;
+
+/// Points of one ring, of ten bytes each; beyond it each endpoint has fewer, and one at least.
+const POINTS_MAX: u64 = 65_536;
+
+/// Points on the ring of a member that has the usual weight; or of the heaviest, if all have less.
+const POINTS: u64 = 160;
+
+/// The usual weight.
+const USUAL: u32 = 100;
+
+/// The ring of `members`.
+pub fn place(members: &[Placed]) -> Table {
+    let members = members.get(..MEMBERS_MAX).unwrap_or(members);
+    let heaviest = members.iter().map(|member| member.weight).max().unwrap_or(USUAL);
+    // by a point or two each their shares would be anything but even
+    let unit = u64::from(heaviest.clamp(1, USUAL));
+    let wanted = |member: &Placed| u64::from(member.weight) * POINTS / unit;
+    let total = members.iter().map(wanted).sum::<u64>().max(POINTS_MAX);
+    let mut points: Vec<(u64, u16)> = Vec::new();
+    for (member, number) in members.iter().zip(0..) {
+        let count = (wanted(member) * POINTS_MAX / total).max(1);
+        // the first points of each are the same however many there are
+        points.extend((0..count).map(|point| (split_mix(member.hash ^ split_mix(point)), number)));
+    }
+    points.sort_unstable();
+    let (ends, slots): (Vec<u64>, Vec<u16>) = points.into_iter().unzip();
+    Table { slots: slots.into(), ends: Some(ends.into()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::balance::table::tests::members;
+    use super::*;
+
+    #[test]
+    fn a_ring_has_a_bound_and_a_place_for_everyone() {
+        let ring = place(&members(0..2_000));
+        assert!(ring.slots.len() <= POINTS_MAX as usize, "{}", ring.slots.len());
+        assert!((0..2_000).all(|number| ring.slots.contains(&number)));
+        let even = place(&members(0..10));
+        assert_eq!(even.slots.len(), 1_600);
+    }
+
+    #[test]
+    fn light_members_have_as_many_points_as_heavy_ones() {
+        let cases: [(&str, [u32; 3], [usize; 3]); 4] = [
+            ("usual", [100, 100, 100], [160, 160, 160]),
+            ("light", [1, 1, 1], [160, 160, 160]),
+            ("light and uneven", [1, 2, 4], [40, 80, 160]),
+            ("heavy", [100, 50, 200], [160, 80, 320]),
+        ];
+        for (name, weights, want) in cases {
+            let mut all = members(0..3);
+            all.iter_mut().zip(weights).for_each(|(one, weight)| one.weight = weight);
+            let ring = place(&all);
+            let points = |of: u16| ring.slots.iter().filter(|slot| **slot == of).count();
+            assert_eq!([0, 1, 2].map(points), want, "{name}");
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! Whether a try that failed is made again, and after which pause.
+
+use mesh_core::resource::{Retry, RetryOn};
+
+use crate::balance::split_mix;
+
+/// Endpoints tried for one call or connection, when the ones before surely saw nothing of it.
+pub(crate) const TRIES: u32 = 3;
+
+/// What came of one try.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// Surely nobody saw the request.
+    Unseen,
+    /// Nobody did, for its host has no room.
+    Crowded,
+    /// The connection broke before an answer came.
+    Broken,
+    /// It took too long.
+    TooSlow,
+    /// An answer with this status; of a gRPC call that ended at once, with that of gRPC too.
+    Answered(u16, Option<u8>),
+}
+
+impl Outcome {
+    /// Why the call is made again, in a word for metrics and traces.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Unseen => "connect",
+            Self::Crowded => "overload",
+            Self::Broken => "reset",
+            Self::TooSlow => "timeout",
+            Self::Answered(..) => "status",
+        }
+    }
+
+    /// Whether the endpoint did what it should: a refusal for the caller's fault is none of its.
+    pub fn is_good(self) -> bool {
+        match self {
+            Self::Unseen | Self::Crowded | Self::Broken | Self::TooSlow => false,
+            Self::Answered(500.., _) => false,
+            // unknown, deadline exceeded, unimplemented is the caller's, internal, unavailable,
+            // data loss
+            Self::Answered(_, Some(status)) => !matches!(status, 2 | 4 | 13 | 14 | 15),
+            Self::Answered(_, None) => true,
+        }
+    }
+}
+
+/// A try that failed.
+#[derive(Clone, Copy, Debug)]
+pub struct Failed {
+    /// Tries before it.
+    pub number: u32,
+    /// What came of it.
+    pub outcome: Outcome,
+    /// Whether all of its body is still there.
+    pub is_whole: bool,
+    /// Whether the request may have its effect twice.
+    pub may_repeat: bool,
+    /// Whether every endpoint that there is to choose from refused a call just now.
+    pub all_refuse: bool,
+}
+
+/// What another try costs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Price {
+    /// An instance that starts anew refuses each call that is for it: one more try is no storm, as long
+    /// as somebody is left to take it.
+    Nothing,
+    /// One retry of the budget.
+    One,
+}
+
+/// What another try costs after `tried`, if there is one. Without a `policy` only what nobody saw is tried again.
+pub fn again(policy: Option<&Retry>, tried: Failed) -> Option<Price> {
+    let Failed { number, outcome, is_whole, may_repeat, all_refuse } = tried;
+    let is_unseen = matches!(outcome, Outcome::Unseen | Outcome::Crowded);
+    let most = policy.map_or(TRIES - 1, |policy| policy.attempts);
+    let is_wanted = policy.map_or(is_unseen, |policy| wants(policy, outcome));
+    let may = number < most && is_whole && is_wanted && (is_unseen || may_repeat);
+    let is_free = outcome == Outcome::Unseen && number == 0 && !all_refuse;
+    may.then_some(if is_free { Price::Nothing } else { Price::One })
+}
+
+/// Whether `policy` has `outcome` tried again, as far as the outcome goes.
+pub fn wants(policy: &Retry, outcome: Outcome) -> bool {
+    let on = |condition: RetryOn| policy.on.contains(&condition);
+    match outcome {
+        Outcome::Unseen | Outcome::Crowded => true,
+        Outcome::Broken => on(RetryOn::Reset),
+        Outcome::TooSlow => on(RetryOn::Timeout),
+        Outcome::Answered(status, grpc) => {
+            let server_error = (500..=599).contains(&status) && on(RetryOn::ServerError);
+            let grpc = grpc.is_some_and(|status| on(RetryOn::Grpc(status)));
+            server_error || grpc || on(RetryOn::Status(status))
+        }
+    }
+}
+
+/// Whether a request with `method` may be made twice without another effect (RFC 9110 §9.2.2).
+pub fn is_idempotent(method: &str) -> bool {
+    matches!(method, "GET" | "HEAD" | "OPTIONS" | "TRACE" | "PUT" | "DELETE")
+}
+
+/// The pause before retry number `retry`, from 0, in milliseconds: any time up to a bound that
+/// doubles, so that callers that failed together do not come back together ("full jitter",
+/// Brooker, "Exponential Backoff And Jitter", 2015).
+pub fn pause_ms(policy: &Retry, retry: u32, draw: u64) -> u64 {
+    let doubled = policy.backoff_ms.saturating_mul(1 << retry.min(32));
+    split_mix(draw) % (doubled.min(policy.max_backoff_ms) + 1)
+}
+
+/// Whether an answer's `Retry-After` lets the next try at the same endpoint come within the longest
+/// pause. A date is later than that.
+pub fn may_come_back(policy: &Retry, retry_after: Option<&[u8]>) -> bool {
+    let Some(value) = retry_after else { return true };
+    let seconds = str::from_utf8(value).ok().and_then(|text| text.trim().parse::<u64>().ok());
+    seconds.is_some_and(|seconds| seconds.saturating_mul(1_000) <= policy.max_backoff_ms)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn conditions_name_outcomes() {
+        use Outcome::{Answered, Broken, TooSlow, Unseen};
+        let cases: [(&str, RetryOn, &[Outcome]); 6] = [
+            ("connect", RetryOn::Connect, &[]),
+            ("reset", RetryOn::Reset, &[Broken]),
+            ("timeout", RetryOn::Timeout, &[TooSlow]),
+            ("5xx", RetryOn::ServerError, &[Answered(500, None), Answered(503, None)]),
+            ("503", RetryOn::Status(503), &[Answered(503, None)]),
+            ("unavailable", RetryOn::Grpc(14), &[Answered(200, Some(14))]),
+        ];
+        let all = [
+            Broken,
+            TooSlow,
+            Answered(200, None),
+            Answered(429, None),
+            Answered(500, None),
+            Answered(503, None),
+            Answered(200, Some(0)),
+            Answered(200, Some(14)),
+        ];
+        for (name, condition, wanted) in cases {
+            let policy = Retry { on: BTreeSet::from([condition]), ..Retry::default() };
+            assert!(wants(&policy, Unseen), "{name}: what nobody saw is always tried again");
+            for outcome in all {
+                assert_eq!(
+                    wants(&policy, outcome),
+                    wanted.contains(&outcome),
+                    "{name} {outcome:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_post_is_no_idempotent_request() {
+        for (method, want) in [("GET", true), ("PUT", true), ("POST", false), ("PATCH", false)] {
+            assert_eq!(is_idempotent(method), want, "{method}");
+        }
+        assert!(!is_idempotent("get") && !is_idempotent("PURGE"));
+    }
+
+    #[test]
+    fn who_is_told_to_wait_waits() {
+        let policy = Retry { max_backoff_ms: 2_000, ..Retry::default() };
+        let cases = [
+            (None, true),
+            (Some("0"), true),
+            (Some("2"), true),
+            (Some("3"), false),
+            (Some("Wed, 21 Oct 2026 07:28:00 GMT"), false),
+            (Some("99999999999999999999"), false),
+        ];
+        for (value, want) in cases {
+            assert_eq!(may_come_back(&policy, value.map(str::as_bytes)), want, "{value:?}");
+        }
+    }
+
+    fn outcomes() -> impl Strategy<Value = Outcome> {
+        prop_oneof![
+            Just(Outcome::Unseen),
+            Just(Outcome::Crowded),
+            Just(Outcome::Broken),
+            Just(Outcome::TooSlow),
+            (100..600_u16, proptest::option::of(0..17_u8))
+                .prop_map(|(s, g)| Outcome::Answered(s, g)),
+        ]
+    }
+
+    #[test]
+    fn only_the_first_retry_of_what_nobody_saw_is_free() {
+        use Outcome::{Answered, Broken, Crowded, Unseen};
+        let policy = Retry { on: BTreeSet::from([RetryOn::ServerError]), ..Retry::default() };
+        let cases = [
+            ("started anew", None, 0, Unseen, Some(Price::Nothing)),
+            ("again", None, 1, Unseen, Some(Price::One)),
+            ("thrice", None, 2, Unseen, None),
+            ("no room", None, 0, Crowded, Some(Price::One)),
+            ("no policy", None, 0, Broken, None),
+            ("policy, started anew", Some(&policy), 0, Unseen, Some(Price::Nothing)),
+            ("policy, no room", Some(&policy), 0, Crowded, Some(Price::One)),
+            ("policy wants it", Some(&policy), 0, Answered(500, None), Some(Price::One)),
+            ("policy does not", Some(&policy), 0, Broken, None),
+        ];
+        for (name, policy, number, outcome, want) in cases {
+            let tried =
+                Failed { number, outcome, is_whole: true, may_repeat: true, all_refuse: false };
+            assert_eq!(again(policy, tried), want, "case: {name}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn nothing_is_sent_twice_that_may_not_be(
+            outcome in outcomes(), number in 0..12_u32, attempts in 0..10_u32,
+            is_whole: bool, may_repeat: bool, has_policy: bool,
+        ) {
+            let on = BTreeSet::from([RetryOn::Reset, RetryOn::Timeout, RetryOn::ServerError]);
+            let policy = Retry { on, attempts, ..Retry::default() };
+            let tried = Failed { number, outcome, is_whole, may_repeat, all_refuse: false };
+            let price = again(has_policy.then_some(&policy), tried);
+            if price.is_some() {
+                let most = if has_policy { attempts } else { TRIES - 1 };
+                prop_assert!(is_whole, "a byte of the body is gone");
+                prop_assert!(number < most);
+                let is_unseen = matches!(outcome, Outcome::Unseen | Outcome::Crowded);
+                prop_assert!(is_unseen || may_repeat, "somebody may have acted on it");
+            }
+            if price == Some(Price::Nothing) {
+                prop_assert!(number == 0 && outcome == Outcome::Unseen);
+            }
+        }
+
+        #[test]
+        fn pauses_stay_within_their_bounds(retry: u32, draw: u64, least in 1..1_000_u64) {
+            let policy = Retry { backoff_ms: least, max_backoff_ms: 250, ..Retry::default() };
+            let pause = pause_ms(&policy, retry, draw);
+            prop_assert!(pause <= 250 && (retry > 0 || pause <= least));
+        }
+    }
+}
