@@ -189,7 +189,7 @@ mod tests {
     use mesh_core::time::UnixMillis;
 
     use super::*;
-    use mesh_proxy::state::config_store::tests::empty;
+    use mesh_proxy::testing::empty;
 
     fn admin() -> Admin {
         let mut registry = Registry::default();

@@ -18,7 +18,7 @@ use mesh_net::token::JOIN_TOKEN_FILE;
 
 use mesh_telemetry::access_log;
 pub use mesh_telemetry::access_log::Sink;
-pub use mesh_proxy::LocalCallers;
+pub use mesh_proxy::config::LocalCallers;
 
 /// For one batch, unless set otherwise.
 const COLLECTOR_WITHIN: Duration = Duration::from_secs(10);

@@ -36,7 +36,7 @@ use tokio_util::sync::CancellationToken;
 use crate::registry::HostState;
 use mesh_proxy::state::config_store::Live;
 use crate::metrics::ControlMetrics;
-use mesh_proxy::NameStates;
+use mesh_proxy::listener::virtual_ip::NameStates;
 use crate::status::Board;
 
 /// What DNS is given.

@@ -10,9 +10,9 @@ use mesh_net::tls::TlsError;
 
 use mesh_proxy::attest::CallersError;
 use crate::hot_restart::HandoverError;
-use crate::registry::SocketError;
+use crate::admin::socket::SocketError;
 use crate::identity::{EnrolError, StoreError};
-use mesh_proxy::ProxyError;
+use mesh_proxy::error::ProxyError;
 
 /// Why an agent did not start, or stopped by itself.
 #[derive(Debug, thiserror::Error)]

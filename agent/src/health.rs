@@ -19,7 +19,6 @@ use mesh_core::catalog::CheckStatus;
 use mesh_core::command::HealthChange;
 use mesh_core::hostfile::CheckFile;
 use mesh_core::name::InstanceId;
-pub use probe::{EXEC_REFUSED, Exec};
 pub use state::{CheckState, Try, fold};
 pub use store::HealthStore;
 use store::Said;

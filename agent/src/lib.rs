@@ -8,6 +8,7 @@
 //! [`link`] to carry calls to other agents; [`message`] is what all three pass on.
 #![forbid(unsafe_code)]
 
+mod accounts;
 mod reconcile;
 pub mod backoff;
 mod api_clients;
@@ -62,3 +63,7 @@ pub use run::{Deps, run};
 
 /// The wall clock, as a value: tests and simulations bring their own.
 pub type Clock = std::sync::Arc<dyn Fn() -> mesh_core::time::UnixMillis + Send + Sync>;
+
+mod compat;
+#[doc(hidden)]
+pub use compat::*;

@@ -9,7 +9,8 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use crate::status::{Life, Status};
+use mesh_proxy::state::identities::Life;
+use crate::status::Status;
 
 /// How well the agent follows the servers.
 #[derive(Clone, Debug, Default)]

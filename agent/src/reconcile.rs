@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::admin::socket::peer::primary_group;
+use crate::accounts::primary_group;
 use crate::registry::{Declared, HostState, Problem};
 use mesh_proxy::attest::{CallerRule, Callers, Uid, UserError, uid_of};
 use crate::health::Report;

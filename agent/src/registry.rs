@@ -22,15 +22,11 @@ use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::resource::ResourceKey;
 use mesh_core::snapshot::ProxySnapshot;
 pub use maintenance::Change;
-pub(crate) use crate::admin::socket::peer::primary_group;
 use serde::{Deserialize, Serialize};
-pub use crate::admin::socket::{Answer, PlainCall, PlainReport, Request, SocketError, bind};
-pub(crate) use crate::admin::socket::{Service, serve};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use watcher::Watcher;
 
-use crate::health::Exec;
 
 const RESCAN: Duration = Duration::from_secs(30);
 const DEBOUNCE: Duration = Duration::from_millis(100);
@@ -187,6 +183,21 @@ fn publish(state: &watch::Sender<Arc<HostState>>, found: HostState) {
         true
     });
 }
+
+
+/// What a check may do besides opening connections to its instance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Exec {
+    /// It may run its command: root declared it.
+    Allowed,
+    /// It may not.
+    Refused,
+}
+
+/// What a refused command's check says.
+pub const EXEC_REFUSED: &str =
+    "exec checks run only from files that are owned and writable by root alone";
+
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -2,6 +2,7 @@
 //!
 //! Ephemeral: each part writes its own lines, the admin listener and the socket read them.
 
+pub use mesh_proxy::state::identities::Life;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -17,14 +18,6 @@ use tokio::time::timeout;
 
 use crate::registry::Problem;
 
-/// When a certificate is good.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Life {
-    /// From when on.
-    pub begins: UnixMillis,
-    /// Until when.
-    pub ends: UnixMillis,
-}
 
 /// The agent's state, for people.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

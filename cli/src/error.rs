@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use mesh_proxy::attest::SocketsError;
+use mesh_agent::callers::SocketsError;
 use mesh_core::policy::text::Diagnostic;
 use mesh_net::client::{ClientError, ErrorKind};
 use mesh_net::telemetry::Chain;

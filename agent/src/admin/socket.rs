@@ -3,6 +3,8 @@
 pub(crate) mod peer;
 mod instance_ops;
 
+use crate::flows::plaintext::{PlainCall, PlainReport};
+use crate::accounts;
 use std::io;
 use std::net::IpAddr;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
@@ -103,27 +105,7 @@ pub enum Request {
     PlainCalls(PlainReport),
 }
 
-/// What was counted since the last report.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct PlainReport {
-    /// The ports at which calls are counted, whether any came or not.
-    pub watched: Vec<u16>,
-    /// Who called.
-    pub calls: Vec<PlainCall>,
-}
 
-/// Connections from one address to one port of this host.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct PlainCall {
-    /// Where from.
-    pub from: IpAddr,
-    /// Which port.
-    pub port: u16,
-    /// How many were asked for, those tried again included.
-    pub connections: u64,
-}
 
 /// What it is answered. `ok` tells the two apart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -197,7 +179,7 @@ fn make(path: &Path) -> io::Result<StdListener> {
         std::fs::remove_file(path)?;
     }
     let listener = StdListener::bind(path)?;
-    if let Some(gid) = peer::group_id(GROUP) {
+    if let Some(gid) = accounts::group_id(GROUP) {
         // Only root may give it away; as another user the socket stays with the agent's own group.
         if let Err(why) = std::os::unix::fs::chown(path, None, Some(gid)) {
             tracing::warn!(path = %path.display(), "cannot give the socket to {GROUP}: {why}");
@@ -229,7 +211,7 @@ pub(crate) struct Service {
 /// Answers requests until `shutdown`; owns its connections' tasks.
 pub(crate) async fn serve(listener: UnixListener, service: Service, shutdown: CancellationToken) {
     let service = Arc::new(service);
-    let owner = Owner { uid: rustix::process::geteuid().as_raw(), gid: peer::group_id(GROUP) };
+    let owner = Owner { uid: rustix::process::geteuid().as_raw(), gid: accounts::group_id(GROUP) };
     let mut connections = JoinSet::new();
     loop {
         // Cancel safe: accept and join_next take one item or none.
@@ -255,7 +237,7 @@ async fn converse(mut stream: UnixStream, service: Arc<Service>, owner: Owner) {
         .peer_cred()
         .map_err(|why| format!("cannot tell who asks: {why}"))
         .map(|cred| Peer { uid: cred.uid(), gid: cred.gid() })
-        .and_then(|peer| peer::may_ask(peer, owner, peer::is_member).map(|()| peer));
+        .and_then(|peer| peer::may_ask(peer, owner, accounts::is_member).map(|()| peer));
     let peer = match allowed {
         Ok(peer) => peer,
         Err(error) => {

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::health::Exec;
+use crate::registry::Exec;
 use crate::registry::Declared;
 
 /// An application that answers everything by `answer`, or never if that is empty.

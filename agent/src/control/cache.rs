@@ -232,7 +232,7 @@ mod tests {
 
     use super::*;
     use mesh_proxy::state::config_store::MeshBatch;
-    use mesh_proxy::state::config_store::tests::{empty, endpoints};
+    use mesh_proxy::testing::{empty, endpoints};
 
     fn at(index: u64) -> ProxySnapshot {
         let revision = Revision::new(1, index);

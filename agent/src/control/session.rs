@@ -143,7 +143,7 @@ mod tests {
     use mesh_core::stream::{Goodbye1, Servers1};
 
     use super::*;
-    use mesh_proxy::state::config_store::tests::endpoints;
+    use mesh_proxy::testing::endpoints;
 
     fn hello() -> ToAgent {
         ToAgent::Hello(ServerHello1 {

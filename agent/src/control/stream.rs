@@ -25,7 +25,7 @@ use crate::backoff;
 use crate::Clock;
 use crate::flows::Outbox;
 use crate::registry::HostState;
-use crate::identity::Identities;
+use mesh_proxy::state::identities::Identities;
 use mesh_proxy::state::rate_limiter::Limiter;
 use mesh_proxy::state::config_store::{Live, MeshBatch, Refused};
 use crate::metrics::{ControlMetrics, OutcomeLabels};

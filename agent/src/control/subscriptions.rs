@@ -73,7 +73,7 @@ mod tests {
     use mesh_core::revision::Revision;
 
     use super::*;
-    use mesh_proxy::state::config_store::tests::empty;
+    use mesh_proxy::testing::empty;
 
     fn name(text: &str) -> ServiceName {
         text.parse().unwrap()

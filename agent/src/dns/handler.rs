@@ -16,7 +16,8 @@ use super::message::{Code, Query, RECURSION_AVAILABLE, Reply, Transport, read};
 use super::names::Names;
 use mesh_proxy::state::config_store::Live;
 use crate::metrics::{ControlMetrics, OutcomeLabels};
-use mesh_proxy::{NameState, NameStates};
+use mesh_proxy::NameState;
+use mesh_proxy::listener::virtual_ip::NameStates;
 
 /// The names that one listener answers for.
 #[derive(Clone, Debug)]

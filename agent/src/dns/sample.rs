@@ -18,7 +18,8 @@ use super::handler::{Desk, Zone};
 use super::limits::FIRST_USES_MAX;
 use super::names::Names;
 use mesh_proxy::state::config_store::Live;
-use mesh_proxy::{NameState, NameStates};
+use mesh_proxy::NameState;
+use mesh_proxy::listener::virtual_ip::NameStates;
 
 /// Nothing is waited for: `orders` is listened for, `db` is not, and `ghost` is nobody.
 pub(super) fn desk() -> Desk {

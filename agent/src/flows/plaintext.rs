@@ -1,13 +1,14 @@
 //! [`PlainCalls`]: calls that came to services of this host around its agent. Only the packet filter sees
 //! them, which an agent may not ask: `mesh net count` does, and tells it.
 
+use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use mesh_core::flow::{Class, FlowKey, Flows, OTHER, Sums, Verdict, Wire, fold};
 use mesh_core::limits::FLOWS_PER_REPORT_MAX;
 
-use crate::registry::{HostState, PlainCall, PlainReport};
+use crate::registry::HostState;
 
 /// Addresses of one report that are named: anybody can send a SYN from many.
 const PLAIN_SOURCES_MAX: usize = 16;
@@ -61,6 +62,30 @@ fn flow(src: String, dst: String) -> FlowKey {
         wire: Wire::Plain,
     }
 }
+
+
+/// Connections from one address to one port of this host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PlainCall {
+    /// Where from.
+    pub from: IpAddr,
+    /// Which port.
+    pub port: u16,
+    /// How many were asked for, those tried again included.
+    pub connections: u64,
+}
+
+/// What was counted since the last report.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PlainReport {
+    /// The ports at which calls are counted, whether any came or not.
+    pub watched: Vec<u16>,
+    /// Who called.
+    pub calls: Vec<PlainCall>,
+}
+
 
 #[cfg(test)]
 mod tests {

@@ -5,6 +5,7 @@ mod grpc;
 mod http;
 mod unit;
 
+use crate::registry::{EXEC_REFUSED, Exec};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,14 +20,6 @@ use crate::registry::Declared;
 
 const BODY_BYTES_MAX: usize = 64 << 10;
 
-/// What a check may do besides opening connections to its instance.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Exec {
-    /// It may run its command: root declared it.
-    Allowed,
-    /// It may not.
-    Refused,
-}
 
 /// What is tried, and on whom.
 #[derive(Clone, Debug)]
@@ -74,9 +67,6 @@ pub(super) async fn probe(check: &CheckFile, target: &Target) -> Try {
     }
 }
 
-/// What a refused command's check says.
-pub const EXEC_REFUSED: &str =
-    "exec checks run only from files that are owned and writable by root alone";
 
 async fn bounded(
     limit: Duration, attempt: impl Future<Output = Result<String, String>>,

@@ -19,9 +19,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::revalidate::{Standing, Standings};
 use super::store::KeptSvid;
-use super::{Enrolled, Identities, IdentityStore, StoreError, leaf, naming, renew_at};
+use super::{Enrolled, IdentityStore, StoreError, leaf, naming, renew_at};
+use mesh_proxy::state::identities::Identities;
 use crate::Clock;
-use crate::control::Clients;
+use crate::api_clients::Clients;
 use crate::backoff;
 use crate::registry::HostState;
 use crate::status::Board;

@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use super::last_good::Kept;
 use super::maintenance::OutStore;
 use super::{Declared, HostCommand, HostState, Problem};
-use crate::health::Exec;
+use crate::registry::Exec;
 
 const FILES_MAX: usize = 1024;
 const PROBLEMS_MAX: usize = 100;
@@ -172,7 +172,7 @@ impl Loader {
                 let mut file = file.clone();
                 state.problems.extend(take_listens(&mut listens, path, &mut file));
                 if held.exec == Exec::Refused && runs_commands(&file) {
-                    let message = format!("instance.{}: {}", file.id, crate::health::EXEC_REFUSED);
+                    let message = format!("instance.{}: {}", file.id, crate::registry::EXEC_REFUSED);
                     state.problems.push(problem(path, message));
                 }
                 let (source, out) = (path.clone(), self.out.of(&file));
@@ -226,7 +226,7 @@ impl Loader {
 
     fn may_add(&self, state: &HostState, file: &InstanceFile) -> Result<(), String> {
         if runs_commands(file) {
-            return Err(format!("instance.{}: {}", file.id, crate::health::EXEC_REFUSED));
+            return Err(format!("instance.{}: {}", file.id, crate::registry::EXEC_REFUSED));
         }
         match state.instances.get(&file.id) {
             Some(held) if held.source != self.socket_file(&file.id) => {

@@ -70,7 +70,8 @@ mod tests {
     use mesh_core::time::UnixMillis;
 
     use super::*;
-    use crate::status::{InstanceLine, Life};
+    use crate::status::InstanceLine;
+use mesh_proxy::state::identities::Life;
 
     /// A host that boots after its certificates ended, and is given none for a while.
     #[tokio::test(start_paused = true)]

@@ -39,7 +39,8 @@ use crate::registry;
 use crate::registry::{HostCommand, Loader, exposed};
 use crate::identity::{self, Keeper};
 use crate::metrics::ControlMetrics;
-use mesh_proxy::{ProxyHandle, Viewer};
+use mesh_proxy::runtime::ProxyHandle;
+use mesh_proxy::Viewer;
 use mesh_telemetry::trace::Outgoing;
 
 const COMMANDS_MAX: usize = 16;
@@ -289,7 +290,7 @@ impl Parts {
             let listener = held.try_clone().and_then(UnixListener::from_std);
             let listener = listener.map_err(RunError::Accept)?;
             let (store, identities) = (self.store.clone(), self.identities.clone());
-            let service = registry::Service {
+            let service = crate::admin::socket::Service {
                 commands: files.commands.clone(),
                 host: cells.host.subscribe(),
                 board: self.board.clone(),

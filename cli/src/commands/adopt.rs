@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
-use mesh_proxy::attest::Sockets;
+use mesh_agent::callers::Sockets;
 use mesh_core::api::HostSockets;
 use mesh_core::name::NodeName;
 use serde_json::json;

@@ -12,8 +12,8 @@ mod body;
 mod half_close;
 mod limits;
 mod detect;
-#[cfg(test)]
-pub(crate) mod testing;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 mod trailers;
 mod upstream;
 
@@ -143,5 +143,12 @@ pub(crate) fn poll_write_slices<W: AsyncWrite + Unpin + ?Sized>(
     }
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 impl Transport for tokio::io::DuplexStream {}
+
+impl<T: Transport> Transport for tokio_rustls::server::TlsStream<T> {
+    fn abort(&self) {
+        // Sending no close_notify shows the client that the response is incomplete.
+        self.get_ref().0.abort();
+    }
+}

@@ -1,5 +1,6 @@
 //! [`ReadAhead`]: what a socket has, in one read.
 
+use mesh_http::Transport;
 use std::io;
 use std::mem::MaybeUninit;
 use std::pin::Pin;
@@ -91,6 +92,13 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for ReadAhead<IO> {
 
     fn is_write_vectored(&self) -> bool {
         self.io.is_write_vectored()
+    }
+}
+
+
+impl<T: Transport> Transport for ReadAhead<T> {
+    fn abort(&self) {
+        self.get_ref().abort();
     }
 }
 

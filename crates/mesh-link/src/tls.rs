@@ -4,7 +4,8 @@
 //! where they lie, as a kernel with kTLS would do it. A session at rest holds no buffer.
 
 #[cfg(feature = "fuzzing")]
-mod fuzzing;
+#[doc(hidden)]
+pub mod fuzzing;
 mod handshake;
 mod record;
 

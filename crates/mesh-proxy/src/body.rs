@@ -2,6 +2,11 @@
 
 mod replay;
 
+use mesh_http::declared_length;
+use mesh_http::message::Response;
+use crate::error::BodyError;
+mod local_reply;
+pub(crate) mod tee;
 use std::fmt;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -15,10 +20,12 @@ use crate::connection::tracker::Registered;
 use crate::upstream::endpoints::{InFlight, Times};
 use crate::telemetry::flow::Weighed;
 use crate::telemetry::response_tracker::Followed;
-use crate::http::grpc::Ending;
+use crate::telemetry::grpc_status::Ending;
 use crate::upstream::resilience::Place;
 use crate::http::headers;
-use crate::outbound::{Copying, Gate, Switched};
+use tee::Copying;
+use crate::tcp::throttle::Gate;
+use crate::tcp::tunnel::Switched;
 use crate::error::log_rejected_response;
 use crate::tcp::{Ended, Lasting, Moved};
 use mesh_http::RecvBody;
@@ -95,43 +102,7 @@ struct Declared {
     left: Option<u64>,
 }
 
-/// Why a body ended before its end.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum BodyError {
-    /// The local caller's side.
-    #[error("the caller's body failed: {0}")]
-    Caller(mesh_http::BodyError),
-    /// The application's side.
-    #[error("the application's body failed: {0}")]
-    App(mesh_http::BodyError),
-    /// The other agent's side.
-    #[error("the link failed: {0}")]
-    Link(LinkError),
-    /// Another length than declared.
-    #[error("body of the other agent is not of its declared length")]
-    Length,
-    /// Policy, revocation or identity changed.
-    #[error("call is no longer allowed")]
-    Withdrawn,
-    /// The request is under way on another connection.
-    #[error("request was sent again elsewhere")]
-    SentAgain,
-    /// Nothing moved for too long.
-    #[error("nothing moved for as long as policy lets an exchange rest")]
-    Idle,
-    /// It moved for too long.
-    #[error("exchange lasted as long as policy lets it")]
-    Over,
-}
 
-impl BodyError {
-    fn of_app(error: mesh_http::BodyError) -> Self {
-        if let mesh_http::BodyError::Malformed(why) = error {
-            log_rejected_response("an application", why);
-        }
-        Self::App(error)
-    }
-}
 
 impl ProxyBody {
     /// A body from a local caller.
@@ -513,3 +484,14 @@ impl Declared {
         })
     }
 }
+
+/// Bytes of an answer from which on it is looked at how long it takes.
+const SHORT_ANSWER_BYTES: u64 = 64 << 10;
+
+/// Whether the rest of an answer may take long: it is not here yet, and large, or nobody knows how large.
+pub(crate) fn is_long(answer: &Response<ProxyBody>) -> bool {
+    let length = declared_length(&answer.fields);
+    length.is_none_or(|length| length > SHORT_ANSWER_BYTES) && !answer.body.has_come()
+}
+
+

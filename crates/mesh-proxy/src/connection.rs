@@ -1,4 +1,4 @@
-//! TODO
+//! Open downstream connections: who the peer is, and whether it is still authorized.
 
 pub(crate) mod close_signal;
 pub(crate) mod tracker;

@@ -1,11 +1,12 @@
 //! [`Refusal`]: every way in which the proxy itself ends a call, and how callers see it.
 
+use std::net::SocketAddr;
+use mesh_link::LinkError;
+use mesh_http::message::Fields;
 use http::StatusCode;
 use mesh_core::flow::CALLER_GONE;
 
-use crate::body::ProxyBody;
-use crate::http::grpc;
-use crate::inbound::Standing;
+
 use crate::log_throttle::Throttle;
 use mesh_http::Reject;
 use mesh_http::http1::SendError;
@@ -18,8 +19,6 @@ pub(crate) const ERROR_HEADER: &str = "mesh-error";
 /// Header that names the rule that denied, or the limit.
 pub(crate) const RULE_HEADER: &str = "mesh-rule";
 
-/// Header that says that the agent is overloaded, not the service.
-const SHED_HEADER: &str = "x-mesh-shed";
 
 /// Why the proxy ended a call.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -261,32 +260,93 @@ impl Refusal {
         }
     }
 
-    /// As the whole answer to a call of gRPC, or of any other kind.
-    pub(crate) fn response_to(&self, is_grpc: bool) -> Response<ProxyBody> {
-        if is_grpc { grpc::answer(self) } else { self.response() }
+
+}
+
+/// What a caller is told of the limit that it is closest to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Standing {
+    /// `ratelimit-policy`: how often calls may come.
+    pub(crate) policy: String,
+    /// `ratelimit`: the remaining quota, and the seconds until more quota is available.
+    pub(crate) state: String,
+}
+
+impl Standing {
+    /// Adds what is told, beside what the application tells of limits of its own: the fields are
+    /// lists (draft-ietf-httpapi-ratelimit-headers).
+    pub(crate) fn tell(&self, fields: &mut Fields) {
+        for (name, value) in [("ratelimit-policy", &self.policy), ("ratelimit", &self.state)] {
+            if let Err(error) = fields.append(name.as_bytes(), value.as_bytes()) {
+                tracing::debug!(%error, name, "an answer has no room for it");
+            }
+        }
     }
 
-    /// As the whole answer.
-    pub(crate) fn response(&self) -> Response<ProxyBody> {
-        let body = ProxyBody::own(format!("mesh: {self}\n"));
-        let mut response = Response::new(self.status(), body);
-        response.fields.set(name::CONTENT_TYPE, b"text/plain; charset=utf-8");
-        response.fields.set(ERROR_HEADER, self.code().as_bytes());
-        if *self == Self::Shed {
-            response.fields.set(SHED_HEADER, b"1");
+}
+/// Why a body ended before its end.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BodyError {
+    /// The local caller's side.
+    #[error("the caller's body failed: {0}")]
+    Caller(mesh_http::BodyError),
+    /// The application's side.
+    #[error("the application's body failed: {0}")]
+    App(mesh_http::BodyError),
+    /// The other agent's side.
+    #[error("the link failed: {0}")]
+    Link(LinkError),
+    /// Another length than declared.
+    #[error("body of the other agent is not of its declared length")]
+    Length,
+    /// Policy, revocation or identity changed.
+    #[error("call is no longer allowed")]
+    Withdrawn,
+    /// The request is under way on another connection.
+    #[error("request was sent again elsewhere")]
+    SentAgain,
+    /// Nothing moved for too long.
+    #[error("nothing moved for as long as policy lets an exchange rest")]
+    Idle,
+    /// It moved for too long.
+    #[error("exchange lasted as long as policy lets it")]
+    Over,
+}
+
+impl BodyError {
+    pub(crate) fn of_app(error: mesh_http::BodyError) -> Self {
+        if let mesh_http::BodyError::Malformed(why) = error {
+            log_rejected_response("an application", why);
         }
-        let rule = match self {
-            Self::Denied { rule, .. } => Some(rule),
-            Self::Over(over) => {
-                response.fields.set_number("retry-after", over.seconds);
-                over.standing.tell(&mut response.fields);
-                Some(&over.limit)
-            }
-            _ => None,
-        };
-        if let Some(rule) = rule.filter(|rule| is_value(rule.as_bytes())) {
-            response.fields.set(RULE_HEADER, rule.as_bytes());
-        }
-        response
+        Self::App(error)
     }
 }
+
+/// Why the proxy did not start.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ProxyError {
+    /// A fixed listener could not be bound.
+    #[error(
+        "cannot listen on {address} for {purpose}; is another process on it? change {key} in agent.toml or stop that process"
+    )]
+    Bind {
+        /// The address.
+        address: SocketAddr,
+        /// For what.
+        purpose: &'static str,
+        /// The key of agent.toml that sets it.
+        key: &'static str,
+        /// Why.
+        #[source]
+        source: std::io::Error,
+    },
+    /// A worker could not be started.
+    #[error("cannot start a worker of the proxy")]
+    Worker(#[source] std::io::Error),
+    /// The TLS side could not be set up.
+    #[error("cannot set up TLS for the inbound listener")]
+    Tls(#[source] mesh_net::tls::TlsError),
+}
+
+

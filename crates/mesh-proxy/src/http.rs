@@ -1,4 +1,4 @@
-//! TODO
+//! The rules that the proxy applies to HTTP messages.
 
 pub(crate) mod normalize;
 pub(crate) mod grpc;

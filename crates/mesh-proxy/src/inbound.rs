@@ -14,25 +14,27 @@ mod stream;
 mod recorder;
 mod upgrade;
 
+mod dispatch;
+use mesh_net::tls::PeerIdentity;
+use std::time::Duration;
+use crate::upstream::pool;
+use mesh_core::inspect::Inspector;
+use mesh_http::message::{Fields, alias_of};
+mod external;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 pub(crate) use exchange::admit;
-pub(crate) use crate::worker::task_pool::Hands;
-use crate::worker::task_pool::Job;
-pub(crate) use rate_limit::Standing;
+use crate::worker::task_pool::{Hand, Job};
 use mesh_core::access::{AccessRequest, Decision, decide};
 use mesh_core::inspect::Forward;
 use mesh_core::name::ServiceName;
 use mesh_core::resource::{Protocol, ProxyOptions, ServiceAccess};
-pub use metrics_endpoint::MakePage;
 pub(crate) use target::{Place, place};
-use crate::listener::mtls::life;
-pub(crate) use crate::listener::mtls::{acceptor, serve};
 use stream::TAKEN_IDLE;
-pub(crate) use stream::Taken;
+use crate::tcp::tunnel::Taken;
 use tokio::time::{Instant, timeout};
 use recorder::{Rest, Told, Traced};
 pub(crate) use upgrade::show_to_policy;
@@ -45,12 +47,12 @@ use crate::telemetry::flow::Weighed;
 use crate::upstream::external::Wire;
 use crate::connection::peer::{Peer, Way};
 use crate::error::Refusal;
-use crate::Proxy;
+use crate::worker::Worker;
 use crate::http::{grpc, headers};
 use mesh_http::http1;
 use mesh_http::http1::Sent;
 use mesh_http::{HEAD_BYTES_MIN, Interim, PoolKey, RecvBody, Reject, Uploading, Upstream, declared_length, http2};
-use mesh_agent::flows::Weight;
+use mesh_telemetry::flow_table::Weight;
 use mesh_link::{Open, Responder, Target};
 use crate::state::config_store::InForce;
 use mesh_http::message::{Body, Request, Response, name};
@@ -107,7 +109,7 @@ pub(crate) enum Answer {
     Switched(Response<Taken>),
 }
 
-impl Proxy {
+impl Worker {
     async fn serve_stream(self: &Arc<Self>, job: Job) {
         let Job { incoming, peer, service } = job;
         match &incoming.open {
@@ -382,7 +384,7 @@ fn prepare(
         {
             fields.set(name::HOST, host.as_bytes());
         }
-        headers::screen(fields, body, &inspector, access.protocol == Some(Protocol::Grpc));
+        screen(fields, body, &inspector, access.protocol == Some(Protocol::Grpc));
     }
     Ok(())
 }
@@ -401,3 +403,34 @@ fn answer_of(
     headers::from_app(&mut response.fields);
     response
 }
+
+/// Drops what an application could take for a header that the policy of `inspector` names, although
+/// policy did not see it: other spellings of the name, and trailers.
+///
+/// gRPC servers keep `a_b` and `a-b` apart, so the headers of a service that `is_grpc` all stay.
+pub(crate) fn screen(
+    fields: &mut Fields, body: &mut ProxyBody, inspector: &Inspector<'_>, is_grpc: bool,
+) {
+    let named: Vec<&[u8]> = inspector.header_names().map(str::as_bytes).collect();
+    if named.is_empty() {
+        return;
+    }
+    let hyphenated = |name: &[u8]| alias_of(name).unwrap_or_else(|| name.to_vec());
+    let screened: Vec<Vec<u8>> = named.iter().map(|name| hyphenated(name)).collect();
+    if !is_grpc {
+        fields.retain(|name, _| named.contains(&name) || !headers::is_any_of(&screened, name));
+    }
+    if !body.is_end() {
+        body.drop_trailers(screened);
+    }
+}
+
+
+
+/// How long a connection of `peer` to `service` may last: until a certificate of either ends.
+pub(crate) fn life(proxy: &Worker, peer: &PeerIdentity, service: &ServiceName) -> Duration {
+    let own_end = proxy.identities.service(service).map(|source| source.current().not_after);
+    pool::remaining(own_end.map_or(peer.not_after, |end| end.min(peer.not_after)))
+}
+
+

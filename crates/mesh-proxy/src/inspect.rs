@@ -15,12 +15,14 @@ use tokio::time::timeout;
 
 use crate::upstream::endpoints::balance_of;
 use crate::telemetry::tap::Taps;
-use crate::{NameStates, Proxy, ProxyHandle};
+use crate::listener::virtual_ip::NameStates;
+use crate::worker::Worker;
+use crate::runtime::ProxyHandle;
 use mesh_traffic::retry_budget::SAVED_RETRIES_MAX;
 
 /// Looks at a running proxy.
 #[derive(Clone, Debug)]
-pub struct Viewer(Arc<[Arc<Proxy>]>, watch::Receiver<NameStates>);
+pub struct Viewer(Arc<[Arc<Worker>]>, watch::Receiver<NameStates>);
 
 impl ProxyHandle {
     /// Who can look at it from elsewhere.
@@ -122,7 +124,7 @@ impl Viewer {
         let (mut ejected_ms, fault) = self.0[0].guards.out(service, endpoint).unzip();
         let mut ejected_for = fault.flatten().map(|fault| fault.to_string());
         if ejected_ms.is_none() {
-            let later = |worker: &Arc<Proxy>| worker.endpoints.later_ms(service, endpoint);
+            let later = |worker: &Arc<Worker>| worker.endpoints.later_ms(service, endpoint);
             ejected_ms = self.0.iter().filter_map(later).max();
             ejected_for = ejected_ms.map(|_| "Retry-After, or out of reach".to_owned());
         }

@@ -1,4 +1,4 @@
-//! TODO
+//! The sockets on which the proxy accepts connections.
 
 pub(crate) mod explicit;
 pub(crate) mod virtual_ip;
@@ -6,3 +6,4 @@ pub(crate) mod accept;
 pub(crate) mod mtls;
 pub(crate) mod transparent;
 
+pub(crate) mod by_host;

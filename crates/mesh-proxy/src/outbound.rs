@@ -20,30 +20,29 @@ mod retry;
 mod tunnel;
 mod upload_timeout;
 
+use mesh_core::name::InstanceId;
 use std::io;
 use std::net::TcpListener;
 use std::pin::Pin;
 use std::sync::Arc;
 
-pub(crate) use fault::Gate;
 use mesh_core::identity::SpiffeId;
 use mesh_core::name::ServiceName;
 use mesh_core::resource::{ProxyOptions, Resilience, ServiceRoutes};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_net::tls::SvidSource;
-pub(crate) use mirror::Copying;
 pub(crate) use stream::{Carried, Switched};
 use tokio::net::TcpStream;
 
 use crate::upstream::binding::Binding;
 use crate::body::ProxyBody;
 use crate::connection::tracker::{Check, Registered};
-use crate::listener::explicit::Upstream;
+
 use crate::connection::peer::short;
 use crate::error::Refusal;
-use crate::listener::accept;
-use crate::listener::accept::Share;
-use crate::{LocalCallers, Proxy, tcp};
+use crate::config::LocalCallers;
+use crate::worker::Worker;
+use crate::tcp;
 use crate::attest::Caller;
 use mesh_http::{Interim, NoInterim, RecvBody, Reject, Service, Spoken, http1, http2, detect};
 use mesh_http::message::{Request, Response};
@@ -74,19 +73,6 @@ pub(crate) enum Targets {
     ByHost,
 }
 
-/// Serves the Host-routed listener until the proxy closes.
-///
-/// # Errors
-/// If the listener cannot be shared.
-pub(crate) fn serve_http_listener(
-    workers: &[Arc<Proxy>], listener: &TcpListener,
-) -> io::Result<()> {
-    let serve = |proxy: Arc<Proxy>, stream: TcpStream, _| {
-        let registered = proxy.connections.register(Check::Opening);
-        serve_by_host(proxy, stream, registered)
-    };
-    accept::accept(workers, listener, Share::Near, &workers[0].closing, serve)
-}
 
 /// A connection that was opened.
 struct Serving(Pin<Box<dyn Future<Output = ()> + Send>>);
@@ -97,7 +83,7 @@ async fn opened(opening: Pin<Box<impl Future<Output = Serving>>>) {
 }
 
 fn serve_by_host(
-    proxy: Arc<Proxy>, stream: TcpStream, registered: Registered,
+    proxy: Arc<Worker>, stream: TcpStream, registered: Registered,
 ) -> impl Future<Output = ()> + Send {
     opened(Box::pin(async move {
         let source = proxy.identify(&stream, None);
@@ -107,7 +93,7 @@ fn serve_by_host(
 
 /// Serves one connection on an explicit port.
 pub(crate) fn serve_explicit(
-    proxy: Arc<Proxy>, stream: TcpStream, upstream: Arc<Upstream>, registered: Registered,
+    proxy: Arc<Worker>, stream: TcpStream, upstream: Arc<Upstream>, registered: Registered,
 ) -> impl Future<Output = ()> + Send {
     opened(Box::pin(async move {
         let source = proxy.identify(&stream, Some(&upstream));
@@ -117,7 +103,7 @@ pub(crate) fn serve_explicit(
 
 /// Serves one connection to the address that the name of `target` leads to.
 pub(crate) fn serve_named(
-    proxy: Arc<Proxy>, stream: TcpStream, target: ServiceName, registered: Registered,
+    proxy: Arc<Worker>, stream: TcpStream, target: ServiceName, registered: Registered,
 ) -> impl Future<Output = ()> + Send {
     opened(Box::pin(async move {
         let source = proxy.identify(&stream, None);
@@ -127,7 +113,7 @@ pub(crate) fn serve_named(
 
 /// Serves one connection that is for `target`, as what that speaks.
 async fn serve_target(
-    proxy: Arc<Proxy>, stream: TcpStream, source: Result<Source, Refusal>, target: ServiceName,
+    proxy: Arc<Worker>, stream: TcpStream, source: Result<Source, Refusal>, target: ServiceName,
     registered: Registered,
 ) -> Serving {
     let routes = proxy.routes(&target).await;
@@ -153,7 +139,7 @@ fn check(source: &Result<Source, Refusal>) -> Check {
 
 /// Made before it is awaited, for an `async fn` holds its arguments twice.
 pub(crate) fn serve_http(
-    proxy: Arc<Proxy>, stream: TcpStream, source: Result<Source, Refusal>, targets: Targets,
+    proxy: Arc<Worker>, stream: TcpStream, source: Result<Source, Refusal>, targets: Targets,
     registered: Registered,
 ) -> impl Future<Output = ()> + Send {
     registered.becomes(check(&source));
@@ -165,7 +151,7 @@ pub(crate) fn serve_http(
     let service = Local { proxy, source, targets, binding: Binding::default() };
     async move {
         let serving = async {
-            let Proxy { parting, places, limits, .. } = &*service.proxy;
+            let Worker { parting, places, limits, .. } = &*service.proxy;
             let config = http1::Config { rest: limits.rest, head: limits.head, places };
             // boxed, as what is over once the connection rests
             let (spoken, stream) = Box::pin(sniff(stream, &config, parting)).await?;
@@ -226,7 +212,7 @@ fn called<'a>(
 
 /// The requests of one local connection.
 struct Local {
-    proxy: Arc<Proxy>,
+    proxy: Arc<Worker>,
     source: Result<Source, Refusal>,
     targets: Targets,
     binding: Binding,
@@ -288,7 +274,7 @@ impl Service for Local {
     }
 }
 
-impl Proxy {
+impl Worker {
     /// Who calls on `stream`, asked of the kernel before a byte is read.
     fn identify(&self, stream: &TcpStream, upstream: Option<&Upstream>) -> Result<Source, Refusal> {
         let identified = match upstream {
@@ -370,3 +356,18 @@ impl Proxy {
         arrived.ok().flatten().ok_or_else(unknown)
     }
 }
+
+/// An explicit port: which instance it serves, and whom it calls.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Upstream {
+    /// The instance whose file declares the port.
+    pub(crate) instance: InstanceId,
+    /// The service that whoever connects acts as.
+    pub(crate) source: ServiceName,
+    /// Whether only callers known as `source` may use it.
+    pub(crate) exclusive: bool,
+    /// The service called.
+    pub(crate) target: ServiceName,
+}
+
+

@@ -1,6 +1,236 @@
-//! TODO
+//! Starts and stops the proxy, and runs its background tasks.
 
-pub(crate) mod drain;
-pub(crate) mod overload;
-pub mod idle_trim;
+mod drain;
+mod idle_trim;
+mod overload;
+mod reconcile;
 
+use std::net::{SocketAddr, TcpListener};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use mesh_core::name::ZoneName;
+use mesh_http::{http1, http2};
+use mesh_net::listeners::{Listeners, Listening};
+use mesh_telemetry::access_log::AccessLog;
+use mesh_telemetry::trace::{Ids, Past, Slow, Tracer};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::attest::Callers;
+use crate::config::{LocalCallers, ProxyLimits, Redirected};
+use crate::connection::tracker::Connections;
+use crate::error::ProxyError;
+use crate::listener::explicit::{self, ListenerState};
+use crate::listener::virtual_ip::{self, NameStates, Named};
+use crate::listener::{by_host, mtls, transparent};
+use crate::state::config_store::Live;
+use crate::state::identities::Identities;
+use crate::state::overload::Gate;
+use crate::state::rate_limiter::Limiter;
+use crate::telemetry::Recorder;
+use crate::telemetry::exposition::MakePage;
+use crate::telemetry::metrics::{Known, ProxyMetrics};
+use crate::upstream::endpoints::Endpoints;
+use crate::upstream::external::{Authorities, Names, Outsides};
+use crate::upstream::pool::{Host, Links, prewarm};
+use crate::upstream::resilience::{self, Guards};
+use crate::worker::route_state::Tally;
+use crate::worker::task_pool::Hands;
+use crate::worker::thread::{self, Thread};
+use crate::worker::{Worker, Shared};
+
+/// What the proxy is given.
+#[derive(Debug)]
+pub struct ProxyDeps {
+    /// The config in force.
+    pub live: Arc<Live>,
+    /// Certificates and trust.
+    pub identities: Arc<Identities>,
+    /// Who is calling on this host.
+    pub callers: Arc<Callers>,
+    /// How often its services were called.
+    pub limiter: Arc<Limiter>,
+    /// Counters.
+    pub metrics: ProxyMetrics,
+    /// What is logged, and where.
+    pub access_log: Arc<AccessLog>,
+    /// What is recorded.
+    pub tracer: Arc<Tracer>,
+    /// Where they are read.
+    pub page: MakePage,
+    /// See [`LocalCallers`].
+    pub local_callers: LocalCallers,
+    /// Where other agents connect.
+    pub inbound: SocketAddr,
+    /// Where local callers connect to be routed by Host; `None` for nowhere.
+    pub http: Option<SocketAddr>,
+    /// Where redirected connections arrive; `None` for nowhere.
+    pub redirected: Option<Redirected>,
+    /// Which services are called by their names' addresses; `None` for no such listeners.
+    pub named: Option<Named>,
+    /// The DNS zone whose names the Host header may carry, such as `mesh`.
+    pub dns_zone: String,
+    /// Where this host stands, for services that prefer near endpoints.
+    pub zone: Option<ZoneName>,
+    /// The CA certificates by which hosts outside of the mesh are verified.
+    pub ca_bundle: PathBuf,
+    /// Bounds.
+    pub limits: ProxyLimits,
+    /// Threads that carry calls, at least one.
+    pub workers: usize,
+    /// Ends the proxy: it drains, then stops.
+    pub shutdown: CancellationToken,
+    /// Where it gets its listening sockets from.
+    pub listeners: Listeners,
+}
+
+/// A running proxy.
+#[derive(Debug)]
+pub struct ProxyHandle {
+    pub(crate) workers: Arc<[Arc<Worker>]>,
+    threads: Vec<crate::Thread>,
+    pub(crate) states: tokio::sync::watch::Receiver<Vec<ListenerState>>,
+    /// Those that the settings name.
+    pub(crate) fixed: Vec<Listening<TcpListener>>,
+    pub(crate) names: tokio::sync::watch::Receiver<NameStates>,
+    inbound: SocketAddr,
+    http: Option<SocketAddr>,
+}
+
+/// Binds the fixed listeners and starts serving; explicit ports follow the snapshot.
+///
+/// # Errors
+/// [`ProxyError`] if a fixed listener cannot be had.
+pub async fn start(deps: ProxyDeps) -> Result<ProxyHandle, ProxyError> {
+    let open = |address, purpose, key| {
+        let failed = |source| ProxyError::Bind { address, purpose, key, source };
+        deps.listeners.tcp(address).map_err(failed)
+    };
+    let inbound = open(deps.inbound, "connections from other agents", "inbound")?;
+    let http = deps.http.map(|address| open(address, "local HTTP calls", "http")).transpose()?;
+    let door = |redirected| crate::transparent::Door::open(redirected, &deps.listeners);
+    let redirected = deps.redirected.map(door).transpose()?;
+    let acceptor = mtls::acceptor(&deps.identities).map_err(ProxyError::Tls)?;
+    let inbound_address = inbound.local_addr().unwrap_or(deps.inbound);
+    let http_address = http.as_ref().and_then(|http| http.local_addr().ok());
+    let (workers, threads) = start_workers(&deps).map_err(ProxyError::Worker)?;
+    mtls::serve(&workers, &inbound, acceptor).map_err(ProxyError::Worker)?;
+    if let Some(http) = &http {
+        by_host::serve_http_listener(&workers, http).map_err(ProxyError::Worker)?;
+    }
+    let mut fixed: Vec<_> = [inbound].into_iter().chain(http).collect();
+    if let Some(door) = redirected {
+        fixed.extend(door.serve(&workers).map_err(ProxyError::Worker)?);
+    }
+    let (sender, states) = tokio::sync::watch::channel(Vec::new());
+    let first = &workers[0];
+    let ports = crate::explicit::follow(Arc::clone(&workers), deps.listeners.clone(), sender);
+    first.spawn_accepting(ports);
+    let (sender, names) = tokio::sync::watch::channel(NameStates::default());
+    if let Some(named) = deps.named {
+        first.spawn_accepting(crate::virtual_ip::follow(Arc::clone(&workers), deps.listeners, named, sender));
+    }
+    first.spawn(crate::reconcile::recheck(Arc::clone(&workers), first.live.changed()));
+    first.spawn(crate::prewarm::follow(pools, Arc::clone(&deps.live)));
+    first.spawn(crate::resilience::keep(Arc::clone(&first.shared.resilience), deps.live));
+    first.spawn(crate::overload::watch(Arc::clone(&workers)));
+    let (inbound, http) = (inbound_address, http_address);
+    Ok(ProxyHandle { workers, threads, states, names, fixed, inbound, http })
+}
+
+impl ProxyHandle {
+    /// Where other agents connect.
+    pub fn inbound(&self) -> SocketAddr {
+        self.inbound
+    }
+
+    /// Where local callers connect to be routed by Host.
+    pub fn http(&self) -> Option<SocketAddr> {
+        self.http
+    }
+
+    /// The explicit ports, bound or with the reason why not.
+    pub fn listeners(&self) -> Vec<ListenerState> {
+        self.states.borrow().clone()
+    }
+
+    /// What listens for services that are called by name, as it changes.
+    pub fn names(&self) -> tokio::sync::watch::Receiver<NameStates> {
+        self.names.clone()
+    }
+}
+
+fn shared_state(deps: &ProxyDeps) -> Shared {
+    let resolver = Arc::<Names>::default();
+    Shared {
+        config: Arc::clone(&deps.live),
+        identities: Arc::clone(&deps.identities),
+        callers: Arc::clone(&deps.callers),
+        limiter: Arc::clone(&deps.limiter),
+        external_roots: Authorities::new(deps.ca_bundle.clone()),
+        resilience: Guards::new(deps.metrics.guards(), Arc::clone(&resolver)),
+        resolver,
+        overload: Gate::default(),
+        metrics_renderer: deps.page.clone(),
+        local_callers: deps.local_callers,
+        dns_zone: deps.dns_zone.clone(),
+        limits: deps.limits,
+        bound_apps: Arc::default(),
+        accepting: TaskTracker::new(),
+        closing: deps.shutdown.clone(),
+        close_idle: CancellationToken::new(),
+    }
+}
+
+type Workers = Arc<[Arc<Worker>]>;
+
+/// Starts the configured number of workers, and at least one.
+fn start_workers(deps: &ProxyDeps) -> std::io::Result<(Workers, Vec<Thread>)> {
+    let count = deps.workers.max(1);
+    let shared = Arc::new(shared_state(deps));
+    let host_links = Host::new(count, deps.limits.links.max, deps.metrics.links());
+    let (taps, tables, slow_history) = (Arc::default(), Arc::default(), Arc::<Past>::default());
+    let (mut workers, mut threads) = (Vec::new(), Vec::new());
+    for index in 0..count {
+        let (thread, runtime) = thread::start(index)?;
+        threads.push(thread);
+        let connections = Connections::new();
+        let recorder = Recorder {
+            live: Arc::clone(&deps.live),
+            metrics: deps.metrics.clone(),
+            access_log: Arc::clone(&deps.access_log),
+            tracer: Arc::clone(&deps.tracer),
+            taps: Arc::clone(&taps),
+            known: Known::default(),
+            slow: Slow::new(&slow_history),
+        };
+        let links = Links {
+            host: Arc::clone(&host_links),
+            here: index,
+            identities: Arc::clone(&deps.identities),
+            connections: Arc::clone(&connections),
+            limits: deps.limits.links,
+            handshake_timeout: deps.limits.handshake,
+            runtime: runtime.clone(),
+            closing: deps.shutdown.clone(),
+        };
+        let spawner = runtime.clone();
+        workers.push(Arc::new(Worker {
+            shared: Arc::clone(&shared),
+            recorder: Arc::new(recorder),
+            links: Arc::new(links),
+            connections,
+            endpoints: Endpoints::new(deps.zone.clone(), Arc::clone(&tables), deps.metrics.guards()),
+            route_state: Tally::new(u64::from(std::process::id()) << index),
+            ids: Ids::default(),
+            apps: Arc::default(),
+            h2_apps: http2::Client::new(move |work| drop(spawner.spawn(work))),
+            external_clients: Outsides::default(),
+            task_pool: Hands::default(),
+            future_cache: http1::Places::new(),
+            runtime,
+        }));
+    }
+    Ok((workers.into(), threads))
+}

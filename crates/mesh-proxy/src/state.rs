@@ -1,5 +1,6 @@
-//! TODO
+//! Host-wide state that the agent updates and all workers read.
 
 pub mod config_store;
-pub(crate) mod rate_limiter;
-
+pub mod identities;
+pub(crate) mod overload;
+pub mod rate_limiter;

@@ -1,6 +1,8 @@
 //! Copying bytes both ways, until both sides ended, nothing moves, or the connection must close.
 
 mod half;
+pub(crate) mod throttle;
+pub(crate) mod tunnel;
 
 use std::future::poll_fn;
 use std::io;
@@ -20,7 +22,7 @@ use half::Way;
 use crate::connection::close_signal::Close;
 use mesh_telemetry::access_log::Sizes;
 use mesh_http::Transport;
-use mesh_agent::flows::Weight;
+use mesh_telemetry::flow_table::Weight;
 
 /// For what came on a connection before its other end broke off to be taken.
 const LAST_WORDS: Duration = Duration::from_secs(5);

@@ -1,4 +1,4 @@
-//! TODO
+//! Metrics, flows, access logs, traces and taps for the traffic that a worker carries.
 
 pub(crate) mod exemplars;
 pub(crate) mod flow;
@@ -9,3 +9,28 @@ pub(crate) mod tap;
 pub(crate) mod grpc_status;
 pub(crate) mod deferred_record;
 
+pub(crate) mod exposition;
+
+use std::sync::Arc;
+
+use mesh_telemetry::access_log::AccessLog;
+use mesh_telemetry::trace::{Slow, Tracer};
+
+use self::metrics::{Known, ProxyMetrics};
+use self::tap::Taps;
+use crate::state::config_store::Live;
+
+/// Records the requests and connections of one worker.
+///
+/// The cache and the slow-request samples belong to the worker. The sinks are shared by the host.
+#[derive(Debug)]
+pub(crate) struct Recorder {
+    /// Supplies the routes from which path templates are made.
+    pub(crate) live: Arc<Live>,
+    pub(crate) metrics: ProxyMetrics,
+    pub(crate) access_log: Arc<AccessLog>,
+    pub(crate) tracer: Arc<Tracer>,
+    pub(crate) taps: Arc<Taps>,
+    pub(crate) known: Known,
+    pub(crate) slow: Slow,
+}

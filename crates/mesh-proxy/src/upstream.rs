@@ -1,4 +1,4 @@
-//! TODO
+//! State about upstream services: endpoints, circuit breakers and connection pools.
 
 pub(crate) mod binding;
 pub(crate) mod endpoints;

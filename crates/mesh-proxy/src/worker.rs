@@ -1,5 +1,123 @@
-//! TODO
+//! The state of a worker, and the state that all workers share.
+//!
+//! Each worker is one thread with its own runtime. A connection stays on one worker, so pools,
+//! buffers and load-balancing state are not contended.
 
 pub(crate) mod route_state;
 pub(crate) mod task_pool;
+pub(crate) mod thread;
+
+use std::sync::Arc;
+
+use mesh_core::resource::Endpoint;
+use mesh_core::snapshot::ProxySnapshot;
+use mesh_http::{http1, http2};
+use mesh_telemetry::trace::Ids;
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use self::route_state::Tally;
+use self::task_pool::Hands;
+use crate::attest::Callers;
+use crate::config::{LocalCallers, ProxyLimits};
+use crate::connection::tracker::{Check, Connections, Registered};
+use crate::state::config_store::{InForce, Live};
+use crate::state::identities::Identities;
+use crate::state::overload::Gate;
+use crate::state::rate_limiter::Limiter;
+use crate::telemetry::Recorder;
+use crate::telemetry::exposition::MakePage;
+use crate::upstream::endpoints::{Choice, Ejected, Endpoints};
+use crate::upstream::external::{Authorities, Names, Outsides};
+use crate::upstream::pool::Links;
+use crate::upstream::resilience::Guards;
+
+/// The state that all workers of a host share.
+#[derive(Debug)]
+pub(crate) struct Shared {
+    pub(crate) config: Arc<Live>,
+    pub(crate) identities: Arc<Identities>,
+    pub(crate) callers: Arc<Callers>,
+    pub(crate) limiter: Arc<Limiter>,
+    /// The root CAs that verify external services.
+    pub(crate) external_roots: Arc<Authorities>,
+    /// Resolves the host names of external services.
+    pub(crate) resolver: Arc<Names>,
+    pub(crate) resilience: Arc<Guards>,
+    pub(crate) overload: Gate,
+    pub(crate) metrics_renderer: MakePage,
+    pub(crate) local_callers: LocalCallers,
+    pub(crate) dns_zone: String,
+    pub(crate) limits: ProxyLimits,
+    /// Application connections that are bound to one client connection. They are shared because
+    /// that client's requests can arrive at any worker.
+    pub(crate) bound_apps: Arc<http1::Client>,
+    /// Tracks the accept loops, so that a drain knows when no more connections can arrive.
+    pub(crate) accepting: TaskTracker,
+    /// Cancelled when the proxy stops accepting connections.
+    pub(crate) closing: CancellationToken,
+    /// Cancelled when idle client connections are to be closed.
+    pub(crate) close_idle: CancellationToken,
+}
+
+/// The state of one worker thread, shared by the tasks that run on it.
+#[derive(Debug)]
+pub(crate) struct Worker {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) recorder: Arc<Recorder>,
+    pub(crate) links: Arc<Links>,
+    pub(crate) connections: Arc<Connections>,
+    pub(crate) endpoints: Endpoints,
+    pub(crate) route_state: Tally,
+    pub(crate) ids: Ids,
+    /// HTTP/1.1 connections to local applications.
+    pub(crate) apps: Arc<http1::Client>,
+    /// HTTP/2 connections to local applications.
+    pub(crate) h2_apps: http2::Client,
+    pub(crate) external_clients: Outsides,
+    pub(crate) task_pool: Hands,
+    pub(crate) future_cache: http1::Places,
+    pub(crate) runtime: Handle,
+}
+
+impl Worker {
+    pub(crate) fn load(&self) -> Arc<ProxySnapshot> {
+        self.live.load()
+    }
+
+    /// Runs `work` as a task of this worker, which ends with the worker at the latest.
+    pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+        self.runtime.spawn(work);
+    }
+
+    /// [`Self::spawn`] for a loop that accepts connections until [`Proxy::closing`].
+    pub(crate) fn spawn_accepting(&self, work: impl Future<Output = ()> + Send + 'static) {
+        self.spawn(self.accepting.track_future(work));
+    }
+
+    /// Enters a call, and only then loads the snapshot that it is decided by: a change is in that
+    /// snapshot, or is seen by the next check.
+    pub(crate) fn enter(&self, check: Check) -> (Registered, Arc<InForce>) {
+        let registered = self.connections.register(check);
+        (registered, self.live.in_force())
+    }
+
+    /// Picks one that was not `tried`, and if possible none that is left out.
+    pub(crate) fn pick<'a>(
+        &self, choice: &Choice<'a>, tried: &[&Endpoint],
+    ) -> Option<&'a Endpoint> {
+        let ejected =
+            |endpoint: &Endpoint| self.guards.ejected(&choice.endpoints.service, endpoint);
+        let ejected: Ejected<'_> = &ejected;
+        // while there is none nobody looks for one
+        self.endpoints.pick(choice, tried, self.guards.ejects().then_some(ejected))
+    }
+
+    /// Whether nobody is left among `choice` who may be expected to take a call.
+    pub(crate) fn all_refuse(&self, choice: &Choice<'_>) -> bool {
+        let service = &choice.endpoints.service;
+        self.endpoints.all_refuse(choice, &|endpoint| self.guards.ejected(service, endpoint))
+    }
+}
 

@@ -1,7 +1,9 @@
-//! TODO
+//! Access logs, traces and flow counters for the proxy.
+//!
+//! Recording never blocks a request: every queue is bounded, and records that do not fit are
+//! dropped and counted.
 
-mod per_second_limit;
 pub mod access_log;
-mod trace;
-mod flow_table;
-
+pub mod flow_table;
+mod per_second_limit;
+pub mod trace;

@@ -12,7 +12,7 @@ mod span;
 pub(crate) mod text;
 mod tracer;
 
-pub(crate) use context::{Context, FIELD_BYTES, SpanId, TraceId};
+pub(crate) use context::{Context, SpanId, TraceId};
 pub(crate) use ids::Ids;
 pub(crate) use slow::{Past, Slow};
 #[cfg(test)]

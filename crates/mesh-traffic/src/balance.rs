@@ -11,13 +11,6 @@ pub mod table;
 /// Endpoints whom keys can belong to; they never do to any beyond.
 const MEMBERS_MAX: usize = u16::MAX as usize;
 
-/// The next number of the SplitMix64 sequence of `state` (Steele, Lea, Flood 2014).
-pub fn split_mix(state: u64) -> u64 {
-    let mut z = state.wrapping_add(GOLDEN);
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
-}
 
 /// `draw` as a number from 0 to below 1.
 pub fn unit(draw: u64) -> f64 {
@@ -35,8 +28,8 @@ pub fn hash<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> u64 {
     split_mix(parts.into_iter().fold(0xcbf2_9ce4_8422_2325, part))
 }
 
-/// 2^64 by the golden ratio.
-pub(crate) const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 
 #[cfg(test)]
 mod simulation;
+pub use mesh_core::hash::split_mix;
+use mesh_core::hash::GOLDEN;

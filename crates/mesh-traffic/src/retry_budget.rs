@@ -52,7 +52,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::balance::{GOLDEN, split_mix};
+    use mesh_core::hash::GOLDEN;
+use crate::balance::split_mix;
     use crate::retry::{Failed, Outcome, again};
 
     #[test]

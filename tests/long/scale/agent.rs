@@ -10,10 +10,10 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use mesh_agent::backoff;
+use mesh_agent::control::backoff;
 use mesh_agent::control::register::{Specs, diff};
 use mesh_agent::control::session::{Event, Session};
-use mesh_proxy::state::config_store::{Live, MeshBatch};
+use mesh_agent::live::{Live, MeshBatch};
 use mesh_core::api::{AddressRequest, EnrolRequest, IssueRequest};
 use mesh_core::catalog::{Health, InstanceSpec};
 use mesh_core::command::HealthChange;

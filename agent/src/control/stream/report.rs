@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 use crate::health::Report;
 use crate::registry::HostState;
-use crate::identity::Identities;
+use mesh_proxy::state::identities::Identities;
 
 /// 128 instances of 16 checks of 256 bytes are half a megabyte.
 const INSTANCES_PER_MESSAGE: usize = 128;

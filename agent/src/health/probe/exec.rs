@@ -12,7 +12,7 @@ use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
 use mesh_proxy::attest::uid_of;
-use crate::registry::primary_group;
+use crate::accounts::primary_group;
 
 const OUTPUT_BYTES_MAX: usize = 4096;
 const EXEC_REAP: Duration = Duration::from_secs(1);

@@ -138,7 +138,7 @@ async fn exec_runs_as_the_services_user() {
     let tried = run_as("nobody", &id, 5_000, Exec::Allowed).await;
     if rustix::process::geteuid().is_root() {
         let uid = mesh_proxy::attest::uid_of("nobody").await.unwrap();
-        let gid = crate::registry::primary_group(uid).unwrap();
+        let gid = crate::accounts::primary_group(uid).unwrap();
         assert_eq!(tried, Try { good: true, output: format!("{uid} {gid}") });
     } else {
         assert!(!tried.good && tried.output.contains("may not become"), "{tried:?}");

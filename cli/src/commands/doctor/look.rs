@@ -12,7 +12,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use mesh_proxy::attest::Callers;
+use mesh_agent::callers::Callers;
 use mesh_agent::config::Config as AgentConfig;
 use mesh_core::api::ProxyView;
 use mesh_core::limits::POLICY_FILE_BYTES_MAX;

@@ -5,7 +5,7 @@ mod texts;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use mesh_proxy::attest::Sockets;
+use mesh_agent::callers::Sockets;
 use mesh_core::hostfile::{self, InstanceFile};
 use mesh_core::limits::POLICY_FILE_BYTES_MAX;
 use mesh_core::name::{InstanceId, ServiceName};

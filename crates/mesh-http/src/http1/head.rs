@@ -9,7 +9,6 @@ use crate::framing;
 use crate::framing::Framing;
 use crate::limits::{HEADERS_MAX, HEADERS_USUAL, TARGET_BYTES_MAX};
 use crate::message::{FieldError, Fields, Target, is_target, is_value, name};
-use mesh_telemetry::trace::FIELD_BYTES;
 
 /// A request's head.
 #[derive(Debug)]
@@ -111,7 +110,7 @@ fn parse_into<'b>(
     let method = method.ok_or(Reject::bad("method is no token"))?;
     let target = target(unmasked.unwrap_or(request.path.unwrap_or_default().as_bytes()))?;
     // with room for the trace that is added to most
-    let fields = fields_of(request.headers, bytes.len() + FIELD_BYTES, preserve_case)?;
+    let fields = fields_of(request.headers, bytes.len() + SPARE_HEADER_BYTES, preserve_case)?;
     let framing = framing::of_request(version, &fields)?;
     let keep_alive = keeps(version, &fields);
     let expects_continue = framing::expects_continue(version, &fields)?;
@@ -192,6 +191,11 @@ pub(super) fn keeps(version: Version, fields: &Fields) -> bool {
         _ => says("keep-alive") && !says("close"),
     }
 }
+
+
+/// Spare capacity in a parsed request, so that adding `traceparent` (a 55-byte value) does not
+/// reallocate the header block.
+const SPARE_HEADER_BYTES: usize = name::TRACEPARENT.len() + 55 + 3;
 
 #[cfg(test)]
 mod tests {

@@ -11,17 +11,15 @@ use tokio_rustls::rustls::{ConnectionTrafficSecrets, Error, ExtractedSecrets};
 use super::record::{Records, Schedule, Secrets};
 use super::{Session, Shaken};
 
-impl mesh_agent::fuzzing::Fuzzing {
-    /// The data that a session reads of `wire`, given `step` bytes at a time, and whether it ended
-    /// well. The peer's keys are of AES-256-GCM; every byte of the `n`th and of its IV is `n`, from 0.
-    pub fn records(wire: &[u8], step: usize) -> (Vec<u8>, bool) {
-        let secrets = ExtractedSecrets { tx: nth(0), rx: nth(0) };
-        let Ok(records) = Records::new(secrets, Counted(0)) else { return (Vec::new(), false) };
-        let shaken = Shaken { chain: None, records: Box::new(records), rest: Vec::new() };
-        let (mut session, mut data) = (Session::new(Cut { wire, step }, shaken), Vec::new());
-        let ended = session.read_to_end(&mut data).now_or_never();
-        (data, matches!(ended, Some(Ok(_))))
-    }
+/// The data that a session reads of `wire`, given `step` bytes at a time, and whether it ended
+/// well. The peer's keys are of AES-256-GCM; every byte of the `n`th and of its IV is `n`, from 0.
+pub fn records(wire: &[u8], step: usize) -> (Vec<u8>, bool) {
+    let secrets = ExtractedSecrets { tx: nth(0), rx: nth(0) };
+    let Ok(records) = Records::new(secrets, Counted(0)) else { return (Vec::new(), false) };
+    let shaken = Shaken { chain: None, records: Box::new(records), rest: Vec::new() };
+    let (mut session, mut data) = (Session::new(Cut { wire, step }, shaken), Vec::new());
+    let ended = session.read_to_end(&mut data).now_or_never();
+    (data, matches!(ended, Some(Ok(_))))
 }
 
 fn nth(number: u8) -> Secrets {

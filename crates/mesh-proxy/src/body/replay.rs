@@ -5,7 +5,8 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 
-use super::{BodyError, ProxyBody};
+use crate::error::BodyError;
+use super::ProxyBody;
 use mesh_http::message::{Body, Part};
 
 /// Parts of a kept body up to this are copied, and count as this at least.

@@ -18,7 +18,6 @@ use mesh_net::tls::{PeerIdentity, TrustStore};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use crate::Proxy;
 use crate::http::normalize;
 use crate::http::normalize::Canonical;
 use super::close_signal::Close;
@@ -28,11 +27,7 @@ use mesh_http::http1::protocols;
 use crate::state::config_store::InForce;
 use mesh_http::message::{Fields, Target};
 
-/// How often idle connections to applications are looked through.
-const APP_PRUNE_EVERY: Duration = Duration::from_secs(4);
 
-/// After this without a call to a service, what was made to choose among its endpoints goes.
-const GROUP_IDLE: Duration = Duration::from_secs(600);
 
 /// What is open.
 #[derive(Debug)]
@@ -358,65 +353,9 @@ impl Drop for Registered {
     }
 }
 
-impl Proxy {
-    /// Enters a call, and only then loads the snapshot that it is decided by: a change is in that
-    /// snapshot, or is seen by the next check.
-    pub(crate) fn enter(&self, check: Check) -> (Registered, Arc<InForce>) {
-        let registered = self.connections.register(check);
-        (registered, self.live.in_force())
-    }
-}
 
-/// Checks what is open at every change of the snapshot, until the proxy ends; prunes what is idle.
-pub(crate) async fn recheck(workers: Arc<[Arc<Proxy>]>, changed: watch::Receiver<u64>) {
-    let prune = || {
-        let snapshot = workers[0].load();
-        workers[0].names.reconcile(&snapshot);
-        workers[0].bound_apps.prune();
-        for worker in &*workers {
-            worker.apps.prune();
-            worker.h2_apps.prune();
-            worker.outsides.prune(&snapshot);
-            worker.hands.prune();
-            worker.endpoints.prune(GROUP_IDLE, &snapshot);
-        }
-    };
-    follow(changed, || check(&workers), prune).await;
-}
 
-/// Checks at every change and prunes now and then, however often it changes.
-async fn follow(mut changed: watch::Receiver<u64>, check: impl Fn(), prune: impl Fn()) {
-    let mut prunings = interval_at(Instant::now() + APP_PRUNE_EVERY, APP_PRUNE_EVERY);
-    prunings.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        tokio::select! {
-            changed = changed.changed() => match changed {
-                Ok(()) => check(),
-                Err(_) => return,
-            },
-            _ = prunings.tick() => prune(),
-        }
-    }
-}
 
-/// Closes what the snapshot in force denies, at all workers.
-fn check(workers: &[Arc<Proxy>]) {
-    let in_force = workers[0].live.in_force();
-    let snapshot = &in_force.snapshot;
-    let all = snapshot.endpoints.values().flat_map(|of| &of.endpoints);
-    let addresses = all.map(|endpoint| endpoint.address).collect();
-    let trust = workers[0].identities.trust();
-    workers[0].limiter.reconcile(snapshot);
-    let mut closed = 0;
-    for worker in workers {
-        worker.endpoints.reconcile(snapshot);
-        worker.links.reconcile(&addresses);
-        closed += worker.connections.recheck(&in_force, &trust);
-    }
-    if closed > 0 {
-        tracing::info!(closed, revision = %snapshot.revision, "closed connections that are now denied");
-    }
-}
 
 #[cfg(test)]
 mod tests {
@@ -432,7 +371,7 @@ mod tests {
 
     use crate::connection::peer::{Verified, Way};
     use super::*;
-    use crate::state::config_store::tests::empty;
+    use crate::testing::empty;
 
     #[test]
     fn what_the_same_rules_and_trust_decided_is_not_decided_again() {
@@ -484,20 +423,4 @@ mod tests {
         }
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn what_is_idle_is_pruned_however_often_the_snapshot_changes() {
-        let (sender, changed) = watch::channel(0);
-        let (checks, prunings) = (Cell::new(0), Cell::new(0));
-        let count = |of: &Cell<u32>| of.set(of.get() + 1);
-        let changing = async move {
-            for revision in 1..=30 {
-                tokio::time::sleep(Duration::from_secs(1)).await;
-                sender.send_replace(revision);
-            }
-        };
-        tokio::join!(changing, follow(changed, || count(&checks), || count(&prunings)));
-        // the last change may come with the end
-        assert!((29..=30).contains(&checks.get()), "{} checks", checks.get());
-        assert_eq!(prunings.get(), 7, "in 30 s, every 4 s");
-    }
 }

@@ -5,11 +5,9 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-pub(crate) use crate::telemetry::grpc_status::{Ending, GrpcMetrics};
 use http::{Method, StatusCode};
 use tokio::time::Instant;
 
-use crate::body::ProxyBody;
 use crate::error::Refusal;
 use mesh_http::message::{Fields, Request, Response, name};
 use mesh_traffic::retry::Outcome;
@@ -85,15 +83,6 @@ pub(crate) fn pushback(fields: &Fields) -> Option<Pushback> {
     Some(text.parse().map_or(Pushback::Stop, |ms| Pushback::Wait(Duration::from_millis(ms))))
 }
 
-/// The refusal as a gRPC client reads it: a status in headers that are trailers at once.
-pub(crate) fn answer(refusal: &Refusal) -> Response<ProxyBody> {
-    let mut response = refusal.response().map(|_| ProxyBody::empty());
-    response.status = StatusCode::OK;
-    response.fields.set(name::CONTENT_TYPE, b"application/grpc");
-    response.fields.set_number("grpc-status", status(refusal).into());
-    response.fields.set("grpc-message", percent(&format!("mesh: {refusal}")).as_bytes());
-    response
-}
 
 /// A gRPC status code.
 pub(crate) fn status(refusal: &Refusal) -> u16 {
@@ -282,7 +271,7 @@ mod tests {
             caller: "spiffe://a/b".to_owned(),
             service: "ör%".to_owned(),
         };
-        let answer = answer(&denied);
+        let answer = denied.response_to(true);
         assert_eq!(answer.status, 200);
         let header = |name| str::from_utf8(answer.fields.get(name).unwrap()).unwrap();
         assert_eq!(header("grpc-status"), "7");

@@ -9,7 +9,6 @@ use http::{StatusCode, Version};
 use mesh_core::inspect::Inspector;
 use mesh_core::resource::is_forwarding_header;
 
-use crate::body::ProxyBody;
 use crate::error::{ERROR_HEADER, RULE_HEADER};
 use mesh_http::Interim;
 use mesh_http::message::{Body, Fields, Response, alias_of, is_hop_by_hop, name};
@@ -125,26 +124,6 @@ pub(crate) fn connection_id(value: &[u8]) -> Option<u128> {
     u128::from_str_radix(str::from_utf8(value).ok()?, 16).ok()
 }
 
-/// Drops what an application could take for a header that the policy of `inspector` names, although
-/// policy did not see it: other spellings of the name, and trailers.
-///
-/// gRPC servers keep `a_b` and `a-b` apart, so the headers of a service that `is_grpc` all stay.
-pub(crate) fn screen(
-    fields: &mut Fields, body: &mut ProxyBody, inspector: &Inspector<'_>, is_grpc: bool,
-) {
-    let named: Vec<&[u8]> = inspector.header_names().map(str::as_bytes).collect();
-    if named.is_empty() {
-        return;
-    }
-    let hyphenated = |name: &[u8]| alias_of(name).unwrap_or_else(|| name.to_vec());
-    let screened: Vec<Vec<u8>> = named.iter().map(|name| hyphenated(name)).collect();
-    if !is_grpc {
-        fields.retain(|name, _| named.contains(&name) || !is_any_of(&screened, name));
-    }
-    if !body.is_end() {
-        body.drop_trailers(screened);
-    }
-}
 
 /// Whether an application could take `name` for one of the `hyphenated` names.
 pub(crate) fn is_any_of(hyphenated: &[Vec<u8>], name: &[u8]) -> bool {

@@ -205,22 +205,20 @@ fn host<'a>(
     Ok(target.or(host).unwrap_or_default())
 }
 
+/// The canonical form of an admitted request, under a policy that matches on paths and methods.
 #[cfg(feature = "fuzzing")]
-impl mesh_agent::fuzzing::Fuzzing {
-    /// The canonical form of an admitted request, under a policy that matches on paths and methods.
-    pub fn admit<B>(request: &Request<B>) -> Option<mesh_agent::fuzzing::Admitted> {
-        let mut taken = Request::new(request.method.clone(), request.target.clone(), ());
-        (taken.version, taken.fields) = (request.version, request.fields.clone());
-        let Admitted { target, authority, canonical } = admit(&mut taken, None).ok()?;
-        path::canonical(path_of(&target)).ok().filter(|_| is_plain(request.method.as_str()))?;
-        let authority = canonical.authority().map_or(authority, str::to_owned);
-        Some(mesh_agent::fuzzing::Admitted {
-            path: canonical.path(&target).to_owned(),
-            host: host_of(&authority).into_owned(),
-            path_and_query: canonical.target(&target),
-            authority,
-        })
-    }
+pub fn fuzz_admit<B>(request: &Request<B>) -> Option<crate::fuzzing::Admitted> {
+    let mut taken = Request::new(request.method.clone(), request.target.clone(), ());
+    (taken.version, taken.fields) = (request.version, request.fields.clone());
+    let Admitted { target, authority, canonical } = admit(&mut taken, None).ok()?;
+    path::canonical(path_of(&target)).ok().filter(|_| is_plain(request.method.as_str()))?;
+    let authority = canonical.authority().map_or(authority, str::to_owned);
+    Some(crate::fuzzing::Admitted {
+        path: canonical.path(&target).to_owned(),
+        host: host_of(&authority).into_owned(),
+        path_and_query: canonical.target(&target),
+        authority,
+    })
 }
 
 /// Whether a service that declares `declared` takes HTTP calls, of gRPC or not. How they came, by

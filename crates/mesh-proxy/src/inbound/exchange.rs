@@ -12,7 +12,7 @@ use crate::http::normalize::{Canonical, check_request_line};
 use crate::body::ProxyBody;
 use crate::connection::peer::Peer;
 use crate::error::Refusal;
-use crate::Proxy;
+use crate::worker::Worker;
 use crate::http::headers;
 use super::{APPLICATION, Answer, Arrival};
 use mesh_http::http1::Upgrade;
@@ -33,7 +33,7 @@ impl Interim for Responder {
     }
 }
 
-impl Proxy {
+impl Worker {
     pub(super) async fn serve_exchange(
         self: &Arc<Self>, incoming: Incoming, peer: &Peer, service: &ServiceName,
     ) {

@@ -1,6 +1,7 @@
 //! Who asks for the agent itself: Prometheus, for its metrics. It verifies the node's certificate by
 //! name, and shows one of its own.
 
+use crate::telemetry::exposition::MakePage;
 use std::fmt;
 use std::sync::Arc;
 
@@ -16,42 +17,22 @@ use tokio_rustls::server::TlsStream;
 use crate::body::ProxyBody;
 use crate::connection::tracker::{Check, Registered};
 use crate::error::Refusal;
-use crate::Proxy;
+use crate::worker::Worker;
 use crate::upstream::pool;
-use super::{Peer, native_client};
+use crate::connection::peer::Peer;
+use super::native_client;
 use mesh_http::{RecvBody, Reject, Service};
 use mesh_link::ReadAhead;
 use mesh_http::message::{Request, Response, name};
 
-/// Pages of metrics that are made at once for readers from other hosts.
-const PAGES_AT_ONCE: usize = 2;
 
-/// Makes the agent's page of metrics, in the form that a reader accepts.
-#[derive(Clone)]
-pub struct MakePage {
-    make: Arc<Make>,
-    /// Pages that are made at once: one by one they are small, many of them would be the host's memory.
-    turns: Arc<Semaphore>,
-}
 
-type Make = dyn Fn(&str) -> Result<Page, PageError> + Send + Sync;
 
-impl MakePage {
-    /// `make` is given what `Accept` says.
-    pub fn new(make: impl Fn(&str) -> Result<Page, PageError> + Send + Sync + 'static) -> Self {
-        Self { make: Arc::new(make), turns: Arc::new(Semaphore::new(PAGES_AT_ONCE)) }
-    }
-}
 
-impl fmt::Debug for MakePage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("MakePage")
-    }
-}
 
 /// Serves one connection, until it ends, its peer is revoked, or a certificate of either side ends.
 pub(super) async fn serve(
-    proxy: Arc<Proxy>, tls: TlsStream<ReadAhead<TcpStream>>, peer: Peer, registered: Registered,
+    proxy: Arc<Worker>, tls: TlsStream<ReadAhead<TcpStream>>, peer: Peer, registered: Registered,
 ) {
     registered.becomes(Check::Link(Arc::clone(&peer)));
     // after it is registered: what is revoked from now on closes it
@@ -79,7 +60,7 @@ fn reads_metrics(host: &HostIdentity, caller: &SpiffeId) -> bool {
 
 /// The requests of one connection.
 struct Own<'a> {
-    proxy: &'a Arc<Proxy>,
+    proxy: &'a Arc<Worker>,
     peer: Peer,
     /// Whether it may read metrics.
     reads: bool,

@@ -18,20 +18,17 @@ use crate::body::ProxyBody;
 use crate::connection::tracker::{Check, Registered};
 use crate::telemetry::metrics::{Record, Side};
 use crate::error::Refusal;
-use crate::{Proxy, tcp};
+use crate::worker::Worker;
+use crate::tcp;
 use crate::http::{grpc, headers};
-use super::{Answer, Arrival, Peer, Taken, life};
+use super::{Answer, Arrival, life};
+use crate::connection::peer::Peer;
+use crate::tcp::tunnel::Taken;
 use mesh_http::{Interim, NoInterim, RecvBody, Reject, Service, Spoken, Transport, http1, http2, detect};
 use mesh_link::ReadAhead;
 use mesh_http::message::{Body, Request, Response, Target, name};
 use crate::connection::close_signal::PARTING;
 
-impl Transport for TlsStream<ReadAhead<TcpStream>> {
-    fn abort(&self) {
-        // without the end that TLS asks for, which tells the client that it has not seen all
-        self.get_ref().0.get_ref().abort();
-    }
-}
 
 /// What ends a connection in good order.
 pub(super) struct Leaving {
@@ -43,13 +40,13 @@ pub(super) struct Leaving {
 
 impl Leaving {
     /// With the agent's own end.
-    pub(super) fn with(proxy: &Proxy) -> Self {
+    pub(super) fn with(proxy: &Worker) -> Self {
         Self { told: proxy.closing.child_token(), parting: proxy.parting.child_token() }
     }
 
     /// The same once `service` takes no new calls on this host, of which agents are told otherwise.
     /// Never returns.
-    async fn or_drained(&self, proxy: &Proxy, service: &ServiceName) {
+    async fn or_drained(&self, proxy: &Worker, service: &ServiceName) {
         let mut changed = proxy.live.changed();
         if is_drained(&proxy.load(), service) {
             // who comes all the same is served first
@@ -82,7 +79,7 @@ fn is_drained(snapshot: &ProxySnapshot, service: &ServiceName) -> bool {
 
 /// Serves one connection, until it ends, its peer is revoked, or a certificate of either side ends.
 pub(super) async fn serve(
-    proxy: Arc<Proxy>, tls: TlsStream<ReadAhead<TcpStream>>, peer: Peer, service: ServiceName,
+    proxy: Arc<Worker>, tls: TlsStream<ReadAhead<TcpStream>>, peer: Peer, service: ServiceName,
     registered: Registered,
 ) {
     registered.becomes(Check::Link(Arc::clone(&peer)));
@@ -114,7 +111,7 @@ pub(super) async fn serve(
 /// Has `service` answer what comes by HTTP/1.1 or HTTP/2, until the connection ends. Returns
 /// the connection if it was upgraded.
 pub(super) async fn converse<S: Service>(
-    proxy: &Arc<Proxy>, tls: TlsStream<ReadAhead<TcpStream>>, service: &S, leaving: &Leaving,
+    proxy: &Arc<Worker>, tls: TlsStream<ReadAhead<TcpStream>>, service: &S, leaving: &Leaving,
 ) -> Option<impl tcp::End + Transport + use<S>> {
     let limits = &proxy.limits;
     let (tls, moved) = tcp::counted(tls);
@@ -141,7 +138,7 @@ pub(super) async fn converse<S: Service>(
 
 /// The requests of one connection.
 struct Plain<'a> {
-    proxy: &'a Arc<Proxy>,
+    proxy: &'a Arc<Worker>,
     peer: Peer,
     service: ServiceName,
     leaving: &'a Leaving,

@@ -1,6 +1,7 @@
 //! Limits of the services of this host: how often they may be called. Counted after access was
 //! decided, so that who may not call uses nothing up.
 
+use crate::error::Standing;
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
@@ -10,7 +11,7 @@ use mesh_core::resource::{CompiledLimit, LimitKey, ServiceAccess, ServiceRoutes}
 use mesh_core::route::{Found, RouteRequest, find};
 use mesh_core::snapshot::ProxySnapshot;
 
-use crate::Proxy;
+use crate::worker::Worker;
 use crate::connection::tracker::Asked;
 use crate::connection::peer::Peer;
 use crate::error::{Over, Refusal};
@@ -18,14 +19,6 @@ use crate::state::rate_limiter::Counts;
 use mesh_http::message::Fields;
 use mesh_traffic::token_bucket::{Empty, WAIT_MAX_S};
 
-/// What a caller is told of the limit that it is closest to.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Standing {
-    /// `ratelimit-policy`: how often calls may come.
-    policy: String,
-    /// `ratelimit`: the remaining quota, and the seconds until more quota is available.
-    state: String,
-}
 
 impl Standing {
     fn new(limit: &CompiledLimit, left: f64, seconds: f64) -> Self {
@@ -41,18 +34,9 @@ impl Standing {
         }
     }
 
-    /// Adds what is told, beside what the application tells of limits of its own: the fields are
-    /// lists (draft-ietf-httpapi-ratelimit-headers).
-    pub(crate) fn tell(&self, fields: &mut Fields) {
-        for (name, value) in [("ratelimit-policy", &self.policy), ("ratelimit", &self.state)] {
-            if let Err(error) = fields.append(name.as_bytes(), value.as_bytes()) {
-                tracing::debug!(%error, name, "an answer has no room for it");
-            }
-        }
-    }
 }
 
-impl Proxy {
+impl Worker {
     /// Counts a call that was allowed by `access` and has an instance to go to. It must keep every limit
     /// that counts it; `None` if none does.
     pub(super) fn limit(
@@ -69,7 +53,7 @@ impl Proxy {
     }
 }
 
-impl Proxy {
+impl Worker {
     /// Takes back what [`Self::limit`] counted: the application never saw the call, which may go on to
     /// another instance and count there.
     pub(super) fn uncount(
@@ -83,7 +67,7 @@ impl Proxy {
 
 /// A call to be counted.
 struct Call<'a> {
-    proxy: &'a Proxy,
+    proxy: &'a Worker,
     snapshot: &'a ProxySnapshot,
     peer: &'a Peer,
     asked: Option<&'a Asked>,

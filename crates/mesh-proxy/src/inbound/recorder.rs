@@ -9,27 +9,28 @@ use mesh_core::name::ServiceName;
 use mesh_core::snapshot::ProxySnapshot;
 use tokio::time::Instant;
 
-use crate::Proxy;
+use crate::worker::Worker;
 use crate::connection::tracker::Asked;
 use crate::telemetry::flow::{Answered, Flow};
 use crate::telemetry::response_tracker::{Followed, Hop};
 use crate::http::grpc;
-use crate::http::grpc::Ending;
+use crate::telemetry::grpc_status::Ending;
 use crate::telemetry::flags::Marks;
-use crate::telemetry::metrics::{Held, Record, Side};
+use crate::telemetry::deferred_record::Held;
+use crate::telemetry::metrics::{Record, Side};
 use crate::upstream::external::Wire;
 use crate::connection::peer::{Peer, Way};
 use crate::error::Refusal;
 use mesh_telemetry::access_log::{Sizes, Tell};
 use mesh_http::declared_length;
 use mesh_http::http1::Sent;
-use mesh_agent::flows::Weight;
+use mesh_telemetry::flow_table::Weight;
 use mesh_http::message::{Body, Fields};
 use mesh_telemetry::trace::{Context, SpanId, TraceId, text};
 
 /// A request until its answer begins. One that is dropped before has lost its caller, and is told all the same.
 pub(super) struct Told<'a> {
-    pub(super) proxy: &'a Arc<Proxy>,
+    pub(super) proxy: &'a Arc<Worker>,
     pub(super) peer: &'a Peer,
     pub(super) service: &'a ServiceName,
     /// The instance that it was for.
@@ -69,7 +70,7 @@ impl Traced {
     /// Of a request to `service` with `fields`, which carry it on. Without a `traceparent` it keeps the
     /// id that the caller's agent `gave` it.
     pub(super) fn enter(
-        proxy: &Proxy, service: &ServiceName, fields: &mut Fields, gave: Option<TraceId>,
+        proxy: &Worker, service: &ServiceName, fields: &mut Fields, gave: Option<TraceId>,
     ) -> Self {
         let begin = || Context::begin(gave.unwrap_or_else(|| proxy.ids.trace()), &proxy.ids);
         let context = Context::of(fields).unwrap_or_else(begin);
@@ -132,7 +133,7 @@ impl Told<'_> {
         let weight = proxy.observe_marked(&record, marks);
         let Traced(context, span) = self.traced;
         proxy.exemplify(&record, span.map_or(context, |span| context.within(span)));
-        (weight, ending.map(|ending| ending.telling(Held::new(proxy, &record, marks))))
+        (weight, ending.map(|ending| ending.telling(Held::new(&proxy.recorder, &record, marks))))
     }
 
     /// Follows it to the end of its answer, if somebody may ask about it: its caller's agent tells what
@@ -173,7 +174,7 @@ impl Told<'_> {
             marks: if self.is_copy { Marks::COPY } else { Marks::default() },
             is_grpc: grpc::is_call(&asked.fields),
         };
-        let mut followed = Followed::new(proxy, hop, is_told);
+        let mut followed = Followed::new(&proxy.recorder, hop, is_told);
         if let Ok(Sent::Answered(response)) = outcome {
             followed.answered(&response.fields);
         }

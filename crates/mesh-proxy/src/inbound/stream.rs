@@ -1,5 +1,6 @@
 //! Connections of bytes at the callee's side: TCP, and what left HTTP.
 
+use crate::tcp::tunnel::Taken;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,13 +17,15 @@ use crate::telemetry::flow::{Answered, Flow};
 use crate::telemetry::metrics::{OpenGuard, Record, Side};
 use crate::upstream::external::Wire;
 use crate::error::Refusal;
-use crate::{Proxy, tcp};
+use crate::worker::Worker;
+use crate::tcp;
 use super::target::{Place, place};
-use super::{APPLICATION, Peer, proxy_protocol};
+use super::{APPLICATION, proxy_protocol};
+use crate::connection::peer::Peer;
 use mesh_http::Transport;
 use mesh_http::http1;
 use mesh_http::http1::{Raw, SendError};
-use mesh_agent::flows::Weight;
+use mesh_telemetry::flow_table::Weight;
 use mesh_link::{Code, Incoming, LinkBody, LinkStream, Responder, ResponseHead, Target};
 use mesh_http::message::Response;
 
@@ -30,21 +33,6 @@ use mesh_http::message::Response;
 /// wait longer, and that one ends it in time.
 pub(crate) const TAKEN_IDLE: Duration = Duration::from_secs(25 * 3600);
 
-/// A connection of bytes that was allowed, with the application at its other end.
-#[derive(Debug)]
-pub(crate) struct Taken {
-    app: Raw<Wire>,
-    registered: Registered,
-    began: Instant,
-    rule: String,
-    peer: Peer,
-    dst: ServiceName,
-    /// Counts its bytes.
-    weight: Option<Arc<Weight>>,
-    /// What its flow says, unless the request that it began with told that.
-    passage: Option<(Verdict, flow::Wire)>,
-    _open: OpenGuard,
-}
 
 /// Connects to the application on `address`, and sends a PROXY header if a caller is to be `announced`.
 async fn connect(address: SocketAddr, announced: Option<&Peer>) -> Result<TcpStream, SendError> {
@@ -58,7 +46,7 @@ async fn connect(address: SocketAddr, announced: Option<&Peer>) -> Result<TcpStr
     Ok(app)
 }
 
-impl Proxy {
+impl Worker {
     pub(super) async fn serve_tcp(
         self: &Arc<Self>, mut incoming: Incoming, peer: &Peer, service: &ServiceName,
     ) {

@@ -1,5 +1,9 @@
 //! Where a call goes that was allowed.
 
+use std::net::SocketAddr;
+use std::sync::Arc;
+use mesh_http::PoolKey;
+use crate::worker::Worker;
 use std::sync::Arc;
 
 use mesh_core::name::ServiceName;
@@ -50,12 +54,40 @@ fn local<'a>(
     })
 }
 
+
+impl Worker {
+    /// Closes the connections to `target` of `service` that client connection `owner` of `caller` had.
+    pub(crate) fn release(
+        &self, caller: &Arc<str>, owner: u128, service: &ServiceName, target: &Target,
+    ) {
+        let key = |address: SocketAddr| PoolKey {
+            address,
+            caller: Some(Arc::clone(caller)),
+            owner: Some(owner),
+        };
+        match place(&self.load(), service, target) {
+            Ok(Place::Here(instance)) => {
+                self.bound_apps.close(&key(instance.address));
+                self.h2_apps.close(&key(instance.address));
+            }
+            Ok(Place::Outside(_, instance)) => {
+                if let Some((address, _)) = self.names.address(service, instance) {
+                    self.outsides.close(service, &key(address));
+                }
+            }
+            // The instance is gone or failing. Its idle connections time out.
+            Err(_) => {}
+        }
+    }
+}
+
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
     use super::*;
-    use crate::state::config_store::tests::empty;
+    use crate::testing::empty;
 
     #[test]
     fn one_that_drains_is_called_if_nobody_else_is_there() {

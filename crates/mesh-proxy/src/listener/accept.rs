@@ -1,7 +1,4 @@
-//! Workers: one thread with one runtime each, and all that the data path keeps is a worker's own.
-//!
-//! A connection stays on the worker that has it, so pools, buffers and what was learned of
-//! endpoints are never fought over. All that a worker runs ends with its runtime.
+//! Accepts connections on every worker and spreads them over the workers.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,16 +13,10 @@ use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::Proxy;
-use crate::runtime::overload::ACCEPT_PAUSE;
+use crate::worker::Worker;
+use crate::state::overload::ACCEPT_PAUSE;
 use crate::log_throttle::REFUSAL_SAID_EVERY;
 
-/// The thread of one worker.
-#[derive(Debug)]
-pub(crate) struct Thread {
-    thread: JoinHandle<()>,
-    stop: CancellationToken,
-}
 
 /// How even the workers' shares of a listener's connections are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,29 +37,7 @@ impl Share {
     }
 }
 
-/// Starts worker `number`; its runtime is driven until [`Thread::stop`].
-///
-/// # Errors
-/// If the kernel gives no thread or no epoll.
-pub(crate) fn start(number: usize) -> io::Result<(Thread, Handle)> {
-    let runtime = Builder::new_current_thread().enable_all().build()?;
-    let handle = runtime.handle().clone();
-    let stop = CancellationToken::new();
-    let stopped = stop.clone();
-    let thread = std::thread::Builder::new()
-        .name(format!("proxy-{number}"))
-        .spawn(move || runtime.block_on(stopped.cancelled()))?;
-    Ok((Thread { thread, stop }, handle))
-}
 
-impl Thread {
-    /// Ends the worker's runtime, and every task on it. Blocks until that is done.
-    pub(crate) fn stop(self) {
-        self.stop.cancel();
-        // a panic of a task is the task's; the thread itself does nothing that could
-        let _ = self.thread.join();
-    }
-}
 
 /// Accepts on every worker until `stop`, each connection as a task of the worker that has least.
 /// At the cap new ones wait in the kernel's backlog. The listener is one open file, whatever the
@@ -77,9 +46,9 @@ impl Thread {
 /// # Errors
 /// If the listener cannot be shared.
 pub(crate) fn accept<F>(
-    workers: &[Arc<Proxy>], listener: &std::net::TcpListener, share: Share,
+    workers: &[Arc<Worker>], listener: &std::net::TcpListener, share: Share,
     stop: &CancellationToken,
-    serve: impl Fn(Arc<Proxy>, TcpStream, SocketAddr) -> F + Clone + Send + Sync + 'static,
+    serve: impl Fn(Arc<Worker>, TcpStream, SocketAddr) -> F + Clone + Send + Sync + 'static,
 ) -> io::Result<()>
 where
     F: Future<Output = ()> + Send + 'static,
@@ -92,9 +61,9 @@ where
 /// # Errors
 /// If the listener cannot be shared.
 pub(crate) fn accept_at<F>(
-    workers: &[Arc<Proxy>], at: Range<usize>, listener: &std::net::TcpListener, share: Share,
+    workers: &[Arc<Worker>], at: Range<usize>, listener: &std::net::TcpListener, share: Share,
     stop: &CancellationToken,
-    serve: impl Fn(Arc<Proxy>, TcpStream, SocketAddr) -> F + Clone + Send + Sync + 'static,
+    serve: impl Fn(Arc<Worker>, TcpStream, SocketAddr) -> F + Clone + Send + Sync + 'static,
 ) -> io::Result<()>
 where
     F: Future<Output = ()> + Send + 'static,
@@ -130,7 +99,7 @@ where
 
 /// One worker's loop of one listener.
 struct Accepting {
-    workers: Vec<Arc<Proxy>>,
+    workers: Vec<Arc<Worker>>,
     /// Which of them this is.
     here: usize,
     /// Connections of this listener open on each.
@@ -146,7 +115,7 @@ struct Accepting {
 impl Accepting {
     async fn run<F>(
         &self, listener: &TcpListener, stop: &CancellationToken,
-        serve: impl Fn(Arc<Proxy>, TcpStream, SocketAddr) -> F + Clone + Send + 'static,
+        serve: impl Fn(Arc<Worker>, TcpStream, SocketAddr) -> F + Clone + Send + 'static,
     ) where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -194,7 +163,7 @@ impl Accepting {
     /// Serves the connection as a task of worker `at`.
     fn deal<F>(
         &self, at: usize, stream: TcpStream, from: SocketAddr, counted: Counted,
-        serve: impl Fn(Arc<Proxy>, TcpStream, SocketAddr) -> F + Send + 'static,
+        serve: impl Fn(Arc<Worker>, TcpStream, SocketAddr) -> F + Send + 'static,
     ) where
         F: Future<Output = ()> + Send + 'static,
     {

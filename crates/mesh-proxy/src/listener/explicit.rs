@@ -1,5 +1,6 @@
 //! The explicit ports: opened once, and kept while wanted.
 
+use crate::outbound::Upstream;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io;
@@ -17,23 +18,12 @@ use tokio_util::sync::CancellationToken;
 use crate::connection::tracker::Check;
 use super::accept;
 use super::accept::Share;
-use crate::{Proxy, outbound};
+use crate::worker::Worker;
+use crate::outbound;
 
 /// After this a port that could not be bound is tried again.
 pub(crate) const REBIND_PAUSE: Duration = Duration::from_secs(5);
 
-/// An explicit port: which instance it serves, and whom it calls.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Upstream {
-    /// The instance whose file declares the port.
-    pub(crate) instance: InstanceId,
-    /// The service that whoever connects acts as.
-    pub(crate) source: ServiceName,
-    /// Whether only callers known as `source` may use it.
-    pub(crate) exclusive: bool,
-    /// The service called.
-    pub(crate) target: ServiceName,
-}
 
 /// An explicit port, and whether it is bound.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
@@ -56,7 +46,7 @@ struct Running {
 
 /// Keeps the explicit ports as the snapshot has them, until the proxy ends.
 pub(crate) async fn follow(
-    workers: Arc<[Arc<Proxy>]>, listeners: Listeners, states: watch::Sender<Vec<ListenerState>>,
+    workers: Arc<[Arc<Worker>]>, listeners: Listeners, states: watch::Sender<Vec<ListenerState>>,
 ) {
     let proxy = &workers[0];
     let mut changed = proxy.live.changed();
@@ -83,7 +73,7 @@ pub(crate) async fn follow(
 
 /// Starts and stops listeners; says whether one could not be bound.
 fn reconcile(
-    workers: &[Arc<Proxy>], listeners: &Listeners, running: &mut BTreeMap<SocketAddr, Running>,
+    workers: &[Arc<Worker>], listeners: &Listeners, running: &mut BTreeMap<SocketAddr, Running>,
     states: &watch::Sender<Vec<ListenerState>>,
 ) -> bool {
     let wanted = wanted(&workers[0].load());
@@ -143,11 +133,11 @@ fn wanted(snapshot: &ProxySnapshot) -> BTreeMap<SocketAddr, Upstream> {
 }
 
 fn start(
-    workers: &[Arc<Proxy>], socket: Listening<TcpListener>, upstream: Upstream,
+    workers: &[Arc<Worker>], socket: Listening<TcpListener>, upstream: Upstream,
 ) -> io::Result<Running> {
     let stop = workers[0].closing.child_token();
     let shared = Arc::new(upstream.clone());
-    let serve = move |proxy: Arc<Proxy>, stream: TcpStream, _| {
+    let serve = move |proxy: Arc<Worker>, stream: TcpStream, _| {
         let registered = proxy.connections.register(Check::Opening);
         outbound::serve_explicit(proxy, stream, Arc::clone(&shared), registered)
     };

@@ -3,6 +3,7 @@
 pub(crate) mod handshake;
 pub(crate) mod client_hello;
 
+use crate::inbound::life;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -19,12 +20,12 @@ use crate::connection::peer::{Peer, Verified, Way};
 use crate::error::Refusal;
 use super::accept;
 use super::accept::Share;
-use crate::Proxy;
+use crate::worker::Worker;
 use crate::upstream::pool;
 use crate::worker::task_pool::Job;
 use handshake::{Door, Entered, Secured, Why};
 use crate::inbound::{metrics_endpoint, native_client};
-use mesh_agent::identity::Identities;
+use crate::state::identities::Identities;
 use mesh_link::tls::Session;
 use mesh_link::LinkServer;
 
@@ -55,10 +56,10 @@ pub(crate) fn acceptor(identities: &Arc<Identities>) -> Result<TlsAcceptor, TlsE
 /// # Errors
 /// If the listener cannot be shared.
 pub(crate) fn serve(
-    workers: &[Arc<Proxy>], listener: &TcpListener, acceptor: TlsAcceptor,
+    workers: &[Arc<Worker>], listener: &TcpListener, acceptor: TlsAcceptor,
 ) -> io::Result<()> {
     let door = Arc::new(Door::new(acceptor));
-    let serve = move |proxy: Arc<Proxy>, stream, from| {
+    let serve = move |proxy: Arc<Worker>, stream, from| {
         let registered = proxy.connections.register(Check::Opening);
         serve_connection(proxy, stream, from, Arc::clone(&door), registered)
     };
@@ -66,7 +67,7 @@ pub(crate) fn serve(
 }
 
 async fn serve_connection(
-    proxy: Arc<Proxy>, stream: TcpStream, from: SocketAddr, door: Arc<Door>, registered: Registered,
+    proxy: Arc<Worker>, stream: TcpStream, from: SocketAddr, door: Arc<Door>, registered: Registered,
 ) {
     if let Err(error) = pool::prepare(&stream) {
         tracing::debug!(%from, %error, "connection ended before its handshake");
@@ -105,16 +106,11 @@ async fn serve_connection(
     }
 }
 
-/// How long a connection of `peer` to `service` may last: until a certificate of either ends.
-pub(crate) fn life(proxy: &Proxy, peer: &PeerIdentity, service: &ServiceName) -> Duration {
-    let own_end = proxy.identities.service(service).map(|source| source.current().not_after);
-    pool::remaining(own_end.map_or(peer.not_after, |end| end.min(peer.not_after)))
-}
 
 /// Serves one link: its driver and its streams, until it ends, its peer is revoked, or a
 /// certificate of either side ends.
 async fn serve_link(
-    proxy: Arc<Proxy>, tls: Session<TcpStream>, peer: Peer, service: ServiceName,
+    proxy: Arc<Worker>, tls: Session<TcpStream>, peer: Peer, service: ServiceName,
     registered: Registered,
 ) {
     registered.becomes(Check::Link(Arc::clone(&peer)));
@@ -128,7 +124,7 @@ async fn serve_link(
     let streams = accept_streams(Arc::clone(&proxy), server, peer, service);
     proxy.spawn(streams);
     let closing = proxy.closing.clone();
-    let outlived = pool::outlive(&proxy, &draining, life);
+    let outlived = proxy.links.outlive(&draining, life);
     tokio::pin!(driver, outlived);
     let ended = tokio::select! {
         ended = &mut driver => ended,
@@ -148,7 +144,7 @@ async fn serve_link(
     }
 }
 
-async fn accept_streams(proxy: Arc<Proxy>, server: LinkServer, peer: Peer, service: ServiceName) {
+async fn accept_streams(proxy: Arc<Worker>, server: LinkServer, peer: Peer, service: ServiceName) {
     while let Some(mut incoming) = server.accept().await {
         if !proxy.gate.takes_calls() {
             // its caller may try another host

@@ -22,7 +22,10 @@ use crate::telemetry::metrics::{Record, Side};
 use crate::error::Refusal;
 use super::accept;
 use super::accept::Share;
-use crate::{Proxy, ProxyError, Redirected, tcp};
+use crate::worker::Worker;
+use crate::error::ProxyError;
+use crate::config::Redirected;
+use crate::tcp;
 use super::virtual_ip;
 use crate::outbound::{Serving, opened, serve_target};
 use mesh_telemetry::access_log::{Ended, Sizes, Tell};
@@ -109,12 +112,12 @@ impl Door {
     /// # Errors
     /// If a listener cannot be shared.
     pub(crate) fn serve(
-        self, workers: &[Arc<Proxy>],
+        self, workers: &[Arc<Worker>],
     ) -> io::Result<Vec<Listening<TcpListener>>> {
         let hall = Arc::new(self.hall);
         for (number, listener) in self.listeners.iter().enumerate() {
             let hall = Arc::clone(&hall);
-            let serve = move |proxy: Arc<Proxy>, stream, _| {
+            let serve = move |proxy: Arc<Worker>, stream, _| {
                 let registered = proxy.connections.register(Check::Opening);
                 let hall = Arc::clone(&hall);
                 opened(Box::pin(async move { hall.serve(proxy, stream, registered).await }))
@@ -173,7 +176,7 @@ impl Stray {
 }
 
 impl Hall {
-    async fn serve(&self, proxy: Arc<Proxy>, stream: TcpStream, registered: Registered) -> Serving {
+    async fn serve(&self, proxy: Arc<Worker>, stream: TcpStream, registered: Registered) -> Serving {
         let Some(dialled) = dialled(&stream) else {
             return refuse(&proxy, &stream, None, Stray::Direct);
         };
@@ -216,7 +219,7 @@ fn dialled(stream: &TcpStream) -> Option<SocketAddr> {
     (dialled != own).then_some(dialled)
 }
 
-fn refuse(proxy: &Proxy, stream: &TcpStream, to: Option<SocketAddr>, why: Stray) -> Serving {
+fn refuse(proxy: &Worker, stream: &TcpStream, to: Option<SocketAddr>, why: Stray) -> Serving {
     proxy.metrics.caller_refused(why.as_str());
     let upstream = to.as_ref().map(|to| -> &dyn Tell { to });
     proxy.access_log.see(&Ended {
@@ -250,7 +253,7 @@ fn refuse(proxy: &Proxy, stream: &TcpStream, to: Option<SocketAddr>, why: Stray)
 
 /// Carries a connection to where it was going.
 async fn pass(
-    proxy: Arc<Proxy>, mut caller: TcpStream, dialled: SocketAddr, src: String,
+    proxy: Arc<Worker>, mut caller: TcpStream, dialled: SocketAddr, src: String,
     (_place, registered): (OwnedSemaphorePermit, Registered),
 ) {
     let began = Instant::now();

@@ -31,7 +31,8 @@ use tokio_util::sync::CancellationToken;
 use crate::connection::tracker::Check;
 use super::accept;
 use super::accept::Share;
-use crate::{Proxy, outbound};
+use crate::worker::Worker;
+use crate::outbound;
 use crate::listener::explicit::REBIND_PAUSE;
 
 /// Listeners at services' own addresses, each with a file and a task.
@@ -75,7 +76,7 @@ pub type NameStates = Arc<BTreeMap<ServiceName, NameState>>;
 
 /// Keeps the listeners as the snapshot and `named` have them, until the proxy ends.
 pub(crate) async fn follow(
-    workers: Arc<[Arc<Proxy>]>, sockets: Listeners, mut named: Named,
+    workers: Arc<[Arc<Worker>]>, sockets: Listeners, mut named: Named,
     states: watch::Sender<NameStates>,
 ) {
     let proxy = &workers[0];
@@ -229,7 +230,7 @@ fn places(wanted: &Wanted) -> impl Iterator<Item = SocketAddrV4> {
 }
 
 struct Doors {
-    workers: Arc<[Arc<Proxy>]>,
+    workers: Arc<[Arc<Worker>]>,
     sockets: Listeners,
     running: BTreeMap<SocketAddrV4, Running>,
     /// Ports that could not be had, for other programs have them.
@@ -349,11 +350,11 @@ fn reason(why: &io::Error) -> String {
 }
 
 fn start(
-    workers: &[Arc<Proxy>], place: SocketAddrV4, socket: Listening<TcpListener>,
+    workers: &[Arc<Worker>], place: SocketAddrV4, socket: Listening<TcpListener>,
     service: &ServiceName,
 ) -> io::Result<Running> {
     let (stop, service) = (workers[0].closing.child_token(), service.clone());
-    let serve = move |proxy: Arc<Proxy>, stream: TcpStream, _| {
+    let serve = move |proxy: Arc<Worker>, stream: TcpStream, _| {
         let registered = proxy.connections.register(Check::Opening);
         outbound::serve_named(proxy, stream, service.clone(), registered)
     };

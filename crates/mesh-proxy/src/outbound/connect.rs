@@ -10,7 +10,7 @@ use mesh_core::route::{Found, find};
 use mesh_core::snapshot::ProxySnapshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::Proxy;
+use crate::worker::Worker;
 use crate::upstream::endpoints::{Choice, InFlight, balance_of};
 use crate::upstream::resilience::Place;
 use crate::telemetry::flags::Marks;
@@ -18,7 +18,8 @@ use crate::upstream::pool::LinkKey;
 use crate::error::Refusal;
 use super::sticky::Session;
 use super::retry::refused;
-use super::{Carried, Source, called, fallback, of_route};
+use crate::tcp::tunnel::Carried;
+use super::{Source, called, fallback, of_route};
 use mesh_link::{Code, LinkClient, LinkError, LinkStream, Target, TcpOpen};
 use mesh_http::message::Fields;
 use crate::outbound::exchange::FIRST_USES;
@@ -74,7 +75,7 @@ impl Way {
 /// Finds where a connection to `target` goes, all by one snapshot. A route to a service that is
 /// not known here yet waits for it, and then the way is found anew.
 pub(super) async fn way(
-    proxy: &Arc<Proxy>, target: &ServiceName,
+    proxy: &Arc<Worker>, target: &ServiceName,
     (mut snapshot, mut routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>),
 ) -> Result<Way, Refusal> {
     let draw = proxy.tally.draw(Draw::Split);
@@ -100,7 +101,7 @@ pub(super) async fn way(
 
 /// Connects by `way`, or to what policy has in place of where it leads.
 pub(super) async fn connect(
-    proxy: &Arc<Proxy>, source: &Source, way: &Way,
+    proxy: &Arc<Worker>, source: &Source, way: &Way,
 ) -> Result<Connected, Refusal> {
     let refusal = match enter(proxy, source, way).await {
         Err(refusal) if fallback::is_for(&refusal) => refusal,
@@ -122,7 +123,7 @@ pub(super) async fn connect(
 }
 
 /// Connects once there is a place among the connections of this host.
-async fn enter(proxy: &Arc<Proxy>, source: &Source, way: &Way) -> Result<Connected, Refusal> {
+async fn enter(proxy: &Arc<Worker>, source: &Source, way: &Way) -> Result<Connected, Refusal> {
     let Some(policy) = way.guarded().filter(|policy| policy.circuit.is_some()) else {
         return try_each(proxy, source, way).await;
     };
@@ -157,7 +158,7 @@ fn is_decided(refusal: &Refusal) -> bool {
     matches!(refusal, Refusal::Denied { .. } | Refusal::Over(_) | Refusal::Limited(_))
 }
 
-async fn try_each(proxy: &Arc<Proxy>, source: &Source, way: &Way) -> Result<Connected, Refusal> {
+async fn try_each(proxy: &Arc<Worker>, source: &Source, way: &Way) -> Result<Connected, Refusal> {
     let Way { snapshot, service, subset, connect, .. } = way;
     let called = way.called();
     let outside = match called.and_then(|routes| routes.outside.as_deref()) {
@@ -248,7 +249,7 @@ async fn try_each(proxy: &Arc<Proxy>, source: &Source, way: &Way) -> Result<Conn
 
 /// Connects to one endpoint, or says why not, and what came of it if another may be tried.
 async fn connect_to(
-    proxy: &Arc<Proxy>, source: &Source, way: &Way, endpoint: &Endpoint, deadline: Instant,
+    proxy: &Arc<Worker>, source: &Source, way: &Way, endpoint: &Endpoint, deadline: Instant,
 ) -> Result<Carried, (Refusal, Option<Outcome>)> {
     let Way { snapshot, service: called, .. } = way;
     let target = Target { instance: endpoint.instance.to_string(), port: 0 };
@@ -273,7 +274,7 @@ async fn connect_to(
     let mut stale = false;
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
-        let linked = proxy.link(&key, &source.svid, left).await;
+        let linked = proxy.links.link(&key, &source.svid, left).await;
         let (link, _) = linked.map_err(|why| (why, Some(Outcome::Unseen)))?;
         let opening = open_on(&link, open.clone());
         match timeout_at(deadline, opening).await {

@@ -23,7 +23,7 @@ use crate::inbound::show_to_policy;
 use crate::telemetry::metrics::{Record, Side};
 use crate::error::Refusal;
 use crate::tcp::Lasting;
-use crate::Proxy;
+use crate::worker::Worker;
 use crate::http::{grpc, headers};
 use super::attempt_log::Tries;
 use super::route_actions::{Fate, Steer};
@@ -106,7 +106,7 @@ impl Asked {
         if self.canonical.authority().is_some() && inspector.inspects_header(b"host") {
             self.head.authority = Some(self.authority().to_owned());
         }
-        headers::screen(
+        crate::inbound::screen(
             &mut self.head.fields,
             body,
             &inspector,
@@ -249,7 +249,7 @@ pub(super) async fn serve(
 
 /// The answer to what is no request that has one reading.
 pub(super) fn refuse(
-    proxy: &Arc<Proxy>, source: &Result<Source, Refusal>, reject: &Reject,
+    proxy: &Arc<Worker>, source: &Result<Source, Refusal>, reject: &Reject,
 ) -> Response<ProxyBody> {
     let refusal = Refusal::Rejected(reject.clone());
     proxy.observe(&Record {
@@ -347,7 +347,7 @@ async fn exchange(
 
 /// Sends the call by `plan`, or gives what policy has in its place.
 async fn send(
-    proxy: &Arc<Proxy>, source: &Source, (plan, client): (&Plan, Client<'_>),
+    proxy: &Arc<Worker>, source: &Source, (plan, client): (&Plan, Client<'_>),
     (head, body): (&mut RequestHead, ProxyBody),
     (found, tries, instead_of): (
         &mut Option<ServiceName>,
@@ -389,7 +389,7 @@ async fn send(
 }
 
 /// The service that `host` names: `NAME` or `NAME.<zone>`.
-pub(super) fn by_host(proxy: &Proxy, host: &str) -> Result<ServiceName, Refusal> {
+pub(super) fn by_host(proxy: &Worker, host: &str) -> Result<ServiceName, Refusal> {
     let zone = &proxy.dns_zone;
     let name = host.strip_suffix(zone).and_then(|rest| rest.strip_suffix('.')).unwrap_or(host);
     if let Some((known, _)) = proxy.load().routes.get_key_value(name) {
@@ -401,7 +401,7 @@ pub(super) fn by_host(proxy: &Proxy, host: &str) -> Result<ServiceName, Refusal>
 /// Finds where the call goes, all by one snapshot. A route to a service that is not known here
 /// yet waits for it, and then the way is found anew.
 async fn route(
-    proxy: &Arc<Proxy>, source: &Source, service: &ServiceName,
+    proxy: &Arc<Worker>, source: &Source, service: &ServiceName,
     (mut snapshot, mut routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>), asked: &Asked,
     bound: Option<&Bound>,
 ) -> Result<Plan, Refusal> {
@@ -429,7 +429,7 @@ async fn route(
 }
 
 fn plan(
-    proxy: &Proxy, source: &Source, service: &ServiceName,
+    proxy: &Worker, source: &Source, service: &ServiceName,
     (snapshot, routes): (Arc<ProxySnapshot>, &Arc<ServiceRoutes>), asked: &Asked, draw: u64,
 ) -> Result<Plan, Refusal> {
     let declared = routes.protocol.unwrap_or_default();

@@ -1,5 +1,6 @@
 //! Copies of calls: sent after the call itself, which never waits for them; their answers go nowhere.
 
+use crate::body::tee::{Copied, Copying};
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use crate::body::ProxyBody;
 use crate::upstream::endpoints::Choice;
 use crate::error::Refusal;
 use crate::worker::route_state::Place;
-use crate::Proxy;
+use crate::worker::Worker;
 use crate::http::headers;
 use super::Source;
 use super::exchange::Plan;
@@ -38,40 +39,8 @@ const MIRROR_BODY: Duration = Duration::from_secs(10);
 /// How long the answer to a copy is read once it began; then it is cut off.
 const MIRROR_ANSWER: Duration = Duration::from_secs(60);
 
-/// Copies what passes of a body, as long as the copy keeps up and within its bound.
-#[derive(Debug)]
-pub(crate) struct Copying {
-    parts: mpsc::Sender<Copied>,
-    left: usize,
-}
 
-#[derive(Debug)]
-enum Copied {
-    Data(Bytes),
-    End,
-}
 
-impl Copying {
-    /// Copies `part`, which `ends` the body or not; says whether to go on.
-    pub(crate) fn copy(&mut self, part: Option<&Part>, ends: bool) -> bool {
-        if let Some(Part::Data(data)) = part {
-            let Some(left) = self.left.checked_sub(data.len()) else { return false };
-            self.left = left;
-            // the last place is for the end
-            if self.parts.capacity() < 2 || self.parts.try_send(Copied::Data(data.clone())).is_err()
-            {
-                return false;
-            }
-        }
-        let trailers = matches!(part, Some(Part::Trailers(_)));
-        let ends = ends || trailers || part.is_none();
-        if ends {
-            // who is gone needs none
-            drop(self.parts.try_send(Copied::End));
-        }
-        !ends
-    }
-}
 
 /// Held as long as a call is under way whose copy waits for it.
 pub(super) type UnderWay = oneshot::Sender<()>;
@@ -79,7 +48,7 @@ pub(super) type UnderWay = oneshot::Sender<()>;
 /// One copy on its way.
 struct Sending {
     answered: oneshot::Receiver<()>,
-    proxy: Arc<Proxy>,
+    proxy: Arc<Worker>,
     source: Source,
     plan: Plan,
     head: RequestHead,
@@ -89,7 +58,7 @@ struct Sending {
 /// Sends a copy of the call that `head` and `body` are, by `plan`, to where `mirror` says, once what is
 /// given back with the body is dropped. The body is the call's own.
 pub(super) fn copy(
-    proxy: &Arc<Proxy>, source: &Source, (called, plan): (&ServiceName, &Plan), mirror: &Mirror,
+    proxy: &Arc<Worker>, source: &Source, (called, plan): (&ServiceName, &Plan), mirror: &Mirror,
     head: &RequestHead, body: ProxyBody,
 ) -> (ProxyBody, Option<UnderWay>) {
     let service = mirror.service.as_ref().unwrap_or(called);

@@ -7,14 +7,15 @@ use http::Method;
 use mesh_core::name::ServiceName;
 use tokio::time::Instant;
 
-use crate::Proxy;
+use crate::worker::Worker;
 use crate::body::ProxyBody;
 use crate::telemetry::flow::Flow;
 use crate::telemetry::response_tracker::Followed;
 use crate::http::grpc;
-use crate::http::grpc::Ending;
+use crate::telemetry::grpc_status::Ending;
 use crate::telemetry::flags::Marks;
-use crate::telemetry::metrics::{Held, Record, Side};
+use crate::telemetry::deferred_record::Held;
+use crate::telemetry::metrics::{Record, Side};
 use crate::error::Refusal;
 use super::exchange::Asked;
 use super::request_info::Trail;
@@ -26,7 +27,7 @@ use mesh_http::message::Response;
 /// A call until its answer begins. One that is dropped before has lost its caller, and is told all the same:
 /// while a service hangs, nothing else tells of it.
 pub(super) struct Told<'a> {
-    pub(super) proxy: &'a Arc<Proxy>,
+    pub(super) proxy: &'a Arc<Worker>,
     pub(super) source: &'a Result<Source, Refusal>,
     pub(super) targets: &'a Targets,
     pub(super) trail: Trail,
@@ -79,7 +80,7 @@ impl Told<'_> {
             ..Record::new(Side::Outbound, (name_of(source), dst), code.as_str())
         };
         proxy.observe_marked(&record, trail.marks);
-        let ending = ending.map(|ending| ending.telling(Held::new(proxy, &record, trail.marks)));
+        let ending = ending.map(|ending| ending.telling(Held::new(&proxy.recorder, &record, trail.marks)));
         proxy.exemplify(&record, trail.span.map_or(trail.trace, |span| trail.trace.within(span)));
         let times = (began, record.took);
         let followed = source

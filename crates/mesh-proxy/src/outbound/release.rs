@@ -6,7 +6,7 @@ use std::time::Duration;
 use http::Method;
 use tokio::time::timeout;
 
-use crate::Proxy;
+use crate::worker::Worker;
 use crate::upstream::binding::Bound;
 use crate::http::headers::CONNECTION_CLOSED;
 use crate::upstream::pool::LinkKey;
@@ -18,7 +18,7 @@ use mesh_http::message::Fields;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Has every endpoint of `bound`, a connection of `source`, close its application connections.
-pub(super) async fn tell(proxy: Arc<Proxy>, source: Source, bound: Bound) {
+pub(super) async fn tell(proxy: Arc<Worker>, source: Source, bound: Bound) {
     let (owner, host) = (bound.id, proxy.load().host.clone());
     for (service, endpoint) in bound.into_pinned() {
         let target = Target { instance: endpoint.instance.to_string(), ..Target::default() };
@@ -34,7 +34,7 @@ pub(super) async fn tell(proxy: Arc<Proxy>, source: Source, bound: Bound) {
         let destination = host.service_id(&service);
         let key = LinkKey { source: source.id.clone(), destination, address: endpoint.address };
         let telling = async {
-            let (link, _) = proxy.link(&key, &source.svid, TIMEOUT).await.ok()?;
+            let (link, _) = proxy.links.link(&key, &source.svid, TIMEOUT).await.ok()?;
             link.greeted().await;
             // An older agent would take it for a request.
             let (_, answer) = link.is_extended().then(|| link.open_http(&head, true))?.ok()?;

@@ -1,5 +1,6 @@
 //! [`Trail`]: what a call found on its way.
 
+use crate::body::is_long;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,11 +9,11 @@ use mesh_core::name::ServiceName;
 use tokio::time::Instant;
 
 use crate::body::ProxyBody;
-use crate::telemetry::response_tracker::{Followed, Hop, RoutePlace, is_long};
+use crate::telemetry::response_tracker::{Followed, Hop, RoutePlace};
 use crate::telemetry::flags::Marks;
 use crate::telemetry::metrics::Side;
 use crate::error::Refusal;
-use crate::Proxy;
+use crate::worker::Worker;
 use crate::http::grpc;
 use super::exchange::{Asked, Upstream};
 use super::attempt_log::Tries;
@@ -60,7 +61,7 @@ impl Trail {
     /// Follows a call of `src` to the end of its answer, if somebody may ask about it. What it found is
     /// given away.
     pub(super) fn follow(
-        &mut self, proxy: &Arc<Proxy>, src: &str, (began, head): (Instant, Duration),
+        &mut self, proxy: &Arc<Worker>, src: &str, (began, head): (Instant, Duration),
         outcome: &Result<Response<ProxyBody>, Refusal>,
     ) -> Option<Box<Followed>> {
         let (answer, refusal) = (outcome.as_ref().ok(), outcome.as_ref().err());
@@ -96,6 +97,6 @@ impl Trail {
             marks: self.marks,
             is_grpc: grpc::is_call(&asked.head.fields),
         };
-        Some(Followed::new(proxy, hop, true))
+        Some(Followed::new(&proxy.recorder, hop, true))
     }
 }

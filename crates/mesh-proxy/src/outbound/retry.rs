@@ -19,7 +19,7 @@ use crate::upstream::resilience::{Attempt, Guard, NoPlace, Place};
 use crate::telemetry::flags::Marks;
 use crate::error::Refusal;
 use crate::tcp::{Lasting, Moved};
-use crate::Proxy;
+use crate::worker::Worker;
 use crate::http::headers;
 use super::Source;
 use super::exchange::{Plan, Upstream};
@@ -57,7 +57,7 @@ impl Client<'_> {
 
 /// One call on its way to an endpoint.
 pub(super) struct Call<'a> {
-    pub(super) proxy: &'a Arc<Proxy>,
+    pub(super) proxy: &'a Arc<Worker>,
     pub(super) source: &'a Source,
     pub(super) plan: &'a Plan,
     /// See [`Session::key`](super::sticky::Session::key).
@@ -135,7 +135,7 @@ type Sent<'e> = (&'e Endpoint, Result<Response<ProxyBody>, Failed>);
 
 impl<'a> Call<'a> {
     pub(super) fn new(
-        proxy: &'a Arc<Proxy>, source: &'a Source, plan: &'a Plan, key: Option<u64>,
+        proxy: &'a Arc<Worker>, source: &'a Source, plan: &'a Plan, key: Option<u64>,
         client: Client<'a>,
     ) -> Self {
         let policy = plan.resilience();

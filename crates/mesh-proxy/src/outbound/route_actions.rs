@@ -15,7 +15,7 @@ use mesh_core::resource::{
 };
 use mesh_core::route::Found;
 
-use crate::Proxy;
+use crate::worker::Worker;
 use crate::body::ProxyBody;
 use crate::telemetry::flags::Marks;
 use crate::error::Refusal;
@@ -75,7 +75,7 @@ impl Steer {
 
     /// Does what comes before the call is sent by `plan`.
     pub(super) async fn before(
-        &mut self, proxy: &Arc<Proxy>, source: &Source, plan: &mut Plan,
+        &mut self, proxy: &Arc<Worker>, source: &Source, plan: &mut Plan,
         (asked, marks): (&mut Asked, &mut Marks), body: ProxyBody,
     ) -> Result<Fate, Refusal> {
         if self.cors().is_some() {
@@ -190,12 +190,10 @@ fn change(fields: &mut Fields, changes: &FieldChanges) -> Result<(), FieldError>
     added.try_for_each(|field| fields.append(field.name().as_bytes(), field.value().as_bytes()))
 }
 
+/// [`change`]; whether all of it could be done.
 #[cfg(feature = "fuzzing")]
-impl mesh_agent::fuzzing::Fuzzing {
-    /// [`change`]; whether all of it could be done.
-    pub fn change(fields: &mut Fields, changes: &FieldChanges) -> bool {
-        change(fields, changes).is_ok()
-    }
+pub fn fuzz_change(fields: &mut Fields, changes: &FieldChanges) -> bool {
+    change(fields, changes).is_ok()
 }
 
 /// The answer that a route gives.

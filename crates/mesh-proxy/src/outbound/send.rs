@@ -19,7 +19,8 @@ use crate::http::{grpc, headers};
 use super::exchange::Plan;
 use super::retry::Call;
 use super::upload_timeout::{Continuing, Late, PAUSED_TOO_LONG, Upload, in_time};
-use super::{Carried, Switched, downgrade};
+use crate::tcp::tunnel::{Carried, Switched};
+use super::downgrade;
 use mesh_http::http1::Upgrade;
 use mesh_http::{Interim, Reject};
 use mesh_link::{BodySink, LinkBody, LinkError, LinkStream, RequestHead, ResponseHead};
@@ -235,7 +236,7 @@ impl Call<'_> {
         &self, key: &LinkKey, (head, interim): (&RequestHead, &dyn Interim), mut body: ProxyBody,
         flight: &InFlight,
     ) -> Result<Response<ProxyBody>, Failed> {
-        let link = match self.proxy.link(key, &self.source.svid, self.plan.connect).await {
+        let link = match self.proxy.links.link(key, &self.source.svid, self.plan.connect).await {
             Ok((link, waited)) => {
                 if waited {
                     flight.link_ready();

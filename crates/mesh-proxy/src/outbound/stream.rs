@@ -1,5 +1,6 @@
 //! One connection of bytes at the caller's side: TCP, or what left HTTP.
 
+use crate::tcp::tunnel::{Carried, Switched};
 use std::sync::Arc;
 
 use mesh_core::name::ServiceName;
@@ -9,12 +10,12 @@ use mesh_net::tls::{PeerIdentity, SvidSource};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use crate::Proxy;
+use crate::worker::Worker;
 use crate::connection::close_signal::Close;
 use crate::upstream::endpoints::InFlight;
 use crate::telemetry::flow::Flow;
 use crate::upstream::resilience::Place;
-use crate::inbound::Taken;
+use crate::tcp::tunnel::Taken;
 use crate::telemetry::flags::Marks;
 use crate::telemetry::metrics::{Record, Side};
 use crate::connection::peer::{Peer, Verified, Way, short};
@@ -23,38 +24,17 @@ use crate::error::Refusal;
 use crate::tcp;
 use crate::tcp::{Copied, Ended, Lasting};
 use super::connect::{self, Connected};
-use super::fault::{Slowed, befall_connection};
+use crate::tcp::throttle::Slowed;
+use super::fault::befall_connection;
 use super::{Source, name_of};
 use mesh_http::Transport;
 use mesh_link::LinkStream;
 
-/// The other end of a connection.
-#[derive(Debug)]
-pub(crate) enum Carried {
-    /// An instance of this host.
-    Here(Box<Taken>),
-    /// An instance of another, through its agent.
-    There(LinkStream),
-}
 
-/// What a caller's connection is for once it left HTTP.
-#[derive(Debug)]
-pub(crate) struct Switched {
-    /// Its other end.
-    pub(crate) carried: Carried,
-    /// The service there.
-    pub(crate) service: ServiceName,
-    /// How long it may last.
-    pub(crate) lasting: Lasting,
-    /// What policy holds it to.
-    pub(crate) bandwidth: Option<Bandwidth>,
-    /// Its place among the connections that policy counts.
-    pub(crate) place: Option<Place>,
-}
 
 /// Carries a connection of `src` that left HTTP, in flight until it ends.
 pub(super) async fn switched(
-    proxy: &Arc<Proxy>, caller: impl Transport,
+    proxy: &Arc<Worker>, caller: impl Transport,
     (switched, _flight): (Box<Switched>, Option<InFlight>), src: String, close: &Close,
 ) {
     let began = Instant::now();
@@ -75,7 +55,7 @@ pub(super) async fn switched(
 
 /// Serves one TCP connection to `service`. A refused one is closed.
 pub(super) async fn serve(
-    proxy: &Arc<Proxy>, caller: TcpStream, source: Result<Source, Refusal>,
+    proxy: &Arc<Worker>, caller: TcpStream, source: Result<Source, Refusal>,
     mut service: ServiceName, routes: Result<(Arc<ProxySnapshot>, Arc<ServiceRoutes>), Refusal>,
     close: &Close,
 ) {
@@ -130,7 +110,7 @@ pub(super) async fn serve(
 }
 
 fn carry<T: Transport>(
-    proxy: &Arc<Proxy>, caller: T, carried: Carried, (lasting, close): (Lasting, &Close),
+    proxy: &Arc<Worker>, caller: T, carried: Carried, (lasting, close): (Lasting, &Close),
 ) -> impl Future<Output = (&'static str, Option<Copied>)> {
     // no `async fn`, which holds its arguments twice
     let (mut caller, moved) = tcp::counted(caller);
@@ -155,7 +135,7 @@ fn carry<T: Transport>(
     }
 }
 
-impl Proxy {
+impl Worker {
     /// Whether the caller's certificate is valid now and not denied, and still that of its service.
     pub(super) fn valid(&self, source: &Source) -> Result<(), Refusal> {
         self.held(source)?;
@@ -226,8 +206,8 @@ mod tests {
         type Caller = Raw<tcp::Counted<TcpStream>>;
         // what each hop holds besides a connection at rest: no buffer, and no place for a call
         type Far = (Box<Switched>, Option<InFlight>);
-        let there = size_of_five::<&Arc<Proxy>, Caller, Far, String, &Close, _>(switched);
-        let here = size::<&Arc<Proxy>, Taken, &mut LinkStream, _>(Proxy::carry);
+        let there = size_of_five::<&Arc<Worker>, Caller, Far, String, &Close, _>(switched);
+        let here = size::<&Arc<Worker>, Taken, &mut LinkStream, _>(Worker::carry);
         println!("measured: {there} bytes at the caller's agent, {here} at the callee's");
         assert!(there <= 2 << 10, "at the caller's agent it takes {there} bytes");
         assert!(here <= 2 << 10, "at the callee's agent it takes {here} bytes");

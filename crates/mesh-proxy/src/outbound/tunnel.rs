@@ -14,18 +14,19 @@ use crate::body::ProxyBody;
 use crate::telemetry::flags::Marks;
 use crate::error::Refusal;
 use crate::tcp::Lasting;
-use crate::Proxy;
+use crate::worker::Worker;
 use crate::http::normalize;
 use super::connect::{self, Connected};
 use super::exchange::by_host;
 use super::fault::befall_connection;
-use super::{Source, Switched, Targets};
+use super::{Source, Targets};
+use crate::tcp::tunnel::Switched;
 use mesh_http::RecvBody;
 use mesh_http::message::{Request, Response};
 
 /// Connects to the service that `request` names, which is left in `found` once it is known.
 pub(super) async fn open(
-    proxy: &Arc<Proxy>, source: &Source, targets: &Targets, request: &Request<RecvBody>,
+    proxy: &Arc<Worker>, source: &Source, targets: &Targets, request: &Request<RecvBody>,
     (found, marks): (&mut Option<ServiceName>, &mut Marks),
 ) -> Result<Response<ProxyBody>, Refusal> {
     let host = normalize::tunnel(request)?;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
-use crate::ProxyHandle;
-use crate::listener::accept;
+use crate::runtime::ProxyHandle;
+use crate::worker::thread;
 use crate::connection::close_signal::PARTING;
 
 /// How long an agent that returns has its port closed at the end of its drain. Shorter than who
@@ -84,7 +84,7 @@ impl ProxyHandle {
             let open: usize = workers.iter().map(|worker| worker.connections.open()).sum();
             tracing::warn!(open, "drain time is over, closing the rest");
         }
-        let stop = move || threads.into_iter().for_each(accept::Thread::stop);
+        let stop = move || threads.into_iter().for_each(thread::Thread::stop);
         if let Err(error) = tokio::task::spawn_blocking(stop).await {
             tracing::error!(%error, "a worker did not end well");
         }

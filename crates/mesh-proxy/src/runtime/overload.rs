@@ -11,54 +11,18 @@ use mesh_sys::process;
 use rustix::process::{Resource, getrlimit};
 use tokio::time::{Instant, sleep};
 
-use crate::Proxy;
+use crate::worker::Worker;
 use crate::runtime::idle_trim::{Clocks, Rest};
 use mesh_traffic::overload::{Shed, Takes, Use};
 
-/// After accept failed for want of descriptors or memory.
-pub(crate) const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// How often, at most, it is looked how much memory and how many descriptors the process uses.
 const SHED_LOOK: Duration = Duration::from_millis(100);
 
-/// What the host's proxy takes now, for all workers.
-#[derive(Debug, Default)]
-pub(crate) struct Gate {
-    takes: AtomicU8,
-    closing: AtomicBool,
-}
 
-impl Gate {
-    /// Whether new calls are served.
-    pub(crate) fn takes_calls(&self) -> bool {
-        self.takes.load(Ordering::Relaxed) <= Takes::Calls as u8
-    }
-
-    /// Waits until new connections are accepted.
-    pub(crate) async fn opened(&self) {
-        while self.takes.load(Ordering::Relaxed) > Takes::All as u8 {
-            sleep(ACCEPT_PAUSE).await;
-        }
-    }
-
-    /// Whether each answer is to be the last one on its connection.
-    pub(crate) fn closes(&self) -> bool {
-        self.closing.load(Ordering::Relaxed)
-    }
-
-    /// From now on clients come back by a new connection.
-    pub(crate) fn close(&self) {
-        self.closing.store(true, Ordering::Relaxed);
-    }
-
-    /// Puts `takes` in force; says whether that is new.
-    pub(crate) fn put(&self, takes: Takes) -> bool {
-        self.takes.swap(takes as u8, Ordering::Relaxed) != takes as u8
-    }
-}
 
 /// Looks how much the process uses, until the worker ends.
-pub(crate) async fn watch(workers: Arc<[Arc<Proxy>]>) {
+pub(crate) async fn watch(workers: Arc<[Arc<Worker>]>) {
     let gate = &workers[0].gate;
     let limits = memory_limits(Path::new(CGROUPS));
     let mut shed = Shed::default().step(uses(&limits), 0);

@@ -307,7 +307,7 @@ fn whole(batch: &MeshBatch, now: &ProxySnapshot) -> Vec<Resource> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
     use mesh_core::catalog::Health;
@@ -317,27 +317,9 @@ pub(crate) mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::testing::{empty, endpoints};
 
-    pub(crate) fn empty() -> ProxySnapshot {
-        let trust_domain: mesh_core::identity::TrustDomain = "td".parse().unwrap();
-        let host = HostIdentity {
-            trust_domain: trust_domain.clone(),
-            datacenter: "dc1".parse().unwrap(),
-            node: "web-7".parse().unwrap(),
-        };
-        let bundle = Bundle { trust_domain, roots: vec![CertDer(vec![1])], revoked: vec![] };
-        ProxySnapshot::empty(host, bundle)
-    }
 
-    pub(crate) fn endpoints(service: &str, revision: Revision) -> Resource {
-        let service = service.parse().unwrap();
-        Resource::Endpoints(ServiceEndpoints {
-            service,
-            revision,
-            endpoints: vec![],
-            address: None,
-        })
-    }
 
     fn batch(epoch: u64, index: u64, full: bool, services: &[&str]) -> MeshBatch {
         let revision = Revision::new(epoch, index);

@@ -263,7 +263,7 @@ mod tests {
     use mesh_core::resource::ServiceAccess;
 
     use super::*;
-    use crate::state::config_store::tests::empty;
+    use crate::testing::empty;
 
     fn limit(name: &str, scope: LimitScope) -> CompiledLimit {
         CompiledLimit {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mesh_core::flow::{Verdict, Wire};
 
-use crate::Proxy;
+use super::Recorder;
 use super::flow::Flow;
 use super::flags::Marks;
 use crate::error::Refusal;
@@ -18,7 +18,7 @@ use mesh_telemetry::trace::TraceId;
 /// See the module. It takes two allocations: itself, and its texts.
 #[derive(Debug)]
 pub(crate) struct Held {
-    proxy: Arc<Proxy>,
+    recorder: Arc<Recorder>,
     /// One after the other: the ranges below are of this.
     texts: String,
     method: Range<usize>,
@@ -38,15 +38,15 @@ pub(crate) struct Held {
 impl Held {
     /// Keeps `record`, unless there is nobody to tell.
     pub(crate) fn new(
-        proxy: &Arc<Proxy>, record: &Record<'_>, marks: Marks,
+        recorder: &Arc<Recorder>, record: &Record<'_>, marks: Marks,
     ) -> Option<Box<Self>> {
-        if !proxy.access_log.is_on() && !proxy.taps.is_open() {
+        if !recorder.access_log.is_on() && !recorder.taps.is_open() {
             return None;
         }
         let (method, path) = record.request?;
         let mut texts = String::with_capacity(path.len() + NAMES_BYTES);
         Some(Box::new(Self {
-            proxy: Arc::clone(proxy),
+            recorder: Arc::clone(recorder),
             method: keep(&mut texts, |to| to.push_str(method)),
             path: keep(&mut texts, |to| to.push_str(path)),
             route: record.route.map(|route| keep_shown(&mut texts, route)),
@@ -67,12 +67,12 @@ impl Held {
     pub(crate) fn tell(
         &self, side: &'static str, (src, dst): (&str, &str), grpc: &'static str,
     ) {
-        let (proxy, path) = (&*self.proxy, self.text(&self.path));
+        let (recorder, path) = (&*self.recorder, self.text(&self.path));
         let some = [&self.route, &self.why, &self.rule, &self.upstream];
         let [route, why, rule, upstream] = some.map(|at| at.as_ref().map(|at| self.text(at)));
-        let template = Templated { proxy, dst, path };
+        let template = Templated { recorder, dst, path };
         let ended = Ended {
-            node: proxy.access_log.node(),
+            node: recorder.access_log.node(),
             side,
             src,
             dst,
@@ -94,8 +94,8 @@ impl Held {
             at: None,
             sizes: self.sizes,
         };
-        proxy.taps.see(&ended);
-        proxy.access_log.see(&ended);
+        recorder.taps.see(&ended);
+        recorder.access_log.see(&ended);
     }
 
     fn text(&self, at: &Range<usize>) -> &str {

@@ -14,12 +14,12 @@ use mesh_core::flow::{Class, Verdict, Wire, template};
 use mesh_core::resource::RuleKind;
 use mesh_core::snapshot::ProxySnapshot;
 
-use crate::body::BodyError;
+use crate::error::BodyError;
 use crate::connection::tracker::Asked;
 use crate::http::grpc;
 use crate::connection::peer::Verified;
 use crate::error::Refusal;
-use mesh_agent::flows::{Call, Table, Weight};
+use mesh_telemetry::flow_table::{Call, Table, Weight};
 use mesh_http::message::Part;
 
 /// A call that this side counts.

@@ -8,8 +8,9 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
-use crate::body::BodyError;
-use super::metrics::{Bounded, Held, Labels, OTHER, Side};
+use crate::error::BodyError;
+use super::metrics::{Bounded, Labels, OTHER, Side};
+use super::deferred_record::Held;
 use crate::http::grpc::{CANCELLED, UNAVAILABLE, UNKNOWN, is_answer, name_of, status_in};
 use mesh_http::message::{Body, Part, Response};
 use crate::telemetry::metrics::cache::KNOWN_CALLS_MAX;

@@ -3,11 +3,11 @@
 mod cache;
 mod series;
 
+use super::Recorder;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use crate::telemetry::deferred_record::Held;
 use cache::CallRef;
 pub(crate) use cache::Known;
 use mesh_core::access::{Decision, Reason};
@@ -24,13 +24,13 @@ use tokio::time::Instant;
 use super::exemplars::{BUCKETS, Exemplars};
 use super::flow::Flow;
 use crate::http::grpc;
-use crate::http::grpc::GrpcMetrics;
+use crate::telemetry::grpc_status::GrpcMetrics;
 use crate::upstream::resilience::GuardMetrics;
 use super::flags::{Marks, SteeringMetrics};
 use crate::upstream::pool::LinkMetrics;
 use crate::error::Refusal;
 use mesh_telemetry::access_log::{Ended, Sizes, Tell};
-use mesh_agent::flows::Weight;
+use mesh_telemetry::flow_table::Weight;
 use mesh_telemetry::trace::{Context, TraceId};
 
 /// Which end of a call counts it.
@@ -282,22 +282,37 @@ impl<'a> Record<'a> {
     }
 }
 
+
+
+
+/// The status `code` as metrics have it. An application may answer with any, so those that IANA has not
+/// registered (RFC 9110 §16.2.1) are counted together, by their class.
+fn label_of(code: &str) -> &str {
+    match code.parse::<u16>() {
+        Ok(100..=104 | 200..=208 | 226 | 300..=308 | 400..=418 | 421..=426 | 428 | 429) => code,
+        // 499 is of no registry: the caller left
+        Ok(431 | 451 | 499 | 500..=508 | 510 | 511) | Err(_) => code,
+        Ok(other) => Class::of(other).as_str(),
+    }
+}
+
+
 /// The template of a path, made when somebody asks for it.
 pub(crate) struct Templated<'a> {
-    pub(crate) proxy: &'a crate::Proxy,
+    pub(crate) recorder: &'a Recorder,
     pub(crate) dst: &'a str,
     pub(crate) path: &'a str,
 }
 
 impl fmt::Display for Templated<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (snapshot, mut out) = (self.proxy.load(), String::new());
+        let (snapshot, mut out) = (self.recorder.live.load(), String::new());
         template(self.path, snapshot.routes.get(self.dst).map(|routes| &**routes), &mut out);
         f.write_str(&out)
     }
 }
 
-impl crate::Proxy {
+impl Recorder {
     /// Counts an open TCP connection until dropped.
     pub(crate) fn open(&self, side: Side, src: &str, dst: &str) -> OpenGuard {
         let gauge = self.known.open(&self.metrics, side, src, dst);
@@ -315,7 +330,7 @@ impl crate::Proxy {
     /// still to pass, if this side is to.
     pub(crate) fn observe_marked(&self, record: &Record<'_>, marks: Marks) -> Option<Arc<Weight>> {
         let (marks, flags) = (marks.some(), record.refusal.map(Refusal::code));
-        let templated = |(_, path)| Templated { proxy: self, dst: record.dst, path };
+        let templated = |(_, path)| Templated { recorder: self, dst: record.dst, path };
         let templated = record.request.map(templated);
         let mut ended = Ended {
             node: self.access_log.node(),
@@ -373,16 +388,6 @@ impl crate::Proxy {
     }
 }
 
-/// The status `code` as metrics have it. An application may answer with any, so those that IANA has not
-/// registered (RFC 9110 §16.2.1) are counted together, by their class.
-fn label_of(code: &str) -> &str {
-    match code.parse::<u16>() {
-        Ok(100..=104 | 200..=208 | 226 | 300..=308 | 400..=418 | 421..=426 | 428 | 429) => code,
-        // 499 is of no registry: the caller left
-        Ok(431 | 451 | 499 | 500..=508 | 510 | 511) | Err(_) => code,
-        Ok(other) => Class::of(other).as_str(),
-    }
-}
 
 #[cfg(test)]
 mod tests;

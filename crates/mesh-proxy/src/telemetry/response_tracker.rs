@@ -14,12 +14,12 @@ use mesh_net::clock;
 use smol_str::SmolStr;
 use tokio::time::Instant;
 
-use crate::body::{BodyError, ProxyBody};
+use crate::error::BodyError;
 use super::flags::Marks;
 use super::metrics::Side;
 use crate::error::Refusal;
 use super::tap::cut;
-use crate::Proxy;
+use super::Recorder;
 use crate::http::grpc;
 use mesh_http::declared_length;
 use mesh_http::message::{Fields, Part, Response};
@@ -28,8 +28,6 @@ use mesh_telemetry::trace::{Context, Extent, Retried, Span, SpanId, text};
 /// The rest of an answer that takes longer is no slow one: it is a stream.
 const LONG_ANSWER: Duration = Duration::from_secs(60);
 
-/// Bytes of an answer from which on it is looked at how long it takes.
-const SHORT_ANSWER_BYTES: u64 = 64 << 10;
 
 /// A call whose answer begins, as its side knows it. Texts are made of it only if somebody is told.
 #[derive(Debug)]
@@ -75,7 +73,7 @@ impl fmt::Display for RoutePlace {
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Followed {
-    proxy: Arc<Proxy>,
+    recorder: Arc<Recorder>,
     hop: Hop,
     /// Whether it may be among the slowest: each call is counted on one side.
     is_told: bool,
@@ -86,24 +84,19 @@ pub(crate) struct Followed {
     within: Option<Box<Self>>,
 }
 
-impl Proxy {
+impl Recorder {
     /// Whether a call of `src` to `dst` is slow that `began` then and `took` so long until its answer began.
     pub(crate) fn is_slow(&self, of: (&str, &str), (began, took): (Instant, Duration)) -> bool {
         self.slow.wants(of, took, began + took)
     }
 }
 
-/// Whether the rest of an answer may take long: it is not here yet, and large, or nobody knows how large.
-pub(crate) fn is_long(answer: &Response<ProxyBody>) -> bool {
-    let length = declared_length(&answer.fields);
-    length.is_none_or(|length| length > SHORT_ANSWER_BYTES) && !answer.body.has_come()
-}
 
 impl Followed {
     /// Follows `hop` to the end of its answer.
-    pub(crate) fn new(proxy: &Arc<Proxy>, hop: Hop, is_told: bool) -> Box<Self> {
-        let proxy = Arc::clone(proxy);
-        Box::new(Self { proxy, hop, is_told, grpc: None, broke_off: false, within: None })
+    pub(crate) fn new(recorder: &Arc<Recorder>, hop: Hop, is_told: bool) -> Box<Self> {
+        let recorder = Arc::clone(recorder);
+        Box::new(Self { recorder, hop, is_told, grpc: None, broke_off: false, within: None })
     }
 
     /// Goes with `other` as well, which ends with this one.
@@ -135,7 +128,7 @@ impl Followed {
     fn kind(&self) -> String {
         let (hop, mut kind) = (&self.hop, text::room());
         // by whatever snapshot: it is a name for people, and decides nothing
-        let snapshot = self.proxy.load();
+        let snapshot = self.recorder.live.load();
         template(&hop.path, snapshot.routes.get(&hop.dst).map(|routes| &**routes), &mut kind);
         kind
     }
@@ -197,7 +190,7 @@ impl Followed {
         let is_stream = body_us >= micros(LONG_ANSWER);
         let (took, body_us) = if is_stream { (hop.head, 0) } else { (took, body_us) };
         let now = Instant::now();
-        if !self.proxy.slow.wants((&*hop.src, hop.dst.as_str()), took, now) {
+        if !self.recorder.slow.wants((&*hop.src, hop.dst.as_str()), took, now) {
             return;
         }
         let (node, instance) = hop.endpoint.clone().unzip();
@@ -214,7 +207,7 @@ impl Followed {
             took_us: micros(took),
             stages: Stages { body_us, ..hop.stages },
         };
-        self.proxy.slow.keep(call, now);
+        self.recorder.slow.keep(call, now);
     }
 }
 
@@ -224,7 +217,7 @@ impl Drop for Followed {
         let body_us = micros(took.saturating_sub(self.hop.head));
         if let Some(id) = self.hop.span {
             let span = self.span(id, took, body_us);
-            self.proxy.tracer.tell(span);
+            self.recorder.tracer.tell(span);
         }
         if self.is_told {
             self.keep(took, body_us);

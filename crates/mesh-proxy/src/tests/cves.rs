@@ -10,7 +10,7 @@ use mesh_core::policy::{HeaderMatch, HttpMatch, PathMatch, Source};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
-use crate::LocalCallers;
+use crate::config::LocalCallers;
 use super::paths::{Witness, change, lines_of, on};
 use super::world::{Client, World, service};
 

@@ -2,7 +2,7 @@
 
 use mesh_core::policy::{HeaderMatch, HttpMatch, Source};
 
-use crate::LocalCallers;
+use crate::config::LocalCallers;
 use super::paths::{Judged, Witness, change, rows};
 use super::world::{Client, service};
 

@@ -2,7 +2,7 @@
 
 use mesh_core::trust::Revoked;
 
-use crate::LocalCallers;
+use crate::config::LocalCallers;
 use super::world::{Client, World, service};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

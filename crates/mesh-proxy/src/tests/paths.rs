@@ -11,7 +11,7 @@ use mesh_core::snapshot::ProxySnapshot;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::LocalCallers;
+use crate::config::LocalCallers;
 use super::recorder::{Recorder, Seen};
 use super::world::{
     Agent, Client, World, access, endpoint, free_port, hosted, routes, service, swap,

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
-use crate::LocalCallers;
+use crate::config::LocalCallers;
 use super::rate_limits::{limit, limited};
 use super::paths::take_lines;
 use super::route_actions::steer;

@@ -10,7 +10,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 use crate::listener::virtual_ip::follow;
-use crate::{LocalCallers, NameState, NameStates, Named};
+use crate::config::LocalCallers;
+use crate::{NameState, Named};
+use crate::listener::virtual_ip::NameStates;
 use super::world::{Client, World, free_port, service, swap};
 
 const SOON: Duration = Duration::from_secs(10);

@@ -9,10 +9,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use mesh_core::name::ServiceName;
 use mesh_core::resource::Endpoint;
 
-use crate::Proxy;
 use super::endpoints::Choice;
 use crate::http::headers::CONNECTION_ID;
-use crate::inbound::{Place, target};
 use mesh_http::PoolKey;
 use mesh_link::Target;
 use mesh_http::message::{Fields, name};
@@ -92,28 +90,3 @@ fn is_same(one: &Endpoint, other: &Endpoint) -> bool {
     one.node == other.node && one.instance == other.instance
 }
 
-impl Proxy {
-    /// Closes the connections to `target` of `service` that client connection `owner` of `caller` had.
-    pub(crate) fn release(
-        &self, caller: &Arc<str>, owner: u128, service: &ServiceName, target: &Target,
-    ) {
-        let key = |address: SocketAddr| PoolKey {
-            address,
-            caller: Some(Arc::clone(caller)),
-            owner: Some(owner),
-        };
-        match place(&self.load(), service, target) {
-            Ok(Place::Here(instance)) => {
-                self.bound_apps.close(&key(instance.address));
-                self.h2_apps.close(&key(instance.address));
-            }
-            Ok(Place::Outside(_, instance)) => {
-                if let Some((address, _)) = self.names.address(service, instance) {
-                    self.outsides.close(service, &key(address));
-                }
-            }
-            // The instance is gone or failing. Its idle connections time out.
-            Err(_) => {}
-        }
-    }
-}

@@ -20,7 +20,8 @@ use mesh_core::resource::{Balance, Endpoint, ServiceEndpoints, ServiceRoutes};
 use mesh_core::snapshot::ProxySnapshot;
 
 use super::resilience::GuardMetrics;
-use mesh_traffic::balance::{GOLDEN, locality, split_mix, unit};
+use mesh_core::hash::GOLDEN;
+use mesh_traffic::balance::{locality, split_mix, unit};
 
 /// How long an endpoint is left alone at most because it asked to be.
 const LATER_MAX: Duration = Duration::from_secs(60);

@@ -13,6 +13,9 @@ mod slots;
 mod single_flight;
 pub(crate) mod prewarm;
 
+use std::hash::{BuildHasher, RandomState};
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
 use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -34,7 +37,8 @@ use lifetime::{Life, Stage};
 use metrics::{Made, Retired};
 use slots::{Found, Slot};
 use single_flight::found_or_made;
-use crate::Proxy;
+use crate::connection::tracker::Connections;
+use crate::state::identities::Identities;
 use crate::error::Refusal;
 use mesh_link::{LinkClient, LinkServer, Role};
 
@@ -90,15 +94,20 @@ impl Default for LinkLimits {
 /// The links of one worker.
 #[derive(Debug)]
 pub(crate) struct Links {
-    host: Arc<Host>,
-    here: usize,
+    pub(crate) host: Arc<Host>,
+    pub(crate) here: usize,
+    pub(crate) identities: Arc<Identities>,
+    /// Tracks each link, so that revoking the peer's certificate closes it.
+    pub(crate) connections: Arc<Connections>,
+    pub(crate) limits: LinkLimits,
+    pub(crate) handshake_timeout: Duration,
+    /// The worker's runtime, which drives the links that this pool opens.
+    pub(crate) runtime: Handle,
+    /// Cancelled at shutdown; stops background connection attempts.
+    pub(crate) closing: CancellationToken,
 }
 
 impl Links {
-    /// The links of worker `here`.
-    pub(crate) fn new(host: &Arc<Host>, here: usize) -> Self {
-        Self { host: Arc::clone(host), here }
-    }
 
     /// Tells every link to finish what it has and close, those too that are made later.
     pub(crate) fn close_gracefully(&self) {
@@ -113,15 +122,30 @@ impl Links {
         });
         self.host.forget(self.here, wanted);
     }
+
+/// The callee's side of a link whose certificates last for `left`: tells the client to take
+/// another one in time, and resolves when the link must end.
+pub(crate) async fn outlive(&self, link: &LinkServer, left: Duration) {
+    let now = mesh_net::clock::now();
+    let end = now.plus(u64::try_from(left.as_millis()).unwrap_or(u64::MAX));
+    let life = Life::of(Role::Server, now, end, pool.limits.age, jitter());
+    loop {
+        let now = mesh_net::clock::now();
+        match life.stage(now) {
+            Stage::Over => return,
+            Stage::Draining => link.close_gracefully(),
+            Stage::Serving | Stage::Aging => {}
+        }
+        tokio::time::sleep(life.until_look(now)).await;
+    }
 }
 
-impl Proxy {
     /// An open link for `key`, shown by `svid`, and whether it was waited for: it is made now if there is
     /// none, `within` this time.
     pub(crate) async fn link(
         self: &Arc<Self>, key: &LinkKey, svid: &Arc<SvidSource>, within: Duration,
     ) -> Result<(LinkClient, bool), Refusal> {
-        let Links { host, here } = &self.links;
+        let (host, here) = (&self.host, &self.here);
         let slot = host.slot(*here, key);
         match slot.find(host.now()) {
             Found::Link(link) => return Ok((link, false)),
@@ -140,7 +164,7 @@ impl Proxy {
     async fn link_made(
         self: &Arc<Self>, key: &LinkKey, svid: &Arc<SvidSource>, slot: &Arc<Slot>, within: Duration,
     ) -> Result<LinkClient, Refusal> {
-        let Links { host, here } = &self.links;
+        let (host, here) = (&self.host, &self.here);
         let found = host.borrow(*here, key);
         let is_crowded = matches!(found, Found::Crowded(..));
         if let Found::Link(link) | Found::Crowded(link, _) = found {
@@ -154,14 +178,14 @@ impl Proxy {
             Found::Nothing => None,
         };
         let make = || {
-            let proxy = Arc::clone(self);
+            let pool = Arc::clone(self);
             let (key, svid, slot) = (key.clone(), Arc::clone(svid), Arc::clone(slot));
             async move {
                 let making = Making { key: &key, svid: &svid, slot: &slot, why: Made::Call };
-                proxy.make(making).await.map(|kept| kept.link.clone())
+                pool.make(making).await.map(|kept| kept.link.clone())
             }
         };
-        let limit = self.limits.handshake;
+        let limit = self.handshake_timeout;
         let linked = found_or_made(&slot.connecting, &self.runtime, limit, find, make);
         let timed_out = |_| Refusal::Connect(format!("{} (too slow)", key.address));
         timeout(within, linked).await.map_err(timed_out)?
@@ -173,13 +197,13 @@ impl Proxy {
         self: &Arc<Self>, key: &LinkKey, svid: &Arc<SvidSource>, slot: &Arc<Slot>, why: Made,
         place: Option<OwnedSemaphorePermit>,
     ) {
-        let host = &self.links.host;
+        let host = &self.host;
         if !slot.opening(host.now()) {
             return;
         }
-        let (proxy, key, svid, slot) =
+        let (pool, key, svid, slot) =
             (Arc::clone(self), key.clone(), Arc::clone(svid), Arc::clone(slot));
-        self.spawn(async move {
+        self.runtime.spawn(async move {
             let making = async {
                 let _turn = slot.connecting.lock().await;
                 // a call may have made it meanwhile
@@ -188,13 +212,13 @@ impl Proxy {
                     return true;
                 }
                 let making = Making { key: &key, svid: &svid, slot: &slot, why };
-                proxy.make(making).await.is_ok()
+                pool.make(making).await.is_ok()
             };
             let made = tokio::select! {
-                made = timeout(proxy.limits.handshake, making) => made == Ok(true),
-                () = proxy.closing.cancelled() => true,
+                made = timeout(pool.handshake_timeout, making) => made == Ok(true),
+                () = pool.closing.cancelled() => true,
             };
-            let host = &proxy.links.host;
+            let host = &pool.host;
             slot.opened(host.now(), made);
             host.changed.notify_one();
             drop(place);
@@ -220,24 +244,14 @@ pub(crate) fn be_patient(tcp: &TcpStream) -> std::io::Result<()> {
     Ok(sockopt::set_socket_keepalive(tcp, true)?)
 }
 
-/// The callee's side of a link whose certificates last for `left`: tells the client to take
-/// another one in time, and resolves when the link must end.
-pub(crate) async fn outlive(proxy: &Proxy, link: &LinkServer, left: Duration) {
-    let now = mesh_net::clock::now();
-    let end = now.plus(u64::try_from(left.as_millis()).unwrap_or(u64::MAX));
-    let life = Life::of(Role::Server, now, end, proxy.limits.links.age, proxy.endpoints.draw());
-    loop {
-        let now = mesh_net::clock::now();
-        match life.stage(now) {
-            Stage::Over => return,
-            Stage::Draining => link.close_gracefully(),
-            Stage::Serving | Stage::Aging => {}
-        }
-        tokio::time::sleep(life.until_look(now)).await;
-    }
-}
 
 /// How long until `end`; nothing if it has passed.
 pub(crate) fn remaining(end: UnixMillis) -> Duration {
     Duration::from_millis(end.since(mesh_net::clock::now()))
 }
+
+/// Returns a random number for jitter. It is not suitable for secrets.
+fn jitter() -> u64 {
+    RandomState::new().hash_one(())
+}
+

@@ -25,7 +25,6 @@ use concurrency::Places;
 pub(crate) use concurrency::{NoPlace, Place};
 use tokio::sync::Notify;
 
-use crate::Proxy;
 use super::endpoints::{Choice, Ejected};
 use super::external::Names;
 use mesh_traffic::breaker::{Breaker, State};
@@ -176,24 +175,6 @@ impl Guards {
     }
 }
 
-impl Proxy {
-    /// Picks one that was not `tried`, and if possible none that is left out.
-    pub(crate) fn pick<'a>(
-        &self, choice: &Choice<'a>, tried: &[&Endpoint],
-    ) -> Option<&'a Endpoint> {
-        let ejected =
-            |endpoint: &Endpoint| self.guards.ejected(&choice.endpoints.service, endpoint);
-        let ejected: Ejected<'_> = &ejected;
-        // while there is none nobody looks for one
-        self.endpoints.pick(choice, tried, self.guards.ejects().then_some(ejected))
-    }
-
-    /// Whether nobody is left among `choice` who may be expected to take a call.
-    pub(crate) fn all_refuse(&self, choice: &Choice<'_>) -> bool {
-        let service = &choice.endpoints.service;
-        self.endpoints.all_refuse(choice, &|endpoint| self.guards.ejected(service, endpoint))
-    }
-}
 
 impl Guard {
     fn new(seen: Arc<Notify>) -> Self {

@@ -7,8 +7,7 @@ use std::task::{Poll, Waker};
 
 use mesh_core::name::ServiceName;
 
-use crate::Proxy;
-use crate::inbound::Peer;
+use crate::connection::peer::Peer;
 use mesh_link::Incoming;
 
 /// Tasks of a worker that wait for a stream to serve; beyond it they end.
@@ -36,11 +35,11 @@ struct Idle {
 
 /// One task, while it waits.
 #[derive(Debug, Default)]
-struct Hand(Mutex<Orders>);
+pub(crate) struct Hand(Mutex<Orders>);
 
 #[derive(Debug, Default)]
-struct Orders {
-    job: Option<Job>,
+pub(crate) struct Orders {
+    pub(crate) job: Option<Job>,
     leave: bool,
     waker: Option<Waker>,
 }
@@ -107,40 +106,5 @@ impl Hand {
     }
 }
 
-impl Proxy {
-    /// Has a task serve a stream: one that waits, or a new one.
-    pub(crate) fn hand_out(self: &Arc<Self>, job: Job) {
-        match self.hands.take() {
-            Some(hand) => hand.order(|orders| orders.job = Some(job)),
-            None => self.spawn(work(Arc::clone(self), job)),
-        }
-    }
-}
 
-async fn work(proxy: Arc<Proxy>, first: Job) {
-    proxy.serve_stream(first).await;
-    let hand = Arc::new(Hand::default());
-    while proxy.hands.put(&hand) {
-        match hand.next().await {
-            Some(job) => proxy.serve_stream(job).await,
-            None => return,
-        }
-    }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn size<F>(_work: impl Fn(Arc<Proxy>, Job) -> F) -> usize {
-        size_of::<F>()
-    }
-
-    #[test]
-    fn b_limits_a_call_has_a_small_state() {
-        // each host holds it for every call under way, and copies parts of it on the way to the application
-        let size = size(work);
-        println!("measured: {size} bytes");
-        assert!(size <= 7_168, "a stream that is served takes {size} bytes");
-    }
-}

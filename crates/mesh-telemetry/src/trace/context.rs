@@ -5,7 +5,7 @@ use std::num::{NonZeroU64, NonZeroU128};
 
 use super::Ids;
 use mesh_http::message::{Fields, name};
-use mesh_traffic::balance::split_mix;
+use mesh_core::hash::split_mix;
 
 /// Members of a `tracestate`, and characters of a member's key and value, as the standard has them.
 const MEMBERS_MAX: usize = 32;
@@ -85,8 +85,6 @@ const SAMPLED: u8 = 1;
 const RANDOM: u8 = 1 << 1;
 /// `00-`, 32 digits, `-`, 16 digits, `-`, 2 digits.
 const LEN: usize = 55;
-/// What one takes among [`Fields`].
-pub(crate) const FIELD_BYTES: usize = LEN + name::TRACEPARENT.len() + 3;
 
 impl Context {
     /// Whether somebody records the trace.

@@ -6,7 +6,8 @@ use std::num::{NonZeroU64, NonZeroU128};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::context::{SpanId, TraceId};
-use mesh_traffic::balance::{GOLDEN, split_mix};
+use mesh_core::hash::GOLDEN;
+use mesh_core::hash::split_mix;
 
 /// One worker's generator: random, but not secret. 128 bits of its seed are the kernel's, so that no
 /// two workers of a fleet ever give the same.

@@ -4,7 +4,8 @@
 //!
 //! Source: Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing" (1996).
 
-use super::{GOLDEN, unit};
+use mesh_core::hash::GOLDEN;
+use super::unit;
 
 /// So many times the cost is more than chance.
 const MUCH: f64 = 2.0;

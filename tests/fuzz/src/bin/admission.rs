@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::{Corpus, fuzz_target};
-use mesh_http::http1;
+use mesh_agent::edge::http1;
 use mesh_agent::fuzzing::Admitted;
 use mesh_fuzz::served::{App, Seen, WAITS, Wire, run};
 use mesh_fuzz::{host, http1 as second, path};

@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::{Corpus, fuzz_target};
-use mesh_http::http2;
+use mesh_agent::edge::http2;
 use mesh_fuzz::served::{App, Seen, WAITS, Wire, run};
 use tokio_util::sync::CancellationToken;
 

@@ -8,8 +8,11 @@ use std::time::Instant;
 use bytes::{Buf, Bytes, BytesMut};
 use http::{Method, StatusCode};
 use libfuzzer_sys::fuzz_target;
-use mesh_link::{Chunk, Code, Connection, Decoder, Frame, HEADER, Limits, Open, RequestHead, ResponseHead, Role, Settings, Target};
-use mesh_http::message::Fields;
+use mesh_agent::link::{
+    Chunk, Code, Connection, Decoder, Frame, HEADER, Limits, Open, RequestHead, ResponseHead, Role,
+    Settings, Target,
+};
+use mesh_agent::message::Fields;
 
 // the first byte chooses the side and its limits; then come steps, each a byte with its arguments
 fuzz_target!(|data: &[u8]| {

@@ -3,7 +3,7 @@
 #![no_main]
 
 use mesh_agent::fuzzing::Fuzzing;
-use mesh_http::message::{Fields, is_value};
+use mesh_agent::message::{Fields, is_value};
 use mesh_core::compile;
 use mesh_core::path::{canonical, host_and_port};
 use mesh_core::policy::PathMatch;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use mesh_agent::registry::Problem;
+use mesh_agent::host::Problem;
 use mesh_agent::status::{Board, InstanceLine, Life, ListenerLine, Status};
 use mesh_core::catalog::Health;
 use mesh_core::revision::Revision;

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use mesh_proxy::attest::Callers;
+use mesh_agent::callers::Callers;
 use mesh_net::telemetry::Chain;
 
 use super::super::facts::{Host, Interception, Look};

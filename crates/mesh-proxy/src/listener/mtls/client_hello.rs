@@ -76,27 +76,25 @@ const DECODE_ERROR: u8 = 50;
 /// RFC 8446 §6.1: the handshake is given up for a reason that is no fault of the protocol.
 pub(crate) const USER_CANCELED: u8 = 90;
 
+/// What [`HelloReader`] makes of `bytes`, given `step` at a time: the server name, and the
+/// protocols, of a hello; the alert for what is none; nothing while it wants more.
+///
+/// # Errors
+/// The alert.
 #[cfg(feature = "fuzzing")]
-impl mesh_agent::fuzzing::Fuzzing {
-    /// What [`HelloReader`] makes of `bytes`, given `step` at a time: the server name, and the
-    /// protocols, of a hello; the alert for what is none; nothing while it wants more.
-    ///
-    /// # Errors
-    /// The alert.
-    pub fn client_hello(
-        bytes: &[u8], step: usize,
-    ) -> Result<Option<mesh_agent::fuzzing::Hello>, Vec<u8>> {
-        let mut reader = HelloReader::new();
-        for part in bytes.chunks(step.clamp(1, HELLO_READ_SIZE)) {
-            if let Some(accepted) = reader.take(part).map_err(|bad| bad.alert)? {
-                let hello = accepted.client_hello();
-                return Ok(Some(mesh_agent::fuzzing::Hello {
-                    name: hello.server_name().map(str::to_owned),
-                    protocols: hello.alpn().map(|all| all.map(<[u8]>::to_vec).collect()),
-                    taken: reader.taken,
-                }));
-            }
+pub fn fuzz_client_hello(
+    bytes: &[u8], step: usize,
+) -> Result<Option<crate::fuzzing::Hello>, Vec<u8>> {
+    let mut reader = HelloReader::new();
+    for part in bytes.chunks(step.clamp(1, HELLO_READ_SIZE)) {
+        if let Some(accepted) = reader.take(part).map_err(|bad| bad.alert)? {
+            let hello = accepted.client_hello();
+            return Ok(Some(crate::fuzzing::Hello {
+                name: hello.server_name().map(str::to_owned),
+                protocols: hello.alpn().map(|all| all.map(<[u8]>::to_vec).collect()),
+                taken: reader.taken,
+            }));
         }
-        Ok(None)
     }
+    Ok(None)
 }

@@ -17,7 +17,7 @@ use tokio_rustls::rustls::{self, InvalidMessage};
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{StartHandshake, TlsAcceptor};
 
-use crate::Proxy;
+use crate::worker::Worker;
 use super::client_hello::{BadHello, HelloReader, USER_CANCELED, alert};
 use mesh_link::tls::Session;
 use mesh_link::ReadAhead;
@@ -137,7 +137,7 @@ impl Door {
 
     /// The session, or nothing once its end was told, counted and perhaps logged.
     pub(crate) async fn enter(
-        &self, proxy: &Proxy, mut stream: TcpStream, from: SocketAddr,
+        &self, proxy: &Worker, mut stream: TcpStream, from: SocketAddr,
     ) -> Option<Entered> {
         let deadline = Instant::now() + proxy.limits.handshake;
         let (accepted, read) = match timeout_at(deadline, hello(&mut stream)).await {
@@ -201,7 +201,7 @@ impl Door {
 
     /// Counts what was not let in, and tells of it now and then.
     pub(crate) fn refuse(
-        &self, proxy: &Proxy, from: SocketAddr, why: Why, error: &dyn fmt::Display,
+        &self, proxy: &Worker, from: SocketAddr, why: Why, error: &dyn fmt::Display,
     ) {
         proxy.metrics.handshake_refused(why.as_str());
         tracing::debug!(%from, why = why.as_str(), %error, "handshake refused");

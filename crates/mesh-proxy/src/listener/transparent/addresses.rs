@@ -80,7 +80,7 @@ mod tests {
     use mesh_core::snapshot::{DialledUpstream, Health, HostedInstance};
 
     use super::*;
-    use crate::state::config_store::tests::empty;
+    use crate::testing::empty;
 
     fn with(endpoints: &[(&str, &str, u16, EndpointState)]) -> Arc<ProxySnapshot> {
         let mut snapshot = empty();

@@ -12,7 +12,7 @@ use prometheus_client::metrics::histogram::Histogram;
 
 use crate::telemetry::flow::Flow;
 use super::{Call, Pair, ProxyMetrics, Side, label_of};
-use mesh_agent::flows::{Table, Weight};
+use mesh_telemetry::flow_table::{Table, Weight};
 
 /// Counters that a worker has at hand; beyond it they are looked up anew.
 pub(crate) const KNOWN_CALLS_MAX: usize = 4_096;

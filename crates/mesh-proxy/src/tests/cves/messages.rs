@@ -2,7 +2,7 @@
 
 use mesh_core::policy::Source;
 
-use crate::LocalCallers;
+use crate::config::LocalCallers;
 use crate::tests::paths::Witness;
 use super::{fields, text};
 

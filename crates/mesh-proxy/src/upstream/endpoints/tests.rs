@@ -314,7 +314,7 @@ fn a_new_endpoint_is_given_its_share_little_by_little() {
     for by in [Balancer::Ewma, Balancer::RoundRobin, Balancer::Random, Balancer::LeastRequest] {
         let balance = Balance { by, slow_start_ms: Some(30_000), ..Balance::USUAL };
         let (before, after) = (of(healthy(&["a", "b"])), of(healthy(&["a", "b", "c"])));
-        endpoints.reconcile(&crate::state::config_store::tests::empty());
+        endpoints.reconcile(&crate::testing::empty());
         Group::new(&among(&before, &balance), None, load, 0);
         let came = 100 * SECOND;
         let group = Group::new(&among(&after, &balance), None, load, came);
@@ -373,10 +373,10 @@ fn one_table_serves_all_workers_and_goes_with_the_last() {
         assert!(now == usual || usual == "b", "only the keys of b move");
         assert_eq!(tables.held(), 1, "how they fare does not matter");
     }
-    workers[0].reconcile(&crate::state::config_store::tests::empty());
-    workers[1].prune(Duration::from_secs(3600), &crate::state::config_store::tests::empty());
+    workers[0].reconcile(&crate::testing::empty());
+    workers[1].prune(Duration::from_secs(3600), &crate::testing::empty());
     assert_eq!(tables.held(), 1, "it was used within the hour");
-    workers[1].prune(Duration::ZERO, &crate::state::config_store::tests::empty());
+    workers[1].prune(Duration::ZERO, &crate::testing::empty());
     assert_eq!(tables.held(), 0);
 }
 

@@ -15,7 +15,7 @@ use super::slots::{Host, Kept, Slot};
 use super::{LinkKey, prepare};
 use mesh_link::tls::Session;
 use mesh_link::Role;
-use crate::Proxy;
+use super::{Links, jitter};
 use crate::connection::tracker::Check;
 use crate::connection::peer::{Verified, Way};
 use crate::error::Refusal;
@@ -32,7 +32,7 @@ pub(super) struct Making<'a> {
     pub(super) why: Made,
 }
 
-impl Proxy {
+impl Links {
     /// Makes a link and keeps it. Put a deadline around it; cancelled it leaves nothing behind.
     pub(super) async fn make(self: &Arc<Self>, making: Making<'_>) -> Result<Arc<Kept>, Refusal> {
         let Making { key, svid, slot, why } = making;
@@ -40,7 +40,7 @@ impl Proxy {
             tracing::debug!(peer = %key.address, destination = %key.destination, why, "link failed");
             Refusal::Connect(format!("{}: {why}", key.address))
         };
-        let host = &self.links.host;
+        let host = &self.host;
         let place = host.place().await.ok_or_else(|| failed("too many links".to_owned()))?;
         let now = mesh_net::clock::now();
         let Some((dc, service)) = key.destination.as_service() else {
@@ -63,7 +63,7 @@ impl Proxy {
             .map_err(|why| failed(why.to_string()))?
             .ok_or_else(|| failed("it showed no certificate".to_owned()))?;
         let end = peer.not_after.min(shown_until);
-        let life = Life::of(Role::Client, now, end, self.limits.links.age, self.endpoints.draw());
+        let life = Life::of(Role::Client, now, end, self.limits.age, jitter());
         let peer = Verified::new(peer, Way::Link);
         let registered = self.connections.register(Check::Link(Arc::clone(&peer)));
         // after it is registered: what is revoked from now on closes it
@@ -78,9 +78,9 @@ impl Proxy {
             key: key.clone(),
             slot: Arc::clone(slot),
             kept: Arc::clone(&kept),
-            idle: self.limits.links.idle,
+            idle: self.limits.idle,
         };
-        self.spawn(async move {
+        self.runtime.spawn(async move {
             tokio::select! {
                 ended = driver => {
                     if let Err(why) = ended {

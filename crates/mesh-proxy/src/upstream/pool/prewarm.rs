@@ -5,6 +5,7 @@
 //! What to make is a pure function, [`plan`]; [`follow`] asks it when the snapshot or a link
 //! changed, and has it made by the workers, few at a time.
 
+use crate::state::config_store::Live;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
@@ -21,7 +22,7 @@ use tokio::sync::Semaphore;
 use super::LinkKey;
 use super::metrics::Made;
 use super::slots::Present;
-use crate::Proxy;
+use super::{Links, jitter};
 use crate::upstream::pool::slots::{WARM_RETRY, WARM_RETRY_MAX};
 
 /// Links made before a call needs them, beside those that are there.
@@ -113,25 +114,25 @@ fn plan(
 }
 
 /// Makes links ahead until the proxy closes.
-pub(crate) async fn follow(workers: Arc<[Arc<Proxy>]>) {
-    let first = &workers[0];
+pub(crate) async fn follow(pools: Vec<Arc<Links>>, live: Arc<Live>) {
+    let first = &pools[0];
     let closing = first.closing.clone();
     tokio::select! {
-        () = keep_warm(&workers) => {}
+        () = keep_warm(&pools, &live) => {}
         () = closing.cancelled() => {}
     }
 }
 
-async fn keep_warm(workers: &[Arc<Proxy>]) {
-    let (first, host) = (&workers[0], &workers[0].links.host);
-    let lately = first.limits.links.idle;
+async fn keep_warm(pools: &[Arc<Links>], live: &Live) {
+    let (first, host) = (&pools[0], &pools[0].host);
+    let lately = first.limits.idle;
     let places = Arc::new(Semaphore::new(WARM_AT_ONCE));
-    let mut changed = first.live.changed();
+    let mut changed = live.changed();
     let (mut known, mut spread, mut retry) = (HashSet::new(), true, WARM_RETRY);
     loop {
         let present = host.present();
-        let wanted = wanted(&first.load(), &present, lately);
-        let most = WARM_MAX.min(first.limits.links.max / 2);
+        let wanted = wanted(&live.load(), &present, lately);
+        let most = WARM_MAX.min(first.limits.max / 2);
         remember(&mut known, &wanted, &present);
         let declared = wanted.iter().filter(|want| want.declared).take(most);
         host.declare(declared.map(|w| (w.source.clone(), w.destination.clone())).collect());
@@ -142,15 +143,15 @@ async fn keep_warm(workers: &[Arc<Proxy>]) {
                 continue;
             };
             if spread && make.replaces.is_none() {
-                tokio::time::sleep(part(WARM_SPREAD, first.endpoints.draw())).await;
+                tokio::time::sleep(part(WARM_SPREAD, jitter())).await;
                 spread = false;
             }
             let Ok(place) = Arc::clone(&places).acquire_owned().await else { return };
             let why = if make.replaces.is_some() { Made::Successor } else { Made::Ahead };
-            let at = make.replaces.unwrap_or_else(|| home(&make.key, workers.len()));
+            let at = make.replaces.unwrap_or_else(|| home(&make.key, pools.len()));
             let slot = host.slot(at, &make.key);
-            workers[at].make_aside(&make.key, &svid, &slot, why, Some(place));
-            tokio::time::sleep(WARM_PAUSE + part(WARM_PAUSE, first.endpoints.draw())).await;
+            pools[at].make_aside(&make.key, &svid, &slot, why, Some(place));
+            tokio::time::sleep(WARM_PAUSE + part(WARM_PAUSE, jitter())).await;
         }
         tokio::select! {
             changed = changed.changed() => {
@@ -232,7 +233,7 @@ fn part(whole: Duration, draw: u64) -> Duration {
     whole / 1000 * u32::try_from(draw % 1000).unwrap_or(0)
 }
 
-impl Proxy {
+impl Links {
     /// The certificate of a local identity, if it has one.
     fn shows(&self, source: &SpiffeId) -> Option<Arc<SvidSource>> {
         match source.as_service() {

@@ -9,7 +9,7 @@ use mesh_core::resource::{Circuit, Endpoint, Outlier};
 use mesh_core::snapshot::ProxySnapshot;
 use tokio::time::sleep;
 
-use crate::Proxy;
+use crate::state::config_store::Live;
 use super::{Guard, Guards, KeyRef, Learned};
 use crate::upstream::resilience::GUARD_LOOK;
 use mesh_traffic::breaker::State;
@@ -19,8 +19,7 @@ use mesh_traffic::outlier::{Standing, step};
 const GUARD_PAUSE: Duration = Duration::from_millis(2);
 
 /// Keeps what is said of services as it is seen, until the worker ends.
-pub(crate) async fn keep(proxy: Arc<Proxy>) {
-    let guards = &proxy.guards;
+pub(crate) async fn keep(guards: Arc<Guards>, live: Arc<Live>) {
     loop {
         let is_idle = guards.services.read().unwrap_or_else(PoisonError::into_inner).is_empty();
         let due = async {
@@ -34,7 +33,7 @@ pub(crate) async fn keep(proxy: Arc<Proxy>) {
             // what fails fast is seen often
             () = guards.seen.notified() => sleep(GUARD_PAUSE).await,
         }
-        guards.look(&proxy.load());
+        guards.look(&live.load());
     }
 }
 

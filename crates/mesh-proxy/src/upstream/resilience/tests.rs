@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 
 use super::concurrency::NoPlace;
 use super::*;
-use crate::state::config_store::tests::empty;
+use crate::testing::empty;
 use mesh_traffic::retry::Outcome;
 
 fn guards() -> Arc<Guards> {

@@ -1,0 +1,54 @@
+//! Local replies: the responses that the proxy generates for its own errors.
+
+use http::StatusCode;
+use mesh_http::message::{Response, is_value, name};
+
+use super::ProxyBody;
+use crate::error::{ERROR_HEADER, RULE_HEADER, Refusal};
+use crate::http::grpc;
+
+/// Header that says that the agent is overloaded, not the service.
+const SHED_HEADER: &str = "x-mesh-shed";
+
+impl Refusal {
+    /// As the whole answer to a call of gRPC, or of any other kind.
+    pub(crate) fn response_to(&self, is_grpc: bool) -> Response<ProxyBody> {
+        if is_grpc { grpc_reply(self) } else { self.response() }
+    }
+
+    /// As the whole answer.
+    pub(crate) fn response(&self) -> Response<ProxyBody> {
+        let body = ProxyBody::own(format!("mesh: {self}\n"));
+        let mut response = Response::new(self.status(), body);
+        response.fields.set(name::CONTENT_TYPE, b"text/plain; charset=utf-8");
+        response.fields.set(ERROR_HEADER, self.code().as_bytes());
+        if *self == Self::Shed {
+            response.fields.set(SHED_HEADER, b"1");
+        }
+        let rule = match self {
+            Self::Denied { rule, .. } => Some(rule),
+            Self::Over(over) => {
+                response.fields.set_number("retry-after", over.seconds);
+                over.standing.tell(&mut response.fields);
+                Some(&over.limit)
+            }
+            _ => None,
+        };
+        if let Some(rule) = rule.filter(|rule| is_value(rule.as_bytes())) {
+            response.fields.set(RULE_HEADER, rule.as_bytes());
+        }
+        response
+    }
+
+}
+
+/// The refusal as a gRPC client reads it: a status in headers that are trailers at once.
+fn grpc_reply(refusal: &Refusal) -> Response<ProxyBody> {
+    let mut response = refusal.response().map(|_| ProxyBody::empty());
+    response.status = StatusCode::OK;
+    response.fields.set(name::CONTENT_TYPE, b"application/grpc");
+    response.fields.set_number("grpc-status", grpc::status(refusal).into());
+    response.fields.set("grpc-message", grpc::percent(&format!("mesh: {refusal}")).as_bytes());
+    response
+}
+

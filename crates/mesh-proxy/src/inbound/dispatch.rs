@@ -1,0 +1,45 @@
+//! Dispatches the streams of a link to pooled handler tasks.
+
+use std::sync::Arc;
+
+use crate::worker::Worker;
+use crate::worker::task_pool::{Hand, Job};
+
+impl Worker {
+    /// Has a task serve a stream: one that waits, or a new one.
+    pub(crate) fn hand_out(self: &Arc<Self>, job: Job) {
+        match self.hands.take() {
+            Some(hand) => hand.order(|orders| orders.job = Some(job)),
+            None => self.spawn(work(Arc::clone(self), job)),
+        }
+    }
+}
+
+async fn work(proxy: Arc<Worker>, first: Job) {
+    proxy.serve_stream(first).await;
+    let hand = Arc::new(Hand::default());
+    while proxy.hands.put(&hand) {
+        match hand.next().await {
+            Some(job) => proxy.serve_stream(job).await,
+            None => return,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn size<F>(_work: impl Fn(Arc<Worker>, Job) -> F) -> usize {
+        size_of::<F>()
+    }
+
+    #[test]
+    fn b_limits_a_call_has_a_small_state() {
+        // each host holds it for every call under way, and copies parts of it on the way to the application
+        let size = size(work);
+        println!("measured: {size} bytes");
+        assert!(size <= 7_168, "a stream that is served takes {size} bytes");
+    }
+}
+

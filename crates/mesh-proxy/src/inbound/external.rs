@@ -1,0 +1,144 @@
+//! Egress: resolves external services and forwards authorized traffic to them.
+
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll};
+use std::time::Duration;
+use mesh_core::name::ServiceName;
+use mesh_core::path;
+use mesh_core::resource::{Outside, OutsideHost, OutsideTls, Protocol, ServiceEndpoints};
+use mesh_core::snapshot::ProxySnapshot;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::runtime::Handle;
+use tokio::time::timeout;
+use tokio_rustls::client::TlsStream;
+use mesh_http::http1::{SendError, Sent};
+use mesh_http::{PoolKey, Transport, http1, http2};
+use mesh_http::message::{Fields, Request, name};
+
+use super::Sending;
+use crate::body::ProxyBody;
+use crate::error::Refusal;
+use crate::http::headers::CALLER;
+use crate::upstream::external::{Known, Wire};
+use crate::worker::Worker;
+
+impl Worker {
+    /// The addresses of `service`, as endpoints to choose among.
+    pub(crate) async fn found_outside(
+        self: &Arc<Self>, snapshot: &ProxySnapshot, service: &ServiceName, outside: &Outside,
+    ) -> Result<Arc<ServiceEndpoints>, Refusal> {
+        match self.names.known(service, &outside.hosts) {
+            Known::Now(endpoints) => Ok(endpoints),
+            Known::Lately(endpoints) => {
+                let (proxy, service, hosts) =
+                    (Arc::clone(self), service.clone(), outside.hosts.clone());
+                let node = snapshot.host.node.clone();
+                self.spawn(async move {
+                    // it says by itself what went wrong
+                    drop(proxy.names.look_up(&service, &hosts, &node).await);
+                });
+                Ok(endpoints)
+            }
+            Known::Not => {
+                let found = self.names.look_up(service, &outside.hosts, &snapshot.host.node).await;
+                found.map_err(|why| unreachable(service, &why))
+            }
+        }
+    }
+
+    /// Sends a request that was allowed to an address of a service outside of the mesh.
+    pub(crate) async fn ask_outside(
+        &self, service: &ServiceName, (outside, instance): (&Outside, &str), sending: &Sending<'_>,
+        mut request: Request<ProxyBody>,
+    ) -> Result<Sent<Wire>, Refusal> {
+        let (address, host) = self.address_outside(service, instance)?;
+        let clients = self.outsides.clients(service, outside, &self.runtime);
+        // who calls is nobody's business there, and the host answers to its own name
+        request.fields.remove(CALLER);
+        set_host(&mut request.fields, outside, &host);
+        let host = &host;
+        let connect = move || async move {
+            let connected = self.connect_outside(outside, host, address).await;
+            connected.map_err(|source| SendError::Connect { address, source })
+        };
+        let sent = match outside.access.protocol.unwrap_or_default() {
+            Protocol::Tcp | Protocol::Http => {
+                clients.http1.send_to(sending.to(address), request, connect).await
+            }
+            Protocol::Http2 | Protocol::Grpc => {
+                let connect = move || Box::pin(connect()) as http2::Connecting<'_, Wire>;
+                let sent =
+                    Box::pin(clients.http2.send_to(sending.to(address), request, &connect)).await;
+                sent.map(Sent::Answered)
+            }
+        };
+        sent.map_err(|why| match why {
+            SendError::Connect { source, .. } => unreachable(service, &source),
+            why => Refusal::of_exchange(&format!("{service} outside of the mesh"), &why),
+        })
+    }
+
+    /// Connects to an address of a service outside of the mesh, for a caller that was allowed to.
+    pub(crate) async fn dial_outside(
+        &self, service: &ServiceName, (outside, instance): (&Outside, &str),
+    ) -> Result<Wire, Refusal> {
+        let (address, host) = self.address_outside(service, instance)?;
+        let connected = self.connect_outside(outside, &host, address).await;
+        connected.map_err(|why| unreachable(service, &why))
+    }
+
+    fn address_outside(
+        &self, service: &ServiceName, instance: &str,
+    ) -> Result<(SocketAddr, OutsideHost), Refusal> {
+        // its names may lead elsewhere since it was chosen
+        let found = self.names.address(service, instance);
+        found.ok_or_else(|| Refusal::Connect(format!("{instance}, an address that {service} left")))
+    }
+
+    async fn connect_outside(
+        &self, outside: &Outside, host: &OutsideHost, address: SocketAddr,
+    ) -> io::Result<Wire> {
+        let protocol = outside.access.protocol.unwrap_or_default();
+        let connecting = async {
+            let stream = TcpStream::connect(address).await?;
+            stream.set_nodelay(true)?;
+            match &outside.tls {
+                None => Ok(Wire::Plain(stream)),
+                Some(tls) => {
+                    self.authorities.shake(tls, host, protocol, stream).await.map(Wire::Tls)
+                }
+            }
+        };
+        let connected = timeout(Duration::from_millis(outside.connect_timeout_ms), connecting);
+        let connected = connected.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        connected.map_err(|why| io::Error::new(why.kind(), format!("{host} at {address}: {why}")))
+    }
+}
+
+/// Makes the Host in `fields` that of the TLS server name, or else of `host`, which is connected to.
+/// A Host that names it already keeps its spelling, which a signature may cover.
+fn set_host(fields: &mut Fields, outside: &Outside, host: &OutsideHost) {
+    let name = outside.tls.as_ref().and_then(|tls| tls.name.as_deref()).unwrap_or(host.name());
+    let name = if name.contains(':') { format!("[{name}]") } else { name.to_owned() };
+    let usual_port = if outside.tls.is_some() { 443 } else { 80 };
+    let sent = fields
+        .get(name::HOST)
+        .and_then(|sent| path::host_and_port(str::from_utf8(sent).ok()?).ok());
+    let is_right = sent.is_some_and(|(sent, port)| {
+        sent.eq_ignore_ascii_case(&name) && port.map_or(usual_port, u16::from) == host.port()
+    });
+    if !is_right {
+        let authority =
+            if host.port() == usual_port { name } else { format!("{name}:{}", host.port()) };
+        fields.set(name::HOST, authority.as_bytes());
+    }
+}
+
+fn unreachable(service: &ServiceName, why: &io::Error) -> Refusal {
+    Refusal::Connect(format!("{service} outside of the mesh: {why}"))
+}
+

@@ -1,0 +1,27 @@
+//! The local HTTP listener, which routes requests by their `Host` header.
+
+use std::io;
+use std::net::TcpListener;
+use std::sync::Arc;
+
+use tokio::net::TcpStream;
+
+use super::accept::{self, Share};
+use crate::connection::tracker::Check;
+use crate::outbound::serve_by_host;
+use crate::worker::Worker;
+
+/// Serves the Host-routed listener until the proxy closes.
+///
+/// # Errors
+/// If the listener cannot be shared.
+pub(crate) fn serve_http_listener(
+    workers: &[Arc<Worker>], listener: &TcpListener,
+) -> io::Result<()> {
+    let serve = |proxy: Arc<Worker>, stream: TcpStream, _| {
+        let registered = proxy.connections.register(Check::Opening);
+        serve_by_host(proxy, stream, registered)
+    };
+    accept::accept(workers, listener, Share::Near, &workers[0].closing, serve)
+}
+

@@ -1,0 +1,47 @@
+//! Which new work the proxy accepts. The overload monitor writes it and every worker reads it.
+
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::time::Duration;
+
+use mesh_traffic::overload::Takes;
+use tokio::time::sleep;
+
+/// After accept failed for want of descriptors or memory.
+pub(crate) const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// What the host's proxy takes now, for all workers.
+#[derive(Debug, Default)]
+pub(crate) struct Gate {
+    takes: AtomicU8,
+    closing: AtomicBool,
+}
+
+impl Gate {
+    /// Whether new calls are served.
+    pub(crate) fn takes_calls(&self) -> bool {
+        self.takes.load(Ordering::Relaxed) <= Takes::Calls as u8
+    }
+
+    /// Waits until new connections are accepted.
+    pub(crate) async fn opened(&self) {
+        while self.takes.load(Ordering::Relaxed) > Takes::All as u8 {
+            sleep(ACCEPT_PAUSE).await;
+        }
+    }
+
+    /// Whether each answer is to be the last one on its connection.
+    pub(crate) fn closes(&self) -> bool {
+        self.closing.load(Ordering::Relaxed)
+    }
+
+    /// From now on clients come back by a new connection.
+    pub(crate) fn close(&self) {
+        self.closing.store(true, Ordering::Relaxed);
+    }
+
+    /// Puts `takes` in force; says whether that is new.
+    pub(crate) fn put(&self, takes: Takes) -> bool {
+        self.takes.swap(takes as u8, Ordering::Relaxed) != takes as u8
+    }
+}
+

@@ -1,0 +1,130 @@
+//! Bandwidth limits for fault injection.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use mesh_core::resource::{Bandwidth, Fault, ServiceRoutes};
+use mesh_core::route::Found;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
+use mesh_http::Transport;
+use mesh_traffic::low_discrepancy::Draw;
+
+/// Bytes of one read at most.
+const STEP_SIZE: usize = 16 << 10;
+
+/// Lets so many bytes pass a second: after each pass it is closed for as long as that takes.
+#[derive(Debug)]
+pub(crate) struct Gate {
+    bandwidth: Bandwidth,
+    opens: Pin<Box<Sleep>>,
+}
+
+impl Gate {
+    pub(crate) fn new(bandwidth: Bandwidth) -> Self {
+        Self { bandwidth, opens: Box::pin(sleep_until(Instant::now())) }
+    }
+
+    /// Ready while it is open.
+    pub(crate) fn poll_open(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.opens.as_mut().poll(cx)
+    }
+
+    /// Closes it for `bytes` that pass.
+    pub(crate) fn pass(&mut self, bytes: usize) {
+        let seconds = bytes as f64 / self.bandwidth.bytes_per_second() as f64;
+        let from = self.opens.deadline().max(Instant::now());
+        // a wait that no clock can tell is one for ever
+        let for_long = Duration::from_secs(365 * 24 * 3600);
+        let wait = Duration::try_from_secs_f64(seconds).unwrap_or(for_long).min(for_long);
+        self.opens.as_mut().reset(from + wait);
+    }
+
+    /// Bytes that pass at once, so that a connection flows rather than bursts.
+    fn step(&self) -> usize {
+        let step = self.bandwidth.bytes_per_second() / 20;
+        usize::try_from(step).unwrap_or(usize::MAX).max(1)
+    }
+}
+
+/// A connection that is held to a bandwidth, each way by itself.
+#[derive(Debug)]
+pub(crate) struct Slowed<T> {
+    io: T,
+    read: Gate,
+    write: Gate,
+}
+
+impl<T> Slowed<T> {
+    pub(crate) fn new(io: T, bandwidth: Bandwidth) -> Self {
+        Self { io, read: Gate::new(bandwidth), write: Gate::new(bandwidth) }
+    }
+}
+
+impl<T: Transport> Transport for Slowed<T> {
+    fn abort(&self) {
+        self.io.abort();
+    }
+}
+
+impl<T: AsyncRead + Unpin> AsyncRead for Slowed<T> {
+    fn poll_read(
+        self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        ready!(this.read.poll_open(cx));
+        let mut some = vec![0; this.read.step().min(buf.remaining()).min(STEP_SIZE)];
+        let mut part = ReadBuf::new(&mut some);
+        ready!(Pin::new(&mut this.io).poll_read(cx, &mut part))?;
+        buf.put_slice(part.filled());
+        this.read.pass(part.filled().len());
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<T: AsyncWrite + Unpin> AsyncWrite for Slowed<T> {
+    fn poll_write(
+        self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        ready!(this.write.poll_open(cx));
+        let some = buf.get(..this.write.step()).unwrap_or(buf);
+        let len = ready!(Pin::new(&mut this.io).poll_write(cx, some))?;
+        this.write.pass(len);
+        Poll::Ready(Ok(len))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().io).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().io).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_is_held_to_its_bandwidth_each_way() {
+        let (mut far, near) = tokio::io::duplex(1 << 20);
+        let mut near = Slowed::new(near, "10KiB/s".parse().unwrap());
+        let began = Instant::now();
+        near.write_all(&[1; 50 << 10]).await.unwrap();
+        near.flush().await.unwrap();
+        let took = began.elapsed().as_secs_f64();
+        assert!((4.8..=5.2).contains(&took), "writing took {took} s");
+        far.write_all(&[1; 50 << 10]).await.unwrap();
+        let began = Instant::now();
+        near.read_exact(&mut vec![0; 50 << 10]).await.unwrap();
+        let took = began.elapsed().as_secs_f64();
+        assert!((4.8..=5.2).contains(&took), "reading took {took} s");
+    }
+}
+

@@ -1,0 +1,42 @@
+//! Renders the agent's metrics for scrapes that arrive over mTLS.
+
+use std::fmt;
+use std::sync::Arc;
+use http::{Method, StatusCode};
+use mesh_core::identity::SpiffeId;
+use mesh_core::snapshot::HostIdentity;
+use mesh_core::trust::{Permission, Principal, permits};
+use mesh_net::metrics::{Page, PageError};
+use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
+use tokio_rustls::server::TlsStream;
+use mesh_http::{RecvBody, Reject, Service};
+use mesh_link::ReadAhead;
+use mesh_http::message::{Request, Response, name};
+
+/// Pages of metrics that are made at once for readers from other hosts.
+pub(crate) const PAGES_AT_ONCE: usize = 2;
+
+/// Makes the agent's page of metrics, in the form that a reader accepts.
+#[derive(Clone)]
+pub struct MakePage {
+    pub(crate) make: Arc<Make>,
+    /// Pages that are made at once: one by one they are small, many of them would be the host's memory.
+    pub(crate) turns: Arc<Semaphore>,
+}
+
+pub(crate) type Make = dyn Fn(&str) -> Result<Page, PageError> + Send + Sync;
+
+impl MakePage {
+    /// `make` is given what `Accept` says.
+    pub fn new(make: impl Fn(&str) -> Result<Page, PageError> + Send + Sync + 'static) -> Self {
+        Self { make: Arc::new(make), turns: Arc::new(Semaphore::new(PAGES_AT_ONCE)) }
+    }
+}
+
+impl fmt::Debug for MakePage {
+    pub(crate) fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("MakePage")
+    }
+}
+
