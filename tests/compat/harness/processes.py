@@ -76,6 +76,12 @@ class Processes:
             )
         self.wait_until(f"{name} listens on port {port}", lambda: is_listening(port))
 
+    def stop(self, name: str) -> None:
+        """Stops a server gracefully, and waits until it exits."""
+        self._children[name].terminate()
+        self._children[name].wait(COMMAND_SECONDS)
+        del self._children[name]
+
     def run(self, *command, cwd=".", check=True):
         done = subprocess.run(
             [str(word) for word in command],
