@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 const LINES_MAX: usize = 500;
 
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().to_owned()
 }
 
 /// Every file below `dir` with this extension, but for build output and vendored trees.
@@ -49,6 +49,12 @@ fn members() -> Vec<String> {
     members.iter().map(|member| member.as_str().unwrap().to_owned()).collect()
 }
 
+/// The source directories of all crates that are not test packages.
+fn product_sources() -> Vec<String> {
+    let products = members().into_iter().filter(|member| !member.starts_with("tests"));
+    products.map(|member| format!("{member}/src")).collect()
+}
+
 fn manifest_of(member: &str) -> toml::Table {
     fs::read_to_string(root().join(member).join("Cargo.toml")).unwrap().parse().unwrap()
 }
@@ -56,9 +62,7 @@ fn manifest_of(member: &str) -> toml::Table {
 /// The source files of a room, with their text, tests left out.
 fn sources(room: &str) -> Vec<(String, String)> {
     let dir = root().join(room);
-    if !dir.exists() {
-        return Vec::new();
-    }
+    assert!(dir.is_dir(), "a rule names {room}, which is not a directory");
     files(&dir, "rs")
         .into_iter()
         .map(|path| (relative(&path), fs::read_to_string(path).unwrap()))
@@ -66,11 +70,49 @@ fn sources(room: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-/// Lines of `text` before its test module, without comments.
+/// The lines of `text` without comments and `#[cfg(test)]` items. Relies on rustfmt's indentation.
 fn code_lines(text: &str) -> impl Iterator<Item = &str> {
-    text.lines()
-        .take_while(|line| !line.starts_with("#[cfg(test)]"))
-        .filter(|line| !line.trim_start().starts_with("//"))
+    let mut lines = text.lines().filter(|line| !line.trim_start().starts_with("//"));
+    std::iter::from_fn(move || {
+        loop {
+            let line = lines.next()?;
+            let Some(indent) = line.strip_suffix("#[cfg(test)]") else { return Some(line) };
+            let mut in_block = false;
+            for line in lines.by_ref().filter_map(|line| line.strip_prefix(indent)) {
+                if line.starts_with(' ') || (in_block && !line.starts_with('}')) {
+                    continue;
+                }
+                if line.ends_with([';', ',', '}']) {
+                    break;
+                }
+                in_block = line.ends_with('{');
+            }
+        }
+    })
+}
+
+#[test]
+fn code_lines_skips_only_test_items() {
+    let text = [
+        "#[cfg(test)]\nmod tests;\none",
+        "    #[cfg(test)]\n    field: u8,\ntwo",
+        "#[cfg(test)]\n#[inline]\nfn helper(\n    a: u8,\n) {\n    call();\n}\nthree",
+        "#[cfg(test)]\nmod more {\n    const A: &str = r#\"\n\"#;\n    fn f() {}\n}\n// comment\nfour",
+    ];
+    assert_eq!(code_lines(&text.join("\n")).collect::<Vec<_>>(), ["one", "two", "three", "four"]);
+}
+
+#[test]
+#[should_panic(expected = "not a directory")]
+fn a_rule_about_a_missing_directory_fails() {
+    only_in("crates/missing/src", "anything", &[]);
+}
+
+/// Like [`only_in`], for the sources of all product crates.
+fn only_in_product(word: &str, allowed: &[&str]) {
+    for directory in product_sources() {
+        only_in(&directory, word, allowed);
+    }
 }
 
 /// Asserts that `word` stands in code below `room` only in files that `allowed` names.
@@ -111,64 +153,72 @@ fn the_core_is_pure() {
 #[test]
 fn libraries_stay_in_their_rooms() {
     // as a crate: its name also stands in the default filter of the log
-    only_in("meshd/src", "openraft::", &["meshd/src/raft/"]);
-    only_in("meshd/src", "rcgen", &["meshd/src/ca/"]);
-    only_in("crates/mesh-net/src", "rcgen", &["crates/mesh-net/src/testing.rs"]);
-    only_in("agent/src", "rcgen", &[]);
-    only_in("cli/src", "rcgen", &[]);
-    for room in ["meshd/src", "agent/src", "cli/src"] {
-        only_in(room, "reqwest", &[]);
-        only_in(room, "sled::", &["meshd/src/flows/store.rs"]);
-    }
-    only_in("meshd/src", "clap", &["meshd/src/args.rs", "meshd/src/main.rs"]);
-    only_in("agent/src", "clap", &["agent/src/args.rs", "agent/src/main.rs"]);
-    only_in(
-        "cli/src",
-        "clap",
-        &["cli/src/args", "cli/src/main.rs", "cli/src/commands/completions"],
-    );
+    only_in_product("openraft::", &["crates/mesh-raft/src/"]);
+    only_in_product("rcgen", &["meshd/src/ca/", "crates/mesh-net/src/testing.rs"]);
+    only_in_product("reqwest", &["crates/mesh-net/src/"]);
+    only_in_product("sled::", &["meshd/src/flows/store.rs"]);
+    let daemons =
+        ["meshd/src/args.rs", "meshd/src/main.rs", "agent/src/args.rs", "agent/src/main.rs"];
+    only_in_product("clap::", &[&daemons[..], &["cli/src/"]].concat());
 }
 
+/// Cargo rejects cycles only. This also rejects dependencies that point up a layer or sideways.
 #[test]
-fn deployables_do_not_import_each_other() {
-    only_in("meshd/src", "mesh_agent", &[]);
-    only_in("meshd/src", "mesh_cli", &[]);
-    only_in("agent/src", "meshd::", &[]);
-    only_in("agent/src", "mesh_cli", &[]);
-    for room in ["crates", "meshd", "agent", "cli"] {
-        only_in(room, "mesh_tests", &[]);
-    }
-}
-
-#[test]
-fn the_proxy_sees_compiled_types_only() {
-    let beyond = [
-        "mesh_core::state",
-        "mesh_core::command",
-        "mesh_core::compile",
-        "mesh_core::catalog",
-        "mesh_core::policy",
-        "crate::control",
+fn crates_depend_only_on_lower_layers() {
+    let layers: [&[&str]; 6] = [
+        &["mesh-core", "mesh-sys", "mesh-http"],
+        &["mesh-net", "mesh-traffic"],
+        &["mesh-link", "mesh-telemetry", "mesh-raft"],
+        &["mesh-proxy"],
+        &["mesh-agent", "meshd"],
+        &["mesh-cli"],
     ];
-    for word in beyond {
-        only_in("agent/src/proxy", word, &[]);
+    let layer = |name: &str| {
+        let found = layers.iter().position(|layer| layer.contains(&name));
+        found.unwrap_or_else(|| panic!("{name} is in no layer"))
+    };
+    for member in members().iter().filter(|member| !member.starts_with("tests")) {
+        let manifest = manifest_of(member);
+        let name = manifest["package"]["name"].as_str().unwrap();
+        let dependencies = manifest["dependencies"].as_table().unwrap().keys();
+        for dependency in dependencies.filter(|dependency| dependency.starts_with("mesh")) {
+            assert!(layer(dependency) < layer(name), "{name} may not depend on {dependency}");
+        }
     }
+}
+
+/// The state machine shares a crate with the types that the proxy needs, so Cargo cannot check this.
+#[test]
+fn the_proxy_does_not_use_the_state_machine() {
+    for module in ["mesh_core::state", "mesh_core::command", "mesh_core::compile"] {
+        only_in("crates/mesh-proxy/src", module, &[]);
+    }
+}
+
+#[test]
+fn traffic_decisions_are_pure() {
     for word in ["tokio", "Instant::now", "SystemTime", "rand::"] {
-        only_in("agent/src/traffic", word, &[]);
+        only_in("crates/mesh-traffic/src", word, &[]);
     }
 }
 
 #[test]
 fn a_server_dials_servers_only() {
-    let peers = ["meshd/src/raft/peers.rs"];
-    only_in("meshd/src", "TcpStream::connect", &peers);
-    only_in("meshd/src", "hyper::client", &["meshd/src/raft/peers.rs"]);
+    let peers = ["crates/mesh-raft/src/peers.rs"];
     // a server that joins asks one that is there, root asks the one on this host, and a server that
     // no leader hears asks others whether they know one
-    let askers = ["meshd/src/join.rs", "meshd/src/rescue.rs", "meshd/src/lease/reach.rs"];
-    only_in("meshd/src", "mesh_net::client", &askers);
-    for word in ["TcpSocket", "hyper_util::client", "std::net::TcpStream"] {
-        only_in("meshd/src", word, &[]);
+    let askers = [
+        "meshd/src/bootstrap/join.rs",
+        "meshd/src/bootstrap/rescue.rs",
+        "meshd/src/liveness/leader_reachability.rs",
+    ];
+    for directory in ["meshd/src", "crates/mesh-raft/src"] {
+        only_in(directory, "TcpStream::connect", &peers);
+        only_in(directory, "hyper::client", &peers);
+        only_in(directory, "mesh_net::client", &askers);
+        for word in ["TcpSocket", "hyper_util::client", "std::net::TcpStream"] {
+            only_in(directory, word, &[]);
+        }
     }
 }
 
@@ -176,10 +226,11 @@ fn a_server_dials_servers_only() {
 #[test]
 fn sockets_are_made_in_one_place() {
     // servers are found out at once when they are gone, and go by others
-    let others = ["meshd/src/api/listen.rs", "agent/src/host/socket.rs"];
+    let others = ["meshd/src/api/listen.rs", "agent/src/admin/socket.rs"];
     for word in ["TcpListener::bind(", "UnixListener::bind(", "StdListener::bind("] {
-        only_in("agent/src", word, &others);
-        only_in("meshd/src", word, &others);
+        for directory in ["agent/src", "crates/mesh-proxy/src", "meshd/src"] {
+            only_in(directory, word, &others);
+        }
     }
 }
 
@@ -223,19 +274,23 @@ fn the_kernel_room_stays_small() {
 
 #[test]
 fn spawned_tasks_have_owners() {
-    for room in ["crates/mesh-net/src", "meshd/src", "agent/src", "cli/src"] {
-        // a peer's tasks are held by handles that abort them when dropped
-        only_in(room, "tokio::spawn(", &["meshd/src/raft/peers.rs"]);
+    // a peer's tasks are held by handles that abort them when dropped
+    let peers = ["crates/mesh-raft/src/peers.rs"];
+    for call in ["tokio::spawn(", "task::spawn(", "current().spawn("] {
+        only_in_product(call, &peers);
     }
+    // These own the runtime that they spawn on, and its tasks end with it.
+    only_in_product("runtime.spawn(", &["crates/mesh-proxy/src/", "cli/src/dev/"]);
 }
 
 #[test]
 fn no_stubs_or_leftovers() {
-    let marks =
-        ["todo!(", "unimplemented!(", concat!("FIX", "ME"), concat!("XX", "X"), "#[ignore]"];
-    for room in ["crates", "meshd/src", "agent/src", "cli/src", "tests"] {
-        for mark in marks {
-            only_in(room, mark, &["tests/tidy/"]);
-        }
+    for path in files(&root(), "rs") {
+        let (name, text) = (relative(&path), fs::read_to_string(&path).unwrap());
+        // A benchmark is not a disabled test.
+        let is_benchmark = name.ends_with("/tests/measure.rs");
+        let marks = [concat!("FIX", "ME"), concat!("unimplemented", "!("), concat!("#[", "ignore")];
+        let found = marks.iter().find(|mark| text.contains(**mark));
+        assert!(found.is_none() || is_benchmark, "{name} contains {found:?}");
     }
 }

@@ -1,6 +1,8 @@
 //! Second readings, written from the pages that say what is read and not from the code that reads
 //! it: slow, plain, and in agreement with it or one of the two is wrong.
 
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
+
 pub mod applied;
 pub mod asked;
 #[path = "../../../agent/src/dns/tests/reader.rs"]
