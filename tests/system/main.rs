@@ -58,8 +58,8 @@ mod zones;
 
 use std::sync::{Condvar, Mutex, PoisonError};
 
-/// Places for tests that run now. Most wait for most of their time: two at once fit a small machine.
-const PLACES: usize = 2;
+/// How many tests may run at once. They mostly wait, so three fit on two cores.
+const PLACES: usize = 3;
 static FREE: Mutex<usize> = Mutex::new(PLACES);
 static FREED: Condvar = Condvar::new();
 
