@@ -31,7 +31,9 @@ use crate::trace::{Read, Span};
 pub(super) async fn free_port() -> SocketAddr {
     static NEXT: AtomicU16 = AtomicU16::new(1);
     let [high, low] = NEXT.fetch_add(1, Ordering::Relaxed).to_be_bytes();
-    let listener = TcpListener::bind((Ipv4Addr::new(127, 9, high, low), 0)).await.unwrap();
+    // nextest runs each test in a process of its own.
+    let process = 10 + (std::process::id() % 241) as u8;
+    let listener = TcpListener::bind((Ipv4Addr::new(127, process, high, low), 0)).await.unwrap();
     listener.local_addr().unwrap()
 }
 

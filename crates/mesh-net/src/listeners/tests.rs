@@ -26,7 +26,8 @@ fn handed_on(listeners: &Listeners) -> Vec<OwnedFd> {
 /// A port that was free a moment ago, on a loopback address that no other test takes one on.
 fn free_port() -> SocketAddr {
     static NEXT: AtomicU8 = AtomicU8::new(1);
-    let ip = Ipv4Addr::new(127, 8, 0, NEXT.fetch_add(1, Ordering::Relaxed));
+    // nextest runs each test in a process of its own.
+    let ip = Ipv4Addr::new(127, 8, std::process::id() as u8, NEXT.fetch_add(1, Ordering::Relaxed));
     let any = TcpListener::bind((ip, 0)).unwrap();
     any.local_addr().unwrap()
 }
