@@ -15,7 +15,7 @@ use crate::net::{Host, Net};
 use crate::notify::Notify;
 use crate::operator::Operator;
 use crate::process::{Process, Ran, binary, output};
-use crate::unit::Unit;
+use crate::systemd_unit::Unit;
 use crate::{eventually, within};
 
 /// A mesh; all of it ends when this is dropped.
@@ -373,7 +373,7 @@ impl Server {
     /// Starts its process.
     pub fn start(&mut self) {
         let mut command = self.host.mesh("meshd");
-        command.arg("--config").arg(self.config()).envs(crate::unit::allocator());
+        command.arg("--config").arg(self.config()).envs(crate::systemd_unit::allocator());
         self.notify = Some(Notify::bind(&self.dir, &mut command));
         self.process = Some(Process::start(command, &self.dir.join("log")));
     }

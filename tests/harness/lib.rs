@@ -5,14 +5,14 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
-pub mod apps;
 pub mod backends;
 pub mod clock;
 pub mod cluster;
 pub mod collector;
+pub mod faulty_apps;
 pub mod http;
 pub mod load;
-#[path = "../long/mod.rs"]
+#[path = "../long/lib.rs"]
 pub mod long;
 pub mod net;
 pub mod notify;
@@ -20,9 +20,9 @@ pub mod operator;
 pub mod process;
 pub mod python;
 pub mod registers;
+pub mod systemd_unit;
 pub mod tls;
 pub mod tmpfs;
-pub mod unit;
 pub mod wal;
 
 use std::time::{Duration, Instant};

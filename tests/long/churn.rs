@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 
 use super::Outcome;
 use super::args::Args;
+use super::outage_windows::Windows;
 use super::sample::{AGENT, Series};
 use super::traffic::{Load, Traffic};
-use super::windows::Windows;
 use super::world::{self, World};
 use crate::within;
 

@@ -7,9 +7,9 @@
 //! cost is read from their processes.
 
 mod agent;
-pub(super) mod figures;
 mod fleet;
 mod phases;
+pub(super) mod stats;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

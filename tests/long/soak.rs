@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 
 use super::Outcome;
 use super::args::Args;
+use super::outage_windows::Windows;
 use super::sample::{AGENT, SERVER, Series};
 use super::traffic::{Seen, Traffic};
-use super::windows::Windows;
 use super::world::{self, FRONT, POLICY, World};
 use crate::clock::Clock;
 use crate::cluster::path;

@@ -5,10 +5,10 @@
 //! everything. One of etcd is a put over its own gRPC, without TLS. Each round measures etcd
 //! twice, so that what two runs of one system differ by is known. Times are never judged.
 
+mod connections;
 mod etcd;
-mod lines;
 mod load;
-mod ours;
+mod registration;
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use crate::cluster::Mesh;
 use crate::net::{Host, Net};
 use etcd::Etcd;
 use load::{Figures, Taken};
-use ours::Ours;
+use registration::Ours;
 
 /// What [`run`] needs.
 pub const NEEDS: &[Needs] = &[
@@ -92,7 +92,7 @@ pub fn run(options: &Options) -> Outcome {
     let hosts: Vec<Host> = SERVERS.iter().map(|name| mesh.net.host(name).clone()).collect();
     let etcd = Etcd::start(&hosts, &mesh.folder("etcd"));
     let tokens: Vec<String> = (0..CONNECTIONS)
-        .map(|at| mesh.token(&["--node", &format!("w-{at}"), "--service", ours::SERVICE]))
+        .map(|at| mesh.token(&["--node", &format!("w-{at}"), "--service", registration::SERVICE]))
         .collect();
     let leaders = Leaders { ours: mesh.server(&mesh.leader()).api(), etcd: etcd.leader(&hosts) };
     let writers = mesh.net.host(WRITERS).clone();

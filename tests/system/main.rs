@@ -2,59 +2,13 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
-mod access_logs;
-mod anchors;
-mod ask;
-mod audit;
-mod bring_up;
-mod cables;
-mod callers;
-mod capture;
-mod care;
-mod change;
-mod clients;
-mod disk;
-mod doctor;
-mod drain;
-mod durability;
-mod exposed;
-mod faults;
-mod floods;
-mod flows;
-mod handshakes;
-mod history;
-mod hitless;
-mod hunt;
-mod input;
-mod intercept;
-mod keys;
-mod lifetimes;
-mod limits;
-mod long;
-mod members;
-mod names;
-mod nemesis;
-mod partitions;
-mod prometheus;
-mod readme;
-mod resilience;
-mod resolver;
-mod revocation;
-mod rotation;
-mod scale;
-mod screens;
+mod cli;
+mod cluster;
+mod host;
 mod security;
-mod servers;
-mod settings;
-mod texts;
-mod tokens;
-mod traces;
-mod units;
-mod versions;
-mod websocket;
+mod telemetry;
+mod traffic;
 mod world;
-mod wrong_text;
-mod zones;
 
 use std::sync::{Condvar, Mutex, PoisonError};
 

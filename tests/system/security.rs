@@ -1,5 +1,18 @@
 //! Who may do what, on one mesh: callers, handshakes, and what an eavesdropper or a thief sees.
 
+pub(crate) mod attestation;
+pub(crate) mod audit;
+pub(crate) mod ca_rotation;
+pub(crate) mod certificate_renewal;
+pub(crate) mod exposed_ports;
+pub(crate) mod external_ca;
+pub(crate) mod handshakes;
+pub(crate) mod http2_floods;
+pub(crate) mod packet_capture;
+pub(crate) mod private_keys;
+pub(crate) mod revocation;
+pub(crate) mod tokens;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,8 +27,8 @@ use mesh_tests::{Needs, has};
 use meshd::ca::{Kek, seal};
 use meshd::raft::decode_backup;
 
+use crate::turn;
 use crate::world::World;
-use crate::{callers, capture, handshakes, keys, turn};
 
 #[test]
 fn identities_cannot_be_borrowed_and_traffic_cannot_be_read() {
@@ -24,10 +37,10 @@ fn identities_cannot_be_borrowed_and_traffic_cannot_be_read() {
         return;
     }
     let Some(world) = World::start() else { return };
-    capture::nothing_is_readable_between_hosts(&world);
-    callers::ports_belong_to_their_service(&world);
+    packet_capture::nothing_is_readable_between_hosts(&world);
+    attestation::ports_belong_to_their_service(&world);
     handshakes::only_the_right_certificates_are_let_in(&world);
-    keys::no_key_leaves_its_host(&world);
+    private_keys::no_key_leaves_its_host(&world);
     no_secret_lies_about(&world.mesh);
 }
 
@@ -122,7 +135,7 @@ fn no_secret_lies_about(mesh: &Mesh) {
     let hosts = ["ctl-1", "ctl-2", "ctl-3", "front", "back"];
     let dirs = hosts.map(|host| mesh.folder(host));
     let places = dirs.iter().flat_map(|dir| [dir.join("data"), dir.join("log")]);
-    let mut files: Vec<PathBuf> = places.flat_map(|place| keys::files(&place)).collect();
+    let mut files: Vec<PathBuf> = places.flat_map(|place| private_keys::files(&place)).collect();
     assert!(files.len() > 30, "only {} files were looked at", files.len());
     files.push(backup(mesh));
     let servers = hosts[..3].iter().map(|host| &mesh.server(host).process);

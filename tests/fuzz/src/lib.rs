@@ -3,8 +3,6 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
-pub mod applied;
-pub mod asked;
 #[path = "../../../agent/src/dns/tests/reader.rs"]
 pub mod dns;
 pub mod hello;
@@ -13,4 +11,6 @@ pub mod http1;
 pub mod matching;
 pub mod path;
 pub mod pattern;
-pub mod served;
+pub mod policy_state;
+pub mod request;
+pub mod server;

@@ -3,8 +3,8 @@
 use mesh_core::policy::{PathMatch, Pattern, ValueMatch};
 use mesh_core::resource::CompiledRoute;
 
-use crate::asked::Asked;
 use crate::pattern;
+use crate::request::Asked;
 
 /// Whether `route` takes a request of the service `web` in `dc1`.
 pub fn takes(route: &CompiledRoute, asked: &Asked<'_>) -> bool {

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use super::super::windows::Windows;
-use super::super::world::{FRONT, World};
 use super::plan::{Fault, SMALL_DISK, Server, WIPED};
 use crate::cluster::path;
+use crate::long::outage_windows::Windows;
+use crate::long::world::{FRONT, World};
 use crate::process::{Process, output};
 use crate::tmpfs::Tmpfs;
 use crate::within;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::super::world::{FRONT, SERVERS};
+use crate::long::world::{FRONT, SERVERS};
 
 /// The hosts of the applications.
 pub(super) const BACKS: [&str; 2] = ["back-1", "back-2"];

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::super::world::World;
 use super::plan::BACKS;
 use crate::cluster::path;
+use crate::long::world::World;
 use crate::net::Host;
 use crate::operator::Operator;
 use crate::process::{Ran, output};

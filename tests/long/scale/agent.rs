@@ -1,7 +1,7 @@
 //! A simulated agent: an agent's own session, config and registration on real connections, without
 //! a proxy and without a disk.
 
-mod watching;
+mod phase_hooks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -32,7 +32,7 @@ use mesh_net::token::JoinToken;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-pub(super) use watching::Awaited;
+pub(super) use phase_hooks::Awaited;
 
 /// What an agent is to be.
 #[derive(Clone, Debug)]

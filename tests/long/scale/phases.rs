@@ -1,10 +1,10 @@
 //! What is done with the agents, in order, and what is asked of them at the end.
 
-mod agree;
 mod changes;
+mod convergence;
+mod misbehaving_agents;
 mod rates;
-mod storms;
-mod unruly;
+mod reconnect_storms;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,8 +18,8 @@ use mesh_net::token::Secret;
 use serde_json::{Map, Value, json};
 
 use super::agent::Agent;
-use super::figures::{Usage, millis, round, spread, wire_bytes};
 use super::fleet::{Fleet, all, plans, tokens};
+use super::stats::{Usage, millis, round, spread, wire_bytes};
 use super::{FLEET, Options, Phase};
 use crate::cluster::Mesh;
 

@@ -7,7 +7,7 @@ use hyper::{Request, Uri};
 use serde_json::Value;
 
 use super::VALUE_BYTES;
-use super::lines::{Lines, dial};
+use super::connections::{Lines, dial};
 use super::load::{Writer, value};
 use crate::eventually;
 use crate::net::Host;

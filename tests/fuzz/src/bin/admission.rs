@@ -5,7 +5,7 @@
 use libfuzzer_sys::{Corpus, fuzz_target};
 use mesh_agent::edge::http1;
 use mesh_agent::fuzzing::Admitted;
-use mesh_fuzz::served::{App, Seen, WAITS, Wire, run};
+use mesh_fuzz::server::{App, Seen, WAITS, Wire, run};
 use mesh_fuzz::{host, http1 as second, path};
 use tokio_util::sync::CancellationToken;
 

@@ -4,7 +4,7 @@
 
 use libfuzzer_sys::{Corpus, fuzz_target};
 use mesh_agent::edge::http2;
-use mesh_fuzz::served::{App, Seen, WAITS, Wire, run};
+use mesh_fuzz::server::{App, Seen, WAITS, Wire, run};
 use tokio_util::sync::CancellationToken;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

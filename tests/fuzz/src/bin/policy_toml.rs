@@ -9,7 +9,7 @@ use mesh_core::resource::RuleKind;
 use mesh_core::state::MeshState;
 use mesh_core::why::{WhyCaller, WhyHttp, WhyQuery, why};
 use mesh_core::{compile, hostfile};
-use mesh_fuzz::applied;
+use mesh_fuzz::policy_state;
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     let refused = |problems: &[text::Diagnostic]| {
@@ -45,7 +45,7 @@ fn compiles(file: PolicyFile) {
         };
         file.objects.iter().filter(of).count()
     };
-    let state = applied::state(&file);
+    let state = policy_state::state(&file);
     for object in &file.objects {
         let service = object.service();
         let access = compile::access(&state, service).expect("a mesh");

@@ -4,11 +4,11 @@
 
 use mesh_core::compile;
 use mesh_core::route::{Found, find};
-use mesh_fuzz::{applied, asked, matching};
+use mesh_fuzz::{matching, policy_state, request};
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
-    let Some((asked, policy)) = asked::read(data) else { return };
-    let Some((file, state)) = applied::parsed(policy) else { return };
+    let Some((asked, policy)) = request::read(data) else { return };
+    let Some((file, state)) = policy_state::parsed(policy) else { return };
     let web = "web".parse().expect("a name");
     let web = state.service_id(&web).expect("a mesh");
     for object in &file.objects {

@@ -8,8 +8,8 @@ use mesh_core::compile;
 use mesh_core::path::{canonical, host_and_port};
 use mesh_core::policy::PathMatch;
 use mesh_core::resource::{CompiledRoute, FieldChanges, OwnAnswer};
-use mesh_fuzz::asked::Asked;
-use mesh_fuzz::{applied, asked, matching};
+use mesh_fuzz::request::Asked;
+use mesh_fuzz::{matching, policy_state, request};
 
 /// Some that are not policy's to change.
 const OURS: [&str; 6] = [
@@ -22,8 +22,8 @@ const OURS: [&str; 6] = [
 ];
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
-    let Some((asked, policy)) = asked::read(data) else { return };
-    let Some((file, state)) = applied::parsed(policy) else { return };
+    let Some((asked, policy)) = request::read(data) else { return };
+    let Some((file, state)) = policy_state::parsed(policy) else { return };
     for object in &file.objects {
         let routes = compile::routes(&state, object.service()).expect("a mesh");
         for route in &routes.routes {

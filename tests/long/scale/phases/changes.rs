@@ -12,8 +12,8 @@ use tokio::time::sleep;
 
 use super::{Applied, CHANGE_MAX, Phases};
 use crate::long::scale::agent::Agent;
-use crate::long::scale::figures::spread;
 use crate::long::scale::fleet::{acknowledged, all, service};
+use crate::long::scale::stats::spread;
 
 /// Between two changes of health.
 const APART: Duration = Duration::from_millis(500);

@@ -10,8 +10,8 @@ use tokio::time::{sleep, sleep_until};
 
 use super::{CHANGE_MAX, Phases, cpu_between};
 use crate::long::scale::agent::{Agent, Awaited};
-use crate::long::scale::figures::{round, spread};
 use crate::long::scale::fleet::all;
+use crate::long::scale::stats::{round, spread};
 
 /// How long each rate lasts, if there are agents enough.
 const SECONDS: usize = 5;

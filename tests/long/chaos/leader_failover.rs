@@ -1,0 +1,100 @@
+//! One leader after another is killed: how long until a write is taken again.
+
+use std::path::PathBuf;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use mesh_core::api::ApplyRequest;
+use mesh_net::client::{ClientBuilder, Trust};
+use mesh_net::telemetry::Chain;
+use mesh_net::token::Secret;
+use serde_json::json;
+
+use super::plan::Plan;
+use super::{Chaos, Options, WHOLE_AGAIN, under_load};
+use crate::long::Outcome;
+use crate::long::scale::stats::spread;
+use crate::within;
+
+/// Between two tries to write.
+const TRY_EVERY: Duration = Duration::from_millis(20);
+
+/// Kills whoever leads every 5 to 15 s, and starts it again as soon as a write was taken.
+pub(super) fn run(options: &Options) -> Outcome {
+    let mut times = Vec::new();
+    let mut outcome = under_load(options, |chaos| {
+        let mut plan = Plan::new(options.seed, options.longest, false);
+        while chaos.world.elapsed() < options.length {
+            let next = Instant::now() + plan.apart();
+            match chaos.leader_dies(times.len()) {
+                Ok(time) => times.push(time),
+                Err(why) => chaos.failures.push(why),
+            }
+            sleep(next.saturating_duration_since(Instant::now()));
+        }
+        chaos.converges("the death of the last leader");
+    });
+    outcome.parameters["faults"] = json!("leader");
+    outcome.figures["written_again"] = spread(times);
+    outcome
+}
+
+impl Chaos {
+    /// The time from the leader's death to the next write that is taken.
+    fn leader_dies(&mut self, number: usize) -> Result<Duration, String> {
+        let leader = within(WHOLE_AGAIN, || self.world.leader()).ok_or("there is no leader")?;
+        let mesh = &self.world.mesh;
+        let writer = Writer {
+            servers: mesh.server_names().iter().map(|name| mesh.server(name).api()).collect(),
+            token: mesh.admin_token(),
+            text: format!("# {number}"),
+        };
+        let (front, killed) = (self.world.front(), Instant::now());
+        self.world.mesh.server_mut(&leader).kill();
+        let written = front.run(|| writer.write(killed));
+        self.world.mesh.server_mut(&leader).start();
+        let at = self.world.elapsed().as_secs_f64();
+        self.world.say(&format!("{leader} was killed, a write was taken after {written:?}"));
+        written.map_err(|why| format!("no write until {at:.1} s, for {leader} was killed: {why}"))
+    }
+}
+
+/// Who writes a file of policy.
+struct Writer {
+    servers: Vec<String>,
+    token: PathBuf,
+    text: String,
+}
+
+impl Writer {
+    /// Tries until it is taken; how long after `killed` that was.
+    fn write(self, killed: Instant) -> Result<Duration, String> {
+        let ca = std::fs::read_to_string(self.token.with_file_name("ca.pem")).expect("ca.pem");
+        let request = ApplyRequest {
+            expected: None,
+            files: vec![("leaders.toml".to_owned(), self.text)],
+            prune: false,
+            dry_run: false,
+            message: String::new(),
+            confirm_seconds: None,
+        };
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        runtime.enable_all().build().expect("a runtime").block_on(async {
+            let client = ClientBuilder::new(self.servers)
+                .trust(Trust::Pem(ca))
+                .token(Secret::from_file(&self.token).expect("the admin token"))
+                .call_timeout(Duration::from_secs(5))
+                .build()
+                .expect("a client");
+            loop {
+                match client.apply_policy(&request).await {
+                    Ok(_) => return Ok(killed.elapsed()),
+                    Err(why) if killed.elapsed() > WHOLE_AGAIN => {
+                        return Err(Chain(&why).to_string());
+                    }
+                    Err(_) => tokio::time::sleep(TRY_EVERY).await,
+                }
+            }
+        })
+    }
+}

@@ -1,0 +1,156 @@
+//! One agent misbehaves: its health flaps (F-FLAP), or it reads nothing (F-SLOWWATCH).
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mesh_core::catalog::Health;
+use mesh_core::resource::{EndpointState, ResourceKey};
+use mesh_net::client::ReadOptions;
+use mesh_net::telemetry::Chain;
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::{CHANGE_MAX, Phases};
+use crate::long::scale::agent::Agent;
+use crate::long::scale::fleet::all;
+use crate::long::scale::stats::{millis, round, spread};
+
+/// Instances of one service on one host.
+const CROWD: usize = 200;
+const FLAPS: usize = 25;
+const FLAP_EVERY: Duration = Duration::from_millis(100);
+/// Four for health, and one for what the leader writes of leases.
+const ENTRIES_PER_S_MAX: f64 = 5.0;
+const ENTRIES_SPARE: f64 = 3.0;
+const CHANGE_EVERY: Duration = Duration::from_millis(400);
+/// What hyper's client takes of a stream that nobody reads.
+const WINDOW_BYTES: usize = 2 << 20;
+/// A server's queue for one agent, its send buffer, and a chunk between the two.
+const KEPT_BYTES_MAX: usize = (256 + 64 + 64) << 10;
+
+/// The host of [`CROWD`] instances, and who is to hear of them.
+struct Crowd {
+    host: Arc<Agent>,
+    told: Vec<Arc<Agent>>,
+}
+
+impl Phases<'_> {
+    /// The log grows by time and not by flaps, and the last word reaches everyone.
+    pub(super) async fn health_flaps(&mut self) -> Result<(), String> {
+        let crowd = self.gather().await?;
+        let began = Instant::now();
+        let before = self.log_index().await?;
+        for health in [Health::Critical, Health::Passing].into_iter().cycle().take(FLAPS) {
+            crowd.host.set_health(health);
+            sleep(FLAP_EVERY).await;
+        }
+        // No flap can be taken for this one.
+        let last = self.tell(&crowd, Health::Draining).await?;
+        let entries = self.log_index().await? - before;
+        let seconds = began.elapsed().as_secs_f64();
+        let most = seconds * ENTRIES_PER_S_MAX + ENTRIES_SPARE;
+        if entries == 0 || entries as f64 > most {
+            self.failures.push(format!(
+                "flapping made {entries} log entries in {seconds:.1} s, expected 1 to {most:.0}"
+            ));
+        }
+        let figure = json!({
+            "instances": CROWD,
+            "flaps": FLAPS,
+            "entries_per_s": round(entries as f64 / seconds),
+            "last_word_ms": millis(last),
+        });
+        self.figures.insert("flap".to_owned(), figure);
+        self.disperse(&crowd).await
+    }
+
+    /// It is given up with little kept for it, the others hear of every change meanwhile, and it
+    /// gets what it missed when it is back.
+    pub(super) async fn one_reads_nothing(&mut self) -> Result<(), String> {
+        let mut crowd = self.gather().await?;
+        let other = crowd.told.iter().position(|agent| !Arc::ptr_eq(agent, &crowd.host));
+        let slow = crowd.told.remove(other.ok_or("the phase `slow` takes two agents")?);
+        let began = Instant::now();
+        slow.set_stalled(Some(ResourceKey::Endpoints(crowd.host.plan.service.clone())));
+        let others = self.change_until_given_up(&crowd, &slow).await?;
+        let given_up = began.elapsed();
+        self.tell(&crowd, Health::Draining).await?;
+        slow.set_stalled(None);
+        crowd.told.push(slow.clone());
+        self.until_held(&crowd, EndpointState::Draining, CROWD).await?;
+        slow.seen().ends.retain(|why| why != Agent::STALLED);
+        let unread = slow.seen().unread.unwrap_or(0);
+        // With much less than a window, its stream ended for another reason.
+        let expected = WINDOW_BYTES / 2..=WINDOW_BYTES + KEPT_BYTES_MAX;
+        if !expected.contains(&unread) {
+            self.failures.push(format!("{unread} bytes waited to be read, expected {expected:?}"));
+        }
+        let figure = json!({
+            "given_up_ms": millis(given_up),
+            "kept_kib": unread.saturating_sub(WINDOW_BYTES) / 1024,
+            "change_to_all_others": spread(others),
+        });
+        self.figures.insert("slow_reader".to_owned(), figure);
+        self.disperse(&crowd).await
+    }
+
+    /// How long each change took to reach the others.
+    async fn change_until_given_up(
+        &self, crowd: &Crowd, slow: &Agent,
+    ) -> Result<Vec<Duration>, String> {
+        let (end, node, mut times) = (self.by(CHANGE_MAX), &slow.plan.node, Vec::new());
+        while Instant::now() < end {
+            let health = [Health::Critical, Health::Passing][times.len() % 2];
+            times.push(self.tell(crowd, health).await?);
+            sleep(CHANGE_EVERY).await;
+            let agents = self.admin.agents(ReadOptions::default()).await;
+            let agents = agents.map_err(|why| Chain(&why).to_string())?.value;
+            if agents.iter().any(|agent| agent.node == *node && !agent.connected) {
+                return Ok(times);
+            }
+        }
+        Err(format!("{node} reads nothing, and was not given up"))
+    }
+
+    async fn gather(&self) -> Result<Crowd, String> {
+        let host = self.fleet.agents[0].clone();
+        host.host(CROWD).await?;
+        let told = self.fleet.wanting(&ResourceKey::Endpoints(host.plan.service.clone()));
+        let crowd = Crowd { host, told };
+        self.until_held(&crowd, EndpointState::Healthy, CROWD).await?;
+        Ok(crowd)
+    }
+
+    async fn disperse(&self, crowd: &Crowd) -> Result<(), String> {
+        self.tell(crowd, Health::Passing).await?;
+        crowd.host.host(1).await?;
+        self.until_held(crowd, EndpointState::Healthy, 1).await
+    }
+
+    /// Changes the health of the crowd; how long until all have heard.
+    async fn tell(&self, crowd: &Crowd, health: Health) -> Result<Duration, String> {
+        let state = match health {
+            Health::Passing => EndpointState::Healthy,
+            Health::Critical => EndpointState::Critical,
+            Health::Draining => EndpointState::Draining,
+        };
+        let began = Instant::now();
+        crowd.host.set_health(health);
+        self.until_held(crowd, state, CROWD).await?;
+        Ok(began.elapsed())
+    }
+
+    async fn until_held(
+        &self, crowd: &Crowd, state: EndpointState, count: usize,
+    ) -> Result<(), String> {
+        let host = &crowd.host.plan;
+        let what = format!("heard that {count} instances on {} are {state:?}", host.node);
+        let holds = |agent: &Agent| (agent.holds(host, state) == count).then_some(());
+        all(&crowd.told, self.by(CHANGE_MAX), &what, holds).await.map(drop)
+    }
+
+    async fn log_index(&self) -> Result<u64, String> {
+        let answer = self.admin.servers(ReadOptions::consistent()).await;
+        answer.map(|answer| answer.revision.index).map_err(|why| Chain(&why).to_string())
+    }
+}

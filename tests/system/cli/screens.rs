@@ -1,0 +1,243 @@
+//! `mesh top` and `mesh tap` as a person has them: keys pressed in a terminal, and what is on it then.
+//!
+//! Screens lie in `screens/`, with a `#` for each number, which differs from run to run.
+//! `MESH_GOLDEN=write` writes them anew.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use mesh_tests::cluster::path;
+use mesh_tests::load::Load;
+use mesh_tests::process::{binary, output};
+use mesh_tests::{Needs, eventually, has, http, within};
+
+use crate::turn;
+use crate::world::{BATCH_ORDERS, WEB_CACHE, WEB_ORDERS, World, local};
+
+/// Calls a second of `web` to `orders`.
+const RATE: u32 = 100;
+
+/// A terminal of 80 columns and 24 rows that runs `script`.
+struct Terminal<'a> {
+    world: &'a World,
+    folder: PathBuf,
+}
+
+impl<'a> Terminal<'a> {
+    fn open(world: &'a World, name: &str, (columns, script): (u16, &str)) -> Self {
+        let folder = world.mesh.folder(name);
+        let terminal = Self { world, folder };
+        let columns = columns.to_string();
+        let size = ["-f", "/dev/null", "new-session", "-d", "-x", &columns, "-y", "24"];
+        terminal.tmux(&[&size[..], &["sh", "-c", script]].concat());
+        terminal
+    }
+
+    fn tmux(&self, args: &[&str]) -> String {
+        let operator = self.world.mesh.operator();
+        let mut command = operator.host.command("tmux");
+        command.args(["-S", path(&self.folder.join("tmux"))]).args(args).current_dir(&self.folder);
+        command.env("MESH_ADDR", operator.servers.join(",")).env("MESH_TOKEN_FILE", operator.token);
+        command.env_remove("TMUX").env("NO_COLOR", "1");
+        output(command, Duration::from_secs(10)).stdout
+    }
+
+    fn press(&self, keys: &[&str]) {
+        self.tmux(&[&["send-keys"], keys].concat());
+    }
+
+    /// What is on the screen, once all of `texts` are.
+    fn shows(&self, texts: &[&str]) -> Vec<String> {
+        let mut last = String::new();
+        let shown = within(Duration::from_secs(90), || {
+            last = self.tmux(&["capture-pane", "-p"]);
+            texts.iter().all(|text| last.contains(text)).then_some(())
+        });
+        assert!(shown.is_some(), "{texts:?} do not show:\n{last}");
+        last.lines().map(str::to_owned).collect()
+    }
+
+    /// The same, and that it is the screen `name`.
+    fn is(&self, name: &str, texts: &[&str]) {
+        is_screen(name, &self.shows(texts));
+    }
+}
+
+fn is_screen(name: &str, screen: &[String]) {
+    let screen = masked(screen);
+    let file = format!("{}/system/cli/screens/{name}.txt", env!("CARGO_MANIFEST_DIR"));
+    if std::env::var("MESH_GOLDEN").is_ok_and(|how| how == "write") {
+        fs::create_dir_all(Path::new(&file).parent().unwrap()).unwrap();
+        fs::write(&file, &screen).unwrap();
+    }
+    let want = fs::read_to_string(&file).unwrap_or_default();
+    assert_eq!(screen, want, "{name}: MESH_GOLDEN=write writes it anew");
+}
+
+impl Drop for Terminal<'_> {
+    fn drop(&mut self) {
+        self.tmux(&["kill-server"]);
+    }
+}
+
+/// A screen without what differs from run to run: a number with its unit, and how far it is from the next.
+fn masked(screen: &[String]) -> String {
+    let line = |line: &String| {
+        let words = line.split_whitespace().map(|word| {
+            let number = word.trim_start_matches("~").trim_end_matches([',', 'Z']);
+            let is_number = number.starts_with(|first: char| first.is_ascii_digit());
+            let is_unit = ["ms", "us", "s", "%"].contains(&word);
+            match (is_number || word == "-", is_unit) {
+                (true, _) => "#",
+                (_, true) => "",
+                (false, false) => word,
+            }
+        });
+        let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
+        words.join(" ")
+    };
+    let text: Vec<String> = screen.iter().map(line).collect();
+    format!("{}\n", text.join("\n").trim_end())
+}
+
+#[test]
+fn top_and_tap_look_as_they_did_and_leave_the_terminal_as_it_was() {
+    let _turn = turn();
+    if !has(&[Needs::Program("tmux")]) {
+        return;
+    }
+    let Some(world) = World::start() else { return };
+    let running = Load::start(&world.front(), local(WEB_ORDERS), "/v2/list", RATE, 10);
+    denied_now_and_then(&world, || {
+        top(&world);
+        numbers_are_those_of_the_load(&world);
+        tap(&world);
+    });
+    running.stop();
+}
+
+/// Has `batch` refused while `work` goes on.
+fn denied_now_and_then(world: &World, work: impl FnOnce()) {
+    let done = std::sync::atomic::AtomicBool::new(false);
+    let front = world.front();
+    std::thread::scope(|threads| {
+        threads.spawn(|| {
+            while !done.load(std::sync::atomic::Ordering::Relaxed) {
+                let answer = front.run(|| http::get(local(BATCH_ORDERS), "orders", "/v2/list"));
+                assert_eq!(answer.unwrap().status, 403);
+                // a connection of redis' own: `cache` has callers, too
+                drop(front.run(|| std::net::TcpStream::connect(local(WEB_CACHE))));
+                std::thread::sleep(Duration::from_millis(200));
+            }
+        });
+        let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
+        done.store(true, std::sync::atomic::Ordering::Relaxed);
+        if let Err(why) = ended {
+            std::panic::resume_unwind(why);
+        }
+    });
+}
+
+fn top(world: &World) {
+    let mesh = binary("mesh");
+    let script = format!(
+        "echo first; stty -g >before; {} top --every 1s; echo code $?; stty -g >after; sleep 60",
+        mesh.display()
+    );
+    let terminal = Terminal::open(world, "top", (80, &script));
+    terminal.is("top-services", &["> orders", "cache"]);
+    terminal.press(&["Enter"]);
+    terminal.is("top-edges-of-orders", &["edges of orders", "> web", "batch"]);
+    terminal.press(&["Enter"]);
+    terminal.is("top-routes-of-orders-by-web", &["> GET /v2/list"]);
+    terminal.press(&["Escape"]);
+    terminal.shows(&["edges of orders"]);
+    terminal.press(&["Escape"]);
+    terminal.press(&["2", "s", "s"]);
+    terminal.is("top-edges-by-refused", &["by refused", "> orders"]);
+    terminal.press(&["/", "c", "a", "c", "Enter"]);
+    terminal.is("top-edges-filtered", &["/cac"]);
+    terminal.tmux(&["resize-window", "-x", "60", "-y", "10"]);
+    let fits = eventually("the screen is drawn anew", Duration::from_secs(20), || {
+        let screen = terminal.tmux(&["capture-pane", "-p"]);
+        let fits = screen.lines().count() <= 10 && screen.contains("mesh top: edges");
+        (fits && screen.lines().all(|line| line.chars().count() <= 60)).then_some(screen)
+    });
+    let colours = terminal.tmux(&["capture-pane", "-p", "-e"]);
+    assert!(!colours.contains("[31m"), "there are colours in spite of NO_COLOR: {fits}");
+    terminal.press(&["q"]);
+    let screen = terminal.shows(&["code 0"]);
+    assert!(screen[0].starts_with("first"), "{screen:#?}");
+    assert!(!screen.iter().any(|line| line.contains("mesh top")), "{screen:#?}");
+    let settings = |name| {
+        eventually("the terminal's settings", Duration::from_secs(5), || {
+            let text = fs::read_to_string(terminal.folder.join(name)).ok()?;
+            (!text.is_empty()).then_some(text)
+        })
+    };
+    assert_eq!(settings("before"), settings("after"));
+}
+
+/// What is masked on other screens is there, and right.
+fn numbers_are_those_of_the_load(world: &World) {
+    // short enough that all of it was under load soon
+    let script = format!("{} top --every 1s --since 20s", binary("mesh").display());
+    let terminal = Terminal::open(world, "numbers", (80, &script));
+    let mut last = String::new();
+    let shown = within(Duration::from_secs(90), || {
+        last = terminal.tmux(&["capture-pane", "-p"]);
+        let row = last.lines().find(|line| line.starts_with("> orders"))?;
+        let cells = row.split("  ").map(str::trim).filter(|cell| !cell.is_empty());
+        let cells: Vec<&str> = cells.collect();
+        let [_, rate, _failed, refused, p50, p99] = cells[..] else { return None };
+        let rate: f64 = rate.strip_suffix("/s")?.parse().ok()?;
+        // `batch` adds up to five a second, all of them refused
+        let is_near = (0.9..1.15).contains(&(rate / f64::from(RATE)));
+        (is_near && ![refused, p50, p99].contains(&"-")).then_some(())
+    });
+    assert!(shown.is_some(), "{RATE} calls a second and some refused ones do not show:\n{last}");
+}
+
+/// `line` without what stands between `from` and `to`.
+fn without(line: &str, from: &str, to: &str) -> String {
+    let parts = line.split_once(from).and_then(|(start, rest)| Some((start, rest.split_once(to)?)));
+    match parts {
+        Some((start, (_, end))) => format!("{start}{from}..{to}{end}"),
+        None => line.to_owned(),
+    }
+}
+
+fn tap(world: &World) {
+    let mesh = binary("mesh");
+    let mesh = mesh.display();
+    let viewer = world.mesh.folder("viewer").join("token");
+    fs::write(&viewer, world.mesh.token(&["--role", "viewer"])).unwrap();
+    let script = format!(
+        "{mesh} tap orders --status 403 -n 2; {mesh} tap web --to orders --when 'took < 10s' -n 1; \
+         {mesh} tap orders --token-file {}; echo code $?; \
+         {mesh} audit list --what tap -o json | grep -c '\"tap\"'; \
+         {mesh} audit list --of operators -o json | grep -c '\"tap_denied\"'; \
+         echo done; sleep 60",
+        viewer.display()
+    );
+    let terminal = Terminal::open(world, "tap", (180, &script));
+    let screen = terminal.shows(&["done"]);
+    let text = screen.join("\n");
+    // instances and tokens take turns
+    let calm =
+        ["orders-1", "orders-2"].iter().fold(text, |text, one| text.replace(one, "orders-N"));
+    // as do names that each mesh makes anew
+    let named = |line: &str| {
+        let line = without(line, "spiffe://", ".mesh.internal");
+        without(&line, "token:", " ")
+    };
+    let screen: Vec<String> = calm.lines().map(named).collect();
+    is_screen("tap", &screen);
+    assert_eq!(calm.matches("batch -> orders").count(), 2, "{calm}");
+    assert!(calm.contains("web -> orders") && calm.contains("lacks the permission Tap"), "{calm}");
+    // one refused, two that looked, one that wanted to
+    assert!(calm.contains("code 1\n2\n1\ndone"), "{calm}");
+    let events = world.mesh.cli(&["events", "--since", "5m"]).good().stdout;
+    assert!(events.lines().any(|line| line.contains("access_denied")), "{events}");
+}

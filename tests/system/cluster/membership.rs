@@ -1,0 +1,421 @@
+//! Servers that come, go, lose their disks, and one that goes on alone; and disks that fail.
+
+use std::fs::File;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use mesh_tests::cluster::{Mesh, path};
+use mesh_tests::net::Net;
+use mesh_tests::process::{Ran, output, run};
+use mesh_tests::tmpfs::Tmpfs;
+use mesh_tests::{Needs, eventually, has};
+use serde_json::Value;
+
+use crate::cluster::history::{History, client};
+use crate::cluster::partitions::wait_voters;
+use crate::turn;
+
+const NEEDS: [Needs; 4] =
+    [Needs::Root, Needs::Program("ip"), Needs::Program("nsenter"), Needs::Program("curl")];
+/// What is promised; the tests fail at three times that.
+const LEADER_WITHIN: Duration = Duration::from_secs(5);
+const WRITES_WITHIN: Duration = Duration::from_secs(3);
+/// `EX_IOERR` of sysexits(3).
+const EXIT_DISK: i32 = 74;
+
+fn list(mesh: &Mesh) -> Vec<Value> {
+    mesh.json(&["server", "list"]).as_array().cloned().unwrap_or_default()
+}
+
+fn one(mesh: &Mesh, name: &str) -> Value {
+    list(mesh).into_iter().find(|one| one["name"] == name).unwrap_or_default()
+}
+
+/// Runs a command of the server's own host on its settings.
+fn on_host(mesh: &Mesh, name: &str, args: &[&str]) -> Ran {
+    let server = mesh.server(name);
+    let mut command = server.host.mesh("mesh");
+    command.args(args).arg("--config").arg(server.config());
+    output(command, Duration::from_secs(30))
+}
+
+#[test]
+fn servers_are_added_listed_handed_to_and_removed_by_hand() {
+    let _turn = turn();
+    if !has(&NEEDS) {
+        return;
+    }
+    let backups = tempfile::tempdir().unwrap();
+    let mut net = Net::new(&["ctl-1", "ctl-2", "ctl-3"]);
+    net.set_env("MESHD_BACKUP_FOLDER", path(&backups.path().join("kept")));
+    net.set_env("MESHD_BACKUP_EVERY", "10s");
+    net.set_env("MESHD_BACKUP_KEEP", "1");
+    let began = Instant::now();
+    let mut mesh = Mesh::start(net, &["ctl-1", "ctl-2"]);
+    wait_voters(&mesh, 2);
+
+    // A token by `add`, refused for a name that answers.
+    mesh.cli(&["server", "add", "ctl-2"]).bad(1, "is there and answers");
+    let token = mesh.cli(&["server", "add", "ctl-3", "--ttl", "10m"]).good();
+    assert!(token.stderr.contains("mesh server join"), "{token:?}");
+    mesh.add_server("ctl-3");
+    wait_voters(&mesh, 3);
+    let text = eventually("all are well", Duration::from_secs(20), || {
+        let text = mesh.cli(&["server", "list"]).good().stdout;
+        (text.matches("well for").count() == 3).then_some(text)
+    });
+    assert!(text.contains("autopilot of ctl-1: a newcomer votes once it kept up for 0s"), "{text}");
+    let same = |one: &Value| one["health"]["same_state"] == true;
+    eventually("all have the leader's state", Duration::from_secs(10), || {
+        list(&mesh).iter().all(same).then_some(())
+    });
+
+    mesh.cli(&["server", "transfer", "--to", "ctl-2"]).good();
+    assert_eq!(mesh.leader(), "ctl-2");
+    mesh.cli(&["server", "transfer", "--to", "ctl-9"]).bad(1, "no member");
+
+    // With one silent, nobody else may go; the silent one may.
+    mesh.server_mut("ctl-3").kill();
+    eventually("its silence shows", Duration::from_secs(20), || {
+        let silent = one(&mesh, "ctl-3")["health"]["silent_ms"].as_u64();
+        silent.is_some_and(|ms| ms > 5_000).then_some(())
+    });
+    let refused = mesh.cli(&["server", "remove", "ctl-1"]);
+    refused.bad(1, "2 voters, of which 1 would answer and 2 must: ctl-3 does not; start what");
+    mesh.cli(&["server", "transfer", "--to", "ctl-3"]).bad(1, "ctl-3 does not answer");
+    let text = mesh.cli(&["server", "list"]).good().stdout;
+    assert!(text.contains("silent for"), "{text}");
+    mesh.cli(&["server", "remove", "ctl-3"]).good();
+    assert_eq!(list(&mesh).len(), 2);
+    mesh.cli(&["server", "remove", "ctl-3"]).bad(1, "does not exist");
+    // Who may: an admin and nobody else.
+    let viewer = mesh.folder("viewer.token").with_extension("txt");
+    std::fs::write(&viewer, mesh.token(&["--role", "viewer"])).unwrap();
+    let by = mesh_tests::operator::Operator { token: viewer, ..mesh.operator() };
+    by.cli(&["server", "list"]).good();
+    for args in
+        [&["server", "remove", "ctl-1"][..], &["server", "transfer"], &["server", "add", "x"]]
+    {
+        by.cli(args).bad(1, "forbidden");
+    }
+    backups_lie_there(&mesh, &backups.path().join("kept"), began);
+}
+
+/// One of each server, private, whole, and newer than the first.
+fn backups_lie_there(mesh: &Mesh, folder: &Path, began: Instant) {
+    std::thread::sleep(Duration::from_secs(12).saturating_sub(began.elapsed()));
+    let found = || {
+        let all = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+        all.filter(|path| path.extension().is_some_and(|end| end == "snap"))
+            .collect::<Vec<PathBuf>>()
+    };
+    let of = |name: &str| {
+        let prefix = format!("mesh-{name}-");
+        let ours =
+            |path: &&PathBuf| path.file_name().unwrap().to_str().unwrap().starts_with(&prefix);
+        found().iter().filter(ours).cloned().collect::<Vec<_>>()
+    };
+    let file = eventually("one of each", Duration::from_secs(20), || {
+        let (one, two) = (of("ctl-1"), of("ctl-2"));
+        (one.len() == 1 && two.len() == 1).then(|| one[0].clone())
+    });
+    let mode = std::fs::metadata(&file).unwrap().permissions().mode();
+    assert_eq!(mode & 0o777, 0o600, "{}", file.display());
+    let seen = mesh.cli(&["snapshot", "inspect", path(&file)]).good().stdout;
+    assert!(seen.contains("backup    whole"), "{seen}");
+    let told = mesh.json(&["status"]);
+    let last = &told["servers"][0]["status"]["backups"]["last"];
+    assert!(last["bytes"].as_u64().unwrap() > 1000, "{told:#}");
+}
+
+/// The disk of one of three is gone: under its old id it does not start, by a token it is back
+/// under a new one, and nobody had to take the old one out.
+#[test]
+fn f_wipe() {
+    let _turn = turn();
+    if !has(&NEEDS) {
+        return;
+    }
+    let names = ["ctl-1", "ctl-2", "ctl-3"];
+    let mut mesh = Mesh::start(Net::new(&names), &names);
+    wait_voters(&mesh, 3);
+    let history = History::default();
+    assert!(history.write(&client(&mesh, "ctl-1")));
+    let old = one(&mesh, "ctl-3")["id"].as_u64().unwrap();
+    mesh.server_mut("ctl-3").kill();
+
+    // The log alone, and then all of it.
+    let data = mesh.server("ctl-3").dir.join("data");
+    std::fs::remove_dir_all(data.join("raft/wal")).unwrap();
+    for (text, remedy) in
+        [("disk lost", "let it join again under a new id"), ("holds no server", "meshd join")]
+    {
+        mesh.server_mut("ctl-3").start();
+        let process = mesh.server_mut("ctl-3").process.as_mut().unwrap();
+        let code = process.wait(Duration::from_secs(20));
+        let said = process.output();
+        let last = said.lines().last().unwrap_or_default();
+        assert!(
+            code == Some(1) && last.contains(text) && last.contains(remedy),
+            "{code:?}: {last}"
+        );
+        std::fs::remove_dir_all(&data).unwrap();
+        std::fs::create_dir(&data).unwrap();
+    }
+    eventually("its silence shows", Duration::from_secs(20), || {
+        (one(&mesh, "ctl-3")["health"]["well"] == false).then_some(())
+    });
+    let token = mesh.server("ctl-3").dir.join("again.token");
+    let made = mesh.cli(&["server", "add", "ctl-3", "--out", path(&token)]).good();
+    assert!(made.stderr.contains("takes its place"), "{made:?}");
+    let first = mesh.server("ctl-1").api();
+    on_host(&mesh, "ctl-3", &["server", "join", &first, "--token-file", path(&token)]).good();
+    let began = Instant::now();
+    mesh.start_server("ctl-3");
+    let new = eventually("it votes under a new id", Duration::from_secs(30), || {
+        let now = one(&mesh, "ctl-3");
+        (now["voter"] == true && now["id"] != old).then(|| now["id"].clone())
+    });
+    println!("measured: a wiped server votes again {:?} after it started", began.elapsed());
+    assert_eq!((new, list(&mesh).len()), (Value::from(4), 3));
+    wait_voters(&mesh, 3);
+    for name in names {
+        assert!(history.write(&client(&mesh, name)));
+    }
+    mesh.wait_same_state();
+    history.holds(&mesh, "a wiped disk");
+}
+
+#[test]
+fn f_killall() {
+    let _turn = turn();
+    if !has(&NEEDS) {
+        return;
+    }
+    let names = ["ctl-1", "ctl-2", "ctl-3"];
+    let mut mesh = Mesh::start(Net::new(&names), &names);
+    wait_voters(&mesh, 3);
+    let history = History::default();
+    for round in 0..2 {
+        for name in names {
+            assert!(history.write(&client(&mesh, name)));
+        }
+        names.iter().for_each(|name| mesh.server_mut(name).kill());
+        names.iter().for_each(|name| mesh.server_mut(name).start());
+        let began = Instant::now();
+        eventually("a leader", 3 * LEADER_WITHIN, || {
+            let status = mesh.json(&["status", "--timeout", "2s"]);
+            status["status"]["leader"].as_str().map(drop)
+        });
+        println!("measured: all killed, round {round}, a leader after {:?}", began.elapsed());
+        mesh.wait_same_state();
+    }
+    history.holds(&mesh, "all killed");
+}
+
+/// Two of three are lost for good: the third goes on alone, once somebody says so, in a new epoch
+/// and with all it has. While a majority is there, nobody can.
+#[test]
+fn one_of_three_goes_on_alone_by_hand() {
+    let _turn = turn();
+    if !has(&NEEDS) {
+        return;
+    }
+    let names = ["ctl-1", "ctl-2", "ctl-3"];
+    let mut mesh = Mesh::start(Net::new(&[&names[..], &["web-1"]].concat()), &names);
+    wait_voters(&mesh, 3);
+    mesh.add_agent("web-1", "web", "[instance.web-1]\nservice = \"web\"\nport = 8080\n");
+    let history = History::default();
+    names.iter().for_each(|name| assert!(history.write(&client(&mesh, name))));
+    mesh.wait_same_state();
+    let recover = |mesh: &Mesh, flags: &[&str]| {
+        on_host(mesh, "ctl-1", &[&["server", "recover"], flags].concat())
+    };
+    recover(&mesh, &["--yes"]).bad(1, "is meshd stopped on this host");
+    mesh.server_mut("ctl-1").kill();
+    recover(&mesh, &["--yes"]).bad(1, "are a majority: start meshd here rather");
+    mesh.server_mut("ctl-2").kill();
+    mesh.server_mut("ctl-3").kill();
+    let asked = recover(&mesh, &[]);
+    for text in ["lost      every write after entry", "ctl-2 (does not answer), ctl-3", "--yes"] {
+        assert!(asked.code == Some(2) && asked.stderr.contains(text), "{text:?}: {asked:?}");
+    }
+    // The data directory is another user's, as systemd makes it: so it stays.
+    let data = mesh.server("ctl-1").dir.join("data");
+    let mut chown = Command::new("chown");
+    chown.args(["-R", "12345:12345", path(&data)]);
+    assert_eq!(run(chown, Duration::from_secs(10)).0, Some(0));
+    let done = recover(&mesh, &["--yes"]).good();
+    let mut find = Command::new("find");
+    find.args([path(&data), "-not", "-user", "12345"]);
+    assert_eq!(run(find, Duration::from_secs(10)), (Some(0), String::new()), "root's files");
+    let (_, revision) = done.stdout.split_once("the only server now, at revision ").unwrap();
+    let epoch = revision.split_once('.').unwrap().0.to_owned() + ".";
+    mesh.start_server("ctl-1");
+    let mesh_list = list(&mesh);
+    assert!(mesh_list.len() == 1 && mesh_list[0]["leader"] == true, "{mesh_list:?}");
+    let by = client(&mesh, "ctl-1");
+    assert!(history.write(&by));
+    let tokens = by.json(&["tokens", "--consistent"]).to_string();
+    for number in 0..4 {
+        assert!(tokens.contains(&format!("\"note-{number}\"")), "note-{number}: {tokens}");
+    }
+    // The agent is of the new epoch by itself, and a lost one that comes back leads nobody.
+    eventually("the agent follows", Duration::from_secs(30), || {
+        let agents = mesh.json(&["status"])["agents"].take();
+        let applied = agents[0]["report"]["applied"].as_str()?;
+        (agents[0]["connected"] == true && applied.starts_with(&epoch)).then_some(())
+    });
+    mesh.server_mut("ctl-2").start();
+    std::thread::sleep(Duration::from_secs(2));
+    assert!(history.write(&by), "it is disturbed by one that was given up");
+    assert_eq!(list(&mesh).len(), 1);
+    mesh.server_mut("ctl-2").kill();
+    // A new one takes the lost one's name.
+    let dir = mesh.server("ctl-2").dir.clone();
+    std::fs::remove_dir_all(dir.join("data")).unwrap();
+    let token = dir.join("again.token");
+    mesh.cli(&["server", "add", "ctl-2", "--out", path(&token)]).good();
+    let first = mesh.server("ctl-1").api();
+    on_host(&mesh, "ctl-2", &["server", "join", &first, "--token-file", path(&token)]).good();
+    mesh.start_server("ctl-2");
+    wait_voters(&mesh, 2);
+    assert!(history.write(&client(&mesh, "ctl-2")));
+}
+
+/// Every server is lost, with its disk: a backup and the key-encryption key begin the mesh anew, with
+/// its CA, and agents come back to it.
+#[test]
+fn a_mesh_whose_servers_are_all_lost_begins_anew_with_a_backup() {
+    let _turn = turn();
+    if !has(&NEEDS) {
+        return;
+    }
+    let mut mesh = Mesh::start(Net::new(&["ctl-1", "ctl-2", "web-1"]), &["ctl-1", "ctl-2"]);
+    wait_voters(&mesh, 2);
+    mesh.add_agent("web-1", "web", "[instance.web-1]\nservice = \"web\"\nport = 8080\n");
+    let history = History::default();
+    assert!(history.write(&client(&mesh, "ctl-1")));
+    let backup = mesh.server("ctl-1").dir.join("mesh.snap");
+    mesh.cli(&["snapshot", "save", path(&backup)]).good();
+    let recover = |mesh: &Mesh, flags: &[&str]| {
+        let backup = ["server", "recover", "--backup", path(&backup)];
+        on_host(mesh, "ctl-1", &[&backup, flags].concat())
+    };
+    recover(&mesh, &["--yes"]).bad(1, "ctl-1, ctl-2 of this mesh still answers");
+    for name in ["ctl-1", "ctl-2"] {
+        mesh.server_mut(name).kill();
+    }
+    recover(&mesh, &["--yes"]).bad(1, "is not empty: this server was set up before");
+    for name in ["ctl-1", "ctl-2"] {
+        std::fs::remove_dir_all(mesh.server(name).dir.join("data")).unwrap();
+    }
+    let asked = recover(&mesh, &[]);
+    assert!(asked.code == Some(2) && asked.stderr.contains("given up  ctl-1, ctl-2"), "{asked:?}");
+    let done = recover(&mesh, &["--yes"]).good();
+    let (_, revision) = done.stdout.split_once("the only server now, at revision ").unwrap();
+    let epoch = revision.split_once('.').unwrap().0.to_owned() + ".";
+    mesh.start_server("ctl-1");
+    let by = client(&mesh, "ctl-1");
+    assert!(history.write(&by), "the admin token of before is as good as ever");
+    let tokens = by.json(&["tokens", "--consistent"]).to_string();
+    assert!(tokens.contains("\"note-0\"") && tokens.contains("\"note-1\""), "{tokens}");
+    let began = Instant::now();
+    eventually("the agent follows", Duration::from_secs(60), || {
+        let agents = mesh.json(&["status"])["agents"].take();
+        let applied = agents[0]["report"]["applied"].as_str()?;
+        (agents[0]["connected"] == true && applied.starts_with(&epoch)).then_some(())
+    });
+    println!("measured: an agent follows {:?} after its mesh began anew", began.elapsed());
+    let token = mesh.server("ctl-2").dir.join("again.token");
+    mesh.cli(&["server", "add", "ctl-2", "--out", path(&token)]).good();
+    let first = mesh.server("ctl-1").api();
+    on_host(&mesh, "ctl-2", &["server", "join", &first, "--token-file", path(&token)]).good();
+    mesh.start_server("ctl-2");
+    wait_voters(&mesh, 2);
+    assert!(history.write(&client(&mesh, "ctl-2")));
+}
+
+/// A disk whose writes fail after the system took them: the file of a loop device lies where there
+/// is no room any more. A write goes to the page cache and is good; it is the sync that fails, with
+/// what the kernel makes of that.
+struct BadDisk {
+    room: Tmpfs,
+    at: PathBuf,
+}
+
+impl BadDisk {
+    fn mount(home: &Path, at: &Path) -> Option<Self> {
+        let room = Tmpfs::mount(&home.join("room"), "48m");
+        let image = home.join("room/image");
+        File::create(&image).unwrap().set_len(512 << 20).unwrap();
+        let shell = |program: &str, args: &[&str]| {
+            let mut command = Command::new(program);
+            command.args(args);
+            run(command, Duration::from_secs(20))
+        };
+        let made = shell("mkfs.ext4", &["-q", "-O", "^has_journal", path(&image)]);
+        assert_eq!(made.0, Some(0), "mkfs.ext4: {}", made.1);
+        std::fs::create_dir_all(at).unwrap();
+        let mounted = shell("mount", &["-o", "loop,errors=continue", path(&image), path(at)]);
+        if mounted.0 != Some(0) {
+            let required = std::env::var("MESH_TESTS_REQUIRE").is_ok_and(|value| value == "all");
+            assert!(!required, "cannot mount a loop device: {}", mounted.1);
+            println!("skipped: cannot mount a loop device: {}", mounted.1.trim());
+            return None;
+        }
+        Some(Self { room, at: at.to_owned() })
+    }
+}
+
+impl Drop for BadDisk {
+    fn drop(&mut self) {
+        self.room.empty();
+        let mut command = Command::new("umount");
+        command.arg("-l").arg(&self.at);
+        let _result = run(command, Duration::from_secs(20));
+    }
+}
+
+/// The leader's disk fails a sync: it ends at once, tries nothing again, and the others go on.
+#[test]
+fn f_eio() {
+    let _turn = turn();
+    let programs = ["mount", "mkfs.ext4"].map(Needs::Program);
+    if !has(&[&NEEDS[..], &programs].concat()) {
+        return;
+    }
+    let names = ["ctl-1", "ctl-2", "ctl-3"];
+    let home = tempfile::tempdir().unwrap();
+    let mut mesh = Mesh::new(Net::new(&names));
+    let data = mesh.folder("ctl-1").join("data");
+    let Some(disk) = BadDisk::mount(home.path(), &data) else { return };
+    names.iter().for_each(|name| mesh.add_server(name));
+    wait_voters(&mesh, 3);
+    let history = History::default();
+    assert!(history.write(&client(&mesh, "ctl-1")));
+    assert_eq!(mesh.leader(), "ctl-1");
+    disk.room.fill();
+    let broken = Instant::now();
+    // Each write is a sync; those before the first new block of the image still reach it.
+    eventually("the failed disk ends its server", Duration::from_secs(60), || {
+        history.write(&client(&mesh, "ctl-1"));
+        let process = mesh.server_mut("ctl-1").process.as_mut().unwrap();
+        (!process.is_alive()).then_some(())
+    });
+    let process = mesh.server_mut("ctl-1").process.as_mut().unwrap();
+    let code = process.wait(Duration::from_secs(5));
+    let said = process.output();
+    let last = said.lines().last().unwrap_or_default();
+    assert_eq!(code, Some(EXIT_DISK), "{said}");
+    assert!(last.contains(path(&data)) && last.contains("cannot sync"), "no failed sync: {last}");
+    println!("measured: a failed sync after {:?}, and its server ended", broken.elapsed());
+    eventually("a write of the others", 3 * WRITES_WITHIN, || {
+        history.write(&client(&mesh, "ctl-2")).then_some(())
+    });
+    for name in ["ctl-2", "ctl-3"] {
+        assert!(history.read(&client(&mesh, name)), "{name}");
+    }
+}

@@ -1,0 +1,331 @@
+//! Cables that are cut between servers, in every shape; servers that stand still; clocks that jump.
+//! Whoever has a majority goes on, whoever has none says so, and nobody is told what is not so.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use mesh_tests::clock::Clock;
+use mesh_tests::cluster::Mesh;
+use mesh_tests::net::Net;
+use mesh_tests::operator::Operator;
+use mesh_tests::{Needs, eventually, has};
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::cluster::history::{History, client};
+use crate::turn;
+
+const NEEDS: [Needs; 5] = [
+    Needs::Root,
+    Needs::Program("ip"),
+    Needs::Program("nsenter"),
+    Needs::Program("nft"),
+    Needs::Program("curl"),
+];
+/// What is promised; the tests fail at three times that.
+const WRITES_WITHIN: Duration = Duration::from_secs(3);
+const LAG_WITHIN: Duration = Duration::from_secs(5);
+/// How long things stay broken.
+const BROKEN: Duration = Duration::from_secs(5);
+
+/// A mesh of so many servers, all of which vote.
+fn mesh(count: usize) -> Option<Mesh> {
+    if !has(&NEEDS) {
+        return None;
+    }
+    let names: Vec<String> = (1..=count).map(|number| format!("ctl-{number}")).collect();
+    let names: Vec<&str> = names.iter().map(String::as_str).collect();
+    let mesh = Mesh::start(Net::new(&names), &names);
+    wait_voters(&mesh, count);
+    Some(mesh)
+}
+
+pub(crate) fn wait_voters(mesh: &Mesh, count: usize) {
+    eventually("every server votes", Duration::from_secs(30), || {
+        let all = mesh.json(&["server", "list"]);
+        let voters = all.as_array()?.iter().filter(|one| one["voter"] == true);
+        (voters.count() == count).then_some(())
+    });
+}
+
+/// What a server says of itself, also without a leader.
+fn status(mesh: &Mesh, server: &str) -> Value {
+    let own = client(mesh, server);
+    let told = own.json(&["status", "--timeout", "3s"]);
+    let all = told["servers"].as_array().cloned().unwrap_or_default();
+    let named = |one: &Value| one["info"]["name"] == server;
+    let found = all.into_iter().find(named).unwrap_or_default();
+    if found["status"].is_null() { told["status"].clone() } else { found["status"].clone() }
+}
+
+fn term(mesh: &Mesh, server: &str) -> u64 {
+    eventually("its term", Duration::from_secs(10), || status(mesh, server)["term"].as_u64())
+}
+
+/// Breaks the mesh for a while, with a client at each server; when it was broken.
+fn under_clients(mesh: &Mesh, history: &History, broken: impl FnOnce()) -> Instant {
+    let stop = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        for server in mesh.server_names() {
+            let (by, stop) = (client(mesh, &server), &stop);
+            scope.spawn(move || history.go_on(&by, stop));
+        }
+        sleep(Duration::from_secs(1));
+        let since = Instant::now();
+        broken();
+        sleep(BROKEN);
+        mesh.net.heal();
+        sleep(Duration::from_secs(1));
+        stop.store(true, Ordering::SeqCst);
+        since
+    })
+}
+
+/// `minority` is cut off from the others: these go on, it refuses, and all are one again later.
+fn parted(mesh: &Mesh, minority: &[&str], what: &str) {
+    let all = mesh.server_names();
+    let majority: Vec<&str> =
+        all.iter().map(String::as_str).filter(|name| !minority.contains(name)).collect();
+    let history = History::default();
+    let since = under_clients(mesh, &history, || mesh.net.part(minority, &majority));
+    let resumed = history.resumed(&majority, since);
+    let resumed = resumed
+        .unwrap_or_else(|| panic!("{what}: no write of the majority\n{}", mesh.last_words()));
+    println!("measured: {what}, a write after {} ms", resumed.as_millis());
+    assert!(resumed < 3 * WRITES_WITHIN, "{what}: a write after {resumed:?}");
+    mesh.wait_same_state();
+    history.holds(mesh, what);
+}
+
+#[test]
+fn f_part_leader() {
+    let _turn = turn();
+    let Some(mesh) = mesh(3) else { return };
+    let leader = mesh.leader();
+    parted(&mesh, &[&leader], "the leader cut off");
+    assert_ne!(mesh.leader(), leader, "nobody else led");
+}
+
+#[test]
+fn f_part_minority() {
+    let _turn = turn();
+    let Some(mesh) = mesh(3) else { return };
+    let (leader, before) = (mesh.leader(), term(&mesh, &mesh.leader()));
+    let follower = mesh.server_names().into_iter().find(|name| *name != leader).unwrap();
+    parted(&mesh, &[&follower], "a follower cut off");
+    assert_eq!((mesh.leader(), term(&mesh, &leader)), (leader, before), "it disturbed the others");
+}
+
+/// Two sides that only one server in the middle sees.
+#[test]
+fn f_part_bridge() {
+    let _turn = turn();
+    let Some(mesh) = mesh(5) else { return };
+    let history = History::default();
+    let (left, right) = (["ctl-1", "ctl-2"], ["ctl-4", "ctl-5"]);
+    let since = under_clients(&mesh, &history, || mesh.net.part(&left, &right));
+    let all = mesh.server_names();
+    let all: Vec<&str> = all.iter().map(String::as_str).collect();
+    let resumed = history.resumed(&all, since).expect("nobody goes on over a bridge");
+    println!("measured: a bridge, a write after {} ms", resumed.as_millis());
+    assert!(resumed < 3 * WRITES_WITHIN, "a write after {resumed:?}");
+    mesh.wait_same_state();
+    history.holds(&mesh, "a bridge");
+}
+
+/// Each sees only its two neighbours: that is a majority of five for each, and another one for
+/// each.
+#[test]
+fn f_part_ring() {
+    let _turn = turn();
+    let Some(mesh) = mesh(5) else { return };
+    let history = History::default();
+    let before = term(&mesh, &mesh.leader());
+    let since = under_clients(&mesh, &history, || {
+        for (one, others) in [
+            ("ctl-1", ["ctl-3", "ctl-4"]),
+            ("ctl-2", ["ctl-4", "ctl-5"]),
+            ("ctl-3", ["ctl-5", "ctl-1"]),
+        ] {
+            for other in others {
+                mesh.net.part(&[one], &[other]);
+            }
+        }
+    });
+    let all = mesh.server_names();
+    let all: Vec<&str> = all.iter().map(String::as_str).collect();
+    let resumed = history.resumed(&all, since).expect("nobody goes on in a ring");
+    println!("measured: a ring, a write after {} ms", resumed.as_millis());
+    mesh.wait_same_state();
+    let after = term(&mesh, &mesh.leader());
+    println!("measured: a ring, {} terms", after - before);
+    assert!(after - before <= 3, "terms ran away from {before} to {after}");
+    history.holds(&mesh, "a ring");
+}
+
+/// A follower hears the leader no more, though the leader hears it: it asks to be elected, and is
+/// refused, for the others hear the leader.
+#[test]
+fn f_asym() {
+    let _turn = turn();
+    let Some(mesh) = mesh(3) else { return };
+    let leader = mesh.leader();
+    let follower = mesh.server_names().into_iter().find(|name| *name != leader).unwrap();
+    let (before, history) = (term(&mesh, &leader), History::default());
+    let since = under_clients(&mesh, &history, || mesh.net.block(&leader, &follower));
+    let others = mesh.server_names().into_iter().filter(|name| *name != follower);
+    let others: Vec<String> = others.collect();
+    let others: Vec<&str> = others.iter().map(String::as_str).collect();
+    let resumed = history.resumed(&others, since).expect("no write of the others");
+    println!("measured: one way cut, a write after {} ms", resumed.as_millis());
+    mesh.wait_same_state();
+    let (after, now) = (term(&mesh, &mesh.leader()), mesh.leader());
+    println!(
+        "measured: one way cut, {} terms, the leader stayed: {}",
+        after - before,
+        now == leader
+    );
+    assert!(after - before <= 2, "terms ran away from {before} to {after}");
+    history.holds(&mesh, "one way cut");
+
+    // nobody hears the leader, for the minute in which terms are counted
+    let (leader, before) = (now, after);
+    mesh.server_names().iter().filter(|name| **name != leader).for_each(|name| {
+        mesh.net.block(&leader, name);
+    });
+    sleep(Duration::from_secs(60));
+    let mute = leader;
+    let others = mesh.server_names().into_iter().filter(|name| *name != mute);
+    let after = others.map(|name| term(&mesh, &name)).max().unwrap();
+    println!("measured: a mute leader, {} terms in a minute", after - before);
+    assert!(after - before <= 2, "terms ran away from {before} to {after}");
+    mesh.net.heal();
+    mesh.wait_same_state();
+}
+
+/// Connections that were there are black holes for a while: no word tells either end. Writes go
+/// on, and the follower catches up soon after.
+#[test]
+fn f_halfopen() {
+    let _turn = turn();
+    let Some(mesh) = mesh(3) else { return };
+    let leader = mesh.leader();
+    let follower = mesh.server_names().into_iter().find(|name| *name != leader).unwrap();
+    let (history, by) = (History::default(), client(&mesh, &leader));
+    mesh.net.part(&[&leader], &[&follower]);
+    let began = Instant::now();
+    let mut slowest = Duration::ZERO;
+    while began.elapsed() < BROKEN {
+        let asked = Instant::now();
+        assert!(history.write(&by), "a write while one of three is in a black hole");
+        slowest = slowest.max(asked.elapsed());
+    }
+    println!("measured: half open, slowest write {slowest:?}");
+    assert!(slowest < 3 * WRITES_WITHIN, "{slowest:?}");
+    mesh.net.heal();
+    let healed = Instant::now();
+    let wanted = status(&mesh, &leader)["applied_index"].as_u64().unwrap();
+    eventually("it catches up", 3 * LAG_WITHIN, || {
+        (status(&mesh, &follower)["applied_index"].as_u64()? >= wanted).then_some(())
+    });
+    println!("measured: half open, caught up after {:?}", healed.elapsed());
+    mesh.wait_same_state();
+    history.holds(&mesh, "half open");
+}
+
+/// The leader stands still for much longer than its lease, and goes on: what it answers then is
+/// what the others wrote meanwhile, or nothing.
+#[test]
+fn f_pause() {
+    let _turn = turn();
+    let Some(mesh) = mesh(3) else { return };
+    let history = History::default();
+    for round in 0..2 {
+        let leader = mesh.leader();
+        let others: Vec<String> =
+            mesh.server_names().into_iter().filter(|name| *name != leader).collect();
+        let process = mesh.server(&leader).process.as_ref().unwrap();
+        process.signal(Signal::STOP);
+        let paused = Instant::now();
+        let by = client(&mesh, &others[0]);
+        eventually("a write of the others", 3 * WRITES_WITHIN, || history.write(&by).then_some(()));
+        println!("measured: pause {round}, a write after {} ms", paused.elapsed().as_millis());
+        let old = client(&mesh, &leader);
+        std::thread::scope(|scope| {
+            // asked while it stands still, and answered as soon as it goes on
+            for _ in 0..3 {
+                scope.spawn(|| history.read(&old));
+            }
+            sleep(Duration::from_millis(1500));
+            process.signal(Signal::CONT);
+            for _ in 0..5 {
+                history.read(&old);
+            }
+        });
+        mesh.wait_same_state();
+    }
+    history.holds(&mesh, "pauses");
+}
+
+/// A client of `server` by the clock of another host.
+fn from_afar(mesh: &Mesh, server: &str) -> Operator {
+    Operator { host: mesh.server("ctl-1").host.clone(), ..client(mesh, server) }
+}
+
+/// One server's wall clock jumps by an hour, ahead and back, and runs a tenth fast and slow. Raft
+/// goes by monotonic time, so nobody is elected; and what that server writes while it leads never
+/// falls behind what was written.
+#[test]
+fn f_clock() {
+    let _turn = turn();
+    if !has(&NEEDS) {
+        return;
+    }
+    let names = ["ctl-1", "ctl-2", "ctl-3"];
+    let mut mesh = Mesh::start(Net::new(&names), &names[..2]);
+    let Some(clock) = Clock::install(&mut mesh.net) else {
+        assert!(!has(&[]) || std::env::var("MESH_TESTS_REQUIRE").is_err(), "no libfaketime");
+        println!("skipped: needs libfaketime");
+        return;
+    };
+    mesh.add_server("ctl-3");
+    wait_voters(&mesh, 3);
+    let history = History::default();
+    let (leader, before) = (mesh.leader(), term(&mesh, &mesh.leader()));
+    for seconds in [3_600, -3_600, 0] {
+        clock.jump(seconds);
+        let by = from_afar(&mesh, "ctl-3");
+        for _ in 0..3 {
+            assert!(history.write(&by) && history.read(&by), "with a clock {seconds} s off");
+        }
+        sleep(Duration::from_secs(1));
+        assert_eq!((mesh.leader(), term(&mesh, &leader)), (leader.clone(), before), "an election");
+    }
+    for (rate, sign) in [(1.1, 1), (0.9, -1)] {
+        clock.drift(rate);
+        let (by, began) = (from_afar(&mesh, "ctl-3"), Instant::now());
+        eventually("the leader sees the drift", Duration::from_secs(20), || {
+            assert!(history.write(&by) && history.read(&by), "with a clock at {rate} times");
+            let all = mesh.json(&["server", "list"]);
+            let own = all.as_array()?.iter().find(|one| one["name"] == "ctl-3")?;
+            let off_ms = own["health"]["clock_off_ms"].as_i64()? * sign;
+            // for longer than a follower waits for its leader
+            (off_ms > 200 && began.elapsed() > Duration::from_secs(2)).then_some(())
+        });
+        assert_eq!((mesh.leader(), term(&mesh, &leader)), (leader.clone(), before), "an election");
+    }
+    clock.jump(-3_600);
+    eventually("the server is named", Duration::from_secs(15), || {
+        let problems = mesh.json(&["status"])["problems"].to_string();
+        problems.contains("ctl-3: its clock is").then_some(())
+    });
+    mesh.cli(&["server", "transfer", "--to", "ctl-3"]).good();
+    let by = from_afar(&mesh, "ctl-3");
+    assert!(history.write(&by), "it leads an hour behind");
+    let token = mesh.token(&["--node", "web-1", "--service", "web", "--ttl", "30m"]);
+    assert!(!token.is_empty());
+    clock.jump(0);
+    mesh.wait_same_state();
+    history.holds(&mesh, "clocks that jump");
+}

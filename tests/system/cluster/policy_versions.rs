@@ -1,0 +1,97 @@
+//! Versions of policy and logins, on servers that die and come: what is on trial goes back without its
+//! leader, and who joins later knows every version.
+
+use std::time::Duration;
+
+use mesh_tests::cluster::{Mesh, path};
+use mesh_tests::net::Net;
+use mesh_tests::process::{Ran, output};
+use mesh_tests::{Needs, eventually, has};
+use serde_json::Value;
+
+use crate::cluster::history::client;
+use crate::cluster::partitions::wait_voters;
+use crate::turn;
+
+const NEEDS: [Needs; 3] = [Needs::Root, Needs::Program("ip"), Needs::Program("nsenter")];
+
+const READERS: &str = "[[allow.orders]]\nname = \"readers\"\nfrom = [\"web\"]\n";
+
+/// The versions that `server` itself knows, the newest first.
+fn versions(mesh: &Mesh, server: &str) -> Vec<Value> {
+    let log = client(mesh, server).json(&["log", "--limit", "200"]);
+    log["versions"].as_array().cloned().unwrap_or_default()
+}
+
+#[test]
+fn a_trial_survives_its_leader_and_versions_reach_who_joins_later() {
+    let _turn = turn();
+    if !has(&NEEDS) {
+        return;
+    }
+    let mut net = Net::new(&["ctl-1", "ctl-2", "ctl-3", "ctl-4"]);
+    net.set_env("MESHD_CHECKPOINT_EVERY", "100");
+    let mut mesh = Mesh::start(net, &["ctl-1", "ctl-2", "ctl-3"]);
+    wait_voters(&mesh, 3);
+    mesh.apply("orders.toml", READERS).good();
+    let file = mesh.folder("trial").join("orders.toml");
+    std::fs::write(&file, READERS.replace("web", "nobody")).unwrap();
+    let told = mesh.cli(&["apply", path(&file), "--confirm", "10s", "-m", "careful"]).good().stdout;
+    assert!(told.contains("unless it is confirmed"), "{told}");
+    let leader = mesh.leader();
+    mesh.server_mut(&leader).kill();
+    eventually("it is taken back", Duration::from_secs(60), || {
+        let shown = mesh.cli(&["get", "allow.orders/readers"]).stdout;
+        shown.contains("\"web\"").then_some(())
+    });
+    mesh.server_mut(&leader).start();
+    // enough for the log to begin after all this
+    for number in 0..110 {
+        mesh.apply("more.toml", &format!("# {number}\n")).good();
+    }
+    mesh.add_server("ctl-4");
+    mesh.wait_same_state();
+    let (old, new) = (versions(&mesh, "ctl-2"), versions(&mesh, "ctl-4"));
+    assert_eq!(old, new);
+    assert_eq!(
+        (old.len(), old[110]["message"].as_str()),
+        (113, Some("v2 was not confirmed in time"))
+    );
+    let diff = client(&mesh, "ctl-4").cli(&["diff", "v1", "v2"]).good().stdout;
+    assert!(diff.contains("-from = [\"web\"]") && diff.contains("+from = [\"nobody\"]"), "{diff}");
+    mesh.cli(&["rollback", "v3", "-m", "enough"]).good();
+    eventually("ctl-4 has the rollback", Duration::from_secs(20), || {
+        (versions(&mesh, "ctl-4").first()?["removed"][0] == "more.toml").then_some(())
+    });
+    an_operator_logs_in(&mesh);
+}
+
+/// With a token once, and without it from then on.
+fn an_operator_logs_in(mesh: &Mesh) {
+    let host = &mesh.server("ctl-1").host;
+    let servers: Vec<String> =
+        mesh.server_names().iter().map(|name| mesh.server(name).api()).collect();
+    let dir = mesh.folder("alice");
+    let file = dir.join("login.json");
+    let run = |args: &[&str]| -> Ran {
+        let mut command = host.mesh("mesh");
+        command.env("MESH_ADDR", servers.join(",")).env("MESH_LOGIN_FILE", &file).args(args);
+        output(command, Duration::from_secs(60))
+    };
+    let token = dir.join("alice.token");
+    let role =
+        ["token", "create", "--role", "operator", "--service", "orders", "--out", path(&token)];
+    mesh.cli(&role).good();
+    run(&["login", "--token-file", path(&token), "--name", "alice", "--ttl", "30m"]).good();
+    std::fs::remove_file(&token).unwrap();
+    run(&["get"]).good();
+    run(&["tokens"]).bad(1, "forbidden");
+    let listed = mesh.cli(&["logins"]).good().stdout;
+    assert!(listed.contains("alice") && listed.contains("operator of orders"), "{listed}");
+    mesh.cli(&["revoke", "--operator", "alice", "--reason", "left"]).good();
+    eventually("alice is refused", Duration::from_secs(20), || {
+        (run(&["get"]).code != Some(0)).then_some(())
+    });
+    run(&["logout"]).good();
+    assert!(!file.exists());
+}

@@ -1,0 +1,257 @@
+//! Names of the mesh, for applications that were not written here and know nothing of it: they look a
+//! name up as any other, by their host's `/etc/resolv.conf`, and connect.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use mesh_tests::backends::{nginx_that_tells, redis};
+use mesh_tests::cluster::{Mesh, path};
+use mesh_tests::net::{Host, Net};
+use mesh_tests::process::{Ran, binary, output};
+use mesh_tests::{Needs, eventually, has, within};
+
+use crate::traffic::clients::APP;
+use crate::traffic::clients::tcp::Postgres;
+use crate::turn;
+
+const NEEDS: &[Needs] = &[
+    Needs::Root,
+    Needs::Program("ip"),
+    Needs::Program("nsenter"),
+    Needs::Program("unshare"),
+    Needs::Program("setpriv"),
+    Needs::Program("dig"),
+    Needs::Program("curl"),
+    Needs::Program("nginx"),
+    Needs::Program("redis-server"),
+    Needs::Program("redis-cli"),
+    Needs::Program("openssl"),
+];
+
+/// Whoever is this user on the callers' host is the service `web`.
+const WEB: u32 = 4242;
+const NOBODY: u32 = 65_534;
+/// One upstream is declared, the others are only ever looked up.
+const FRONT: &str =
+    "[instance.web-1]\nservice = \"web\"\nport = 8080\nuser = \"4242\"\nupstreams = [\"orders\"]\n";
+const BACK: &str = "[instance.orders-1]\nservice = \"orders\"\nport = 8082\n\
+                    [instance.cache-1]\nservice = \"cache\"\nport = 6379\n\
+                    [instance.db-1]\nservice = \"db\"\nport = 8081\n";
+const POLICY: &str = "[service.orders]\nprotocol = \"http\"\n[[allow.orders]]\nfrom = [\"web\"]\n\
+                      [[allow.cache]]\nfrom = [\"web\"]\n[[allow.db]]\nfrom = [\"web\"]\n";
+const SETTINGS: &str = "dns = \"127.0.0.1:53\"\ndns_consul = \"127.0.0.1:8600\"\n";
+
+struct Names {
+    /// Another program of the callers' host.
+    _other: Option<TcpListener>,
+    mesh: Mesh,
+    front: Host,
+    resolv: PathBuf,
+}
+
+impl Names {
+    fn start() -> Self {
+        Self::beside(None)
+    }
+
+    /// On a callers' host of which another program has this `port` on all addresses.
+    fn beside(port: Option<u16>) -> Self {
+        let mut mesh = Mesh::new(Net::new(&["ctl-1", "front", "back"]));
+        let bind = |port| mesh.net.host("front").run(|| TcpListener::bind(("0.0.0.0", port)));
+        let other = port.map(|port| bind(port).unwrap());
+        mesh.add_server("ctl-1");
+        mesh.add_agent("back", "orders,cache,db", BACK);
+        let token = mesh.token(&["--node", "front", "--service", "web"]);
+        mesh.prepare_agent("front", &token, FRONT);
+        let settings =
+            File::options().append(true).open(mesh.agent("front").dir.join("agent.toml"));
+        settings.unwrap().write_all(SETTINGS.as_bytes()).unwrap();
+        crate::host::resolver::start_agent(&mut mesh, "front");
+        mesh.wait_ready("front");
+        mesh.apply("mesh.toml", POLICY);
+        mesh.wait_synced();
+        let resolv = mesh.folder("front").join("resolv.conf");
+        fs::write(&resolv, "nameserver 127.0.0.1\noptions timeout:5 attempts:1\n").unwrap();
+        let front = mesh.net.host("front").clone();
+        Self { _other: other, mesh, front, resolv }
+    }
+
+    /// A program of `user` on the callers' host, which resolves names as that host does.
+    fn run(&self, user: u32, program: &str, args: &[&str]) -> Ran {
+        let inside = self.front.command_as(user, program);
+        let mut command = Command::new("unshare");
+        let bind = "mount --bind \"$0\" /etc/resolv.conf && exec \"$@\"";
+        command.args(["--mount", "sh", "-c", bind]).arg(&self.resolv);
+        command.arg(inside.get_program()).args(inside.get_args()).args(args);
+        command.env("PGSSLMODE", "require").env("PGCONNECT_TIMEOUT", "5");
+        // where no certificate of a client lies
+        command.env("HOME", "/");
+        output(command, Duration::from_secs(20))
+    }
+
+    /// What `dig` prints on the callers' host, asking the agent.
+    fn dig(&self, args: &[&str]) -> String {
+        let mut dig = self.front.command("dig");
+        dig.args(["@127.0.0.1", "+tries=1", "+timeout=5"]).args(args);
+        output(dig, Duration::from_secs(10)).good().stdout
+    }
+
+    fn curl(&self, user: u32, url: &str) -> Ran {
+        self.run(user, "curl", &["-s", "-w", " %{http_code}", "--max-time", "5", url])
+    }
+}
+
+/// Waits until `ask` prints what is wanted.
+fn prints(what: &str, wanted: &str, ask: impl Fn() -> Ran) {
+    let mut last = None;
+    let good = within(Duration::from_secs(20), || {
+        last.insert(ask()).stdout.contains(wanted).then_some(())
+    });
+    assert!(good.is_some(), "{what}: {wanted:?} is not in {last:?}");
+}
+
+#[test]
+fn unmodified_applications_call_by_name() {
+    if !has(NEEDS) {
+        return;
+    }
+    let Some(programs) = Postgres::programs() else {
+        assert!(!has(&[Needs::Program("postgresql's initdb and pgbench")]));
+        return;
+    };
+    let _turn = turn();
+    let mut names = Names::start();
+    let back = names.mesh.net.host("back").clone();
+    let folder = |name: &str| names.mesh.folder(name);
+    let _orders = nginx_that_tells(&back, &folder("orders"), "orders", 8082);
+    let _cache = redis(&back, &folder("redis"), 6379);
+    let mut db = Postgres::new(programs, folder("postgres")).start(&back);
+
+    prints("curl", "/svc/web  200", || names.curl(WEB, "http://orders.mesh/by-name"));
+    prints("curl", "/svc/web  200", || names.curl(WEB, "http://orders.mesh:8082/by-port"));
+    prints("redis-cli", "PONG", || names.run(WEB, "redis-cli", &["-h", "cache.mesh", "ping"]));
+    let port = APP.to_string();
+    let sql = ["-h", "db.mesh", "-p", &port, "-U", "tests", "-d", "postgres", "-Atc", "select 6*7"];
+    prints("psql", "42\n", || names.run(WEB, "psql", &sql));
+    let ran = names.curl(NOBODY, "http://orders.mesh/stolen");
+    assert!(ran.stdout.ends_with(" 403"), "a name gives nobody an identity: {ran:?}");
+
+    the_doctor_tells_who_resolves(&names);
+    answers_are_those_of_a_zone(&names);
+    consuls_names_lead_around(&names, &back);
+    who_holds_on_to_an_address_outlives_the_agent(&mut names);
+    // killed, it would leave memory that is shared behind
+    assert_eq!(db.stop(Duration::from_secs(30)), Some(0), "{}", db.output());
+}
+
+#[test]
+fn one_rule_brings_the_names_whose_ports_others_have() {
+    if !has(NEEDS) || !has(&[Needs::Program("nft")]) {
+        return;
+    }
+    let _turn = turn();
+    let names = Names::beside(Some(80));
+    let orders = names.mesh.folder("orders");
+    let _orders = nginx_that_tells(names.mesh.net.host("back"), &orders, "orders", 8082);
+    let agent = names.mesh.agent("front");
+    let told = || agent.local_cli(None, &["proxy", "names", "--to", "orders"]);
+    prints("the agent", "port 80 is taken by a process of this host", told);
+    let intercept = |what: &str| {
+        let mut command = names.front.command(path(&binary("mesh")));
+        command.args(["intercept", what, "--etc", path(&agent.dir)]);
+        command.args(["--state", path(&agent.dir.join("net"))]);
+        output(command, Duration::from_secs(60)).good()
+    };
+    fs::write(agent.dir.join("intercept.toml"), "names = true\nagent = \"root\"\n").unwrap();
+    intercept("apply");
+    prints("the agent", "80, 8082", told);
+    eventually("the agent keeps no port from others", Duration::from_secs(10), || {
+        names.front.run(|| TcpListener::bind(("0.0.0.0", 8082))).ok()
+    });
+    prints("curl", "/svc/web  200", || names.curl(WEB, "http://orders.mesh/by-rule"));
+    prints("curl", "/svc/web  200", || names.curl(WEB, "http://orders.mesh:8082/by-port"));
+    let ran = names.curl(NOBODY, "http://orders.mesh/stolen");
+    assert!(ran.stdout.ends_with(" 403"), "a rule gives nobody an identity: {ran:?}");
+    let ran = names.curl(WEB, "http://orders.mesh:9999/nothing");
+    assert!(ran.stdout.ends_with(" 000"), "orders has no such port: {ran:?}");
+    let metrics = agent.admin("/metrics");
+    assert!(metrics.contains("reason=\"unknown_name\""), "{metrics}");
+    intercept("undo");
+    prints("the agent", "port 80 is taken by a process of this host", told);
+}
+
+/// By /etc/resolv.conf as it is, and as one that names a server which knows nothing of the mesh.
+fn the_doctor_tells_who_resolves(names: &Names) {
+    let etc = names.mesh.agent("front").dir.join("agent.toml");
+    let etc = path(&etc);
+    let mesh = binary("mesh");
+    let ask = || names.run(0, path(&mesh), &["doctor", "dns", "--agent-config", etc]);
+    let said = ask().good().stdout;
+    assert!(
+        said.contains("orders.mesh is 127.64.") || said.contains("for every program"),
+        "{said}"
+    );
+    let right = fs::read(&names.resolv).unwrap();
+    fs::write(&names.resolv, "nameserver 127.0.0.9\noptions timeout:1 attempts:1\n").unwrap();
+    let said = ask();
+    assert_eq!(said.code, Some(1), "{said:?}");
+    let fix = "/etc/resolv.conf names 127.0.0.9: have that server send .mesh to 127.0.0.1:53";
+    assert!(said.stdout.contains(fix), "{said:?}");
+    fs::write(&names.resolv, right).unwrap();
+}
+
+fn answers_are_those_of_a_zone(names: &Names) {
+    let address = names.dig(&["+short", "orders.mesh"]);
+    assert!(address.starts_with("127.64."), "{address:?}");
+    for how in ["+tcp", "+noedns", "+bufsize=512", "+norecurse", "+cookie"] {
+        assert_eq!(names.dig(&[how, "+short", "orders.mesh"]), address, "{how}");
+    }
+    let places = names.dig(&["+short", "_http._tcp.orders.mesh", "SRV"]);
+    assert_eq!(places, "1 1 80 orders.mesh.\n1 1 8082 orders.mesh.\n");
+    for (args, status, beside) in [
+        (&["orders.mesh", "AAAA"][..], "NOERROR", "SOA"),
+        (&["ghost.mesh"], "NXDOMAIN", "the mesh has no such service"),
+        (&["example.com"], "REFUSED", "only names of mesh are answered here"),
+        (&["orders.mesh", "ANY"], "NOERROR", "127.64."),
+    ] {
+        let said = names.dig(args);
+        let wanted = format!("status: {status}");
+        assert!(said.contains(&wanted) && said.contains(beside), "{args:?}: {said}");
+    }
+    let agent = names.mesh.agent("front");
+    let told = agent.local_cli(None, &["proxy", "names", "--to", "orders"]).good().stdout;
+    assert!(told.contains(address.trim()) && told.contains("80, 8082"), "{told}");
+}
+
+/// Consul's names are for clients that go to the instances themselves.
+fn consuls_names_lead_around(names: &Names, back: &Host) {
+    let consul = |args: &[&str]| names.dig(&[&["-p", "8600", "+short"][..], args].concat());
+    let ip = format!("{}\n", back.ip);
+    for name in ["orders.service.consul", "orders.service.dc1.consul", "back.node.consul"] {
+        assert_eq!(consul(&[name]), ip, "{name}");
+    }
+    let place = consul(&["_orders._tcp.service.consul", "SRV"]);
+    let target = place.strip_prefix("1 100 8082 ").expect(&place).trim();
+    assert_eq!(consul(&[target]), ip, "{target}");
+}
+
+/// Many applications look a name up once, when they start.
+fn who_holds_on_to_an_address_outlives_the_agent(names: &mut Names) {
+    let cache = names.dig(&["+short", "cache.mesh"]).trim().to_owned();
+    names.mesh.agent_mut("front").kill();
+    crate::host::resolver::start_agent(&mut names.mesh, "front");
+    names.mesh.wait_ready("front");
+    // nothing is looked up from here on
+    prints("redis-cli", "PONG", || names.run(WEB, "redis-cli", &["-h", &cache, "ping"]));
+    let kept = names.mesh.agent("front").dir.join("data/names");
+    assert!(Path::new(&kept).is_file(), "{} is not there", path(&kept));
+    eventually("the agent tells of it", Duration::from_secs(10), || {
+        let status = names.mesh.agent("front").admin("/status");
+        let status: serde_json::Value = serde_json::from_str(&status).ok()?;
+        (status["names"]["cache"]["address"] == cache).then_some(())
+    });
+}

@@ -1,0 +1,237 @@
+//! An agent that is stopped under load, the callers' and the callee's: what began ends well, and
+//! what has no end ends at the deadline.
+
+pub(crate) mod app;
+pub(crate) mod clients;
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{scope, sleep};
+use std::time::{Duration, Instant};
+
+use mesh_tests::cluster::Mesh;
+use mesh_tests::net::{Host, Net};
+use mesh_tests::process::{Process, output};
+use mesh_tests::{Needs, eventually, has, python};
+
+use crate::traffic::clients::grpc;
+use crate::turn;
+use app::App;
+use clients::{Seen, http1, http2, tcp, websocket};
+
+const ORDERS: u16 = 9001;
+const CACHE: u16 = 9002;
+const RPC: u16 = 9003;
+
+const FRONT: &str = r#"
+[instance.web-1]
+service = "web"
+port = 8080
+upstreams = [
+    { service = "orders", listen = "127.0.0.1:9001" },
+    { service = "cache", listen = "127.0.0.1:9002" },
+    { service = "rpc", listen = "127.0.0.1:9003" },
+]
+"#;
+
+const BACK: &str = r#"
+[instance.orders-1]
+service = "orders"
+port = 8081
+[instance.cache-1]
+service = "cache"
+port = 8082
+[instance.rpc-1]
+service = "rpc"
+port = 8083
+"#;
+
+const POLICY: &str = r#"[service.orders]
+protocol = "http"
+[service.rpc]
+protocol = "grpc"
+[[allow.orders]]
+from = ["web"]
+[[allow.cache]]
+from = ["web"]
+[[allow.rpc]]
+from = ["web"]
+"#;
+
+/// An agent's default, `limits.drain`.
+const DRAIN: Duration = Duration::from_secs(5);
+/// What a busy machine is given beyond what is promised.
+const GRACE: Duration = Duration::from_secs(10);
+/// How many clients of each kind that ends, and of each that lasts.
+const CLIENTS: usize = 4;
+
+/// The mesh with its applications.
+struct World {
+    mesh: Mesh,
+    rpc: Option<Rpc>,
+    _apps: [App; 2],
+}
+
+/// gRPC by its makers' library.
+struct Rpc {
+    venv: PathBuf,
+    folder: PathBuf,
+    _server: Process,
+}
+
+impl World {
+    fn start() -> Self {
+        let mut mesh = Mesh::new(Net::new(&["ctl-1", "front", "back"]));
+        mesh.add_server("ctl-1");
+        let back = mesh.net.host("back").clone();
+        let apps = [App::http(&back, 8081), App::echo(&back, 8082)];
+        mesh.add_agent("back", "orders,cache,rpc", BACK);
+        mesh.add_agent("front", "web", FRONT);
+        mesh.apply("mesh.toml", POLICY);
+        mesh.wait_synced();
+        let root = Path::new(env!("CARGO_TARGET_TMPDIR"));
+        let rpc = python::venv(root, grpc::LIBRARY).map(|venv| {
+            let folder = mesh.folder("python");
+            grpc::write_programs(&folder);
+            let server = grpc::server(&venv, &folder, &back, 8083);
+            Rpc { venv, folder, _server: server }
+        });
+        let world = Self { mesh, rpc, _apps: apps };
+        world.answers();
+        world
+    }
+
+    fn front(&self) -> Host {
+        self.mesh.net.host("front").clone()
+    }
+
+    /// Waits until every service answers.
+    fn answers(&self) {
+        let front = self.front();
+        eventually("HTTP, TCP and gRPC answer", Duration::from_secs(30), || {
+            let get = || mesh_tests::http::get(([127, 0, 0, 1], ORDERS).into(), "orders", "/");
+            let once = AtomicBool::new(false);
+            let echo = || {
+                scope(|scope| {
+                    let one = scope.spawn(|| std::panic::catch_unwind(|| tcp(CACHE, &once)));
+                    sleep(Duration::from_millis(200));
+                    once.store(true, Ordering::Relaxed);
+                    one.join().ok()?.ok()
+                })
+            };
+            let http = front.run(get).is_ok_and(|answer| answer.status == 200);
+            let echoed = front.run(echo).is_some_and(|seen| seen.ended.is_none());
+            (http && echoed && self.rpc_is_there()).then_some(())
+        });
+    }
+
+    fn rpc_is_there(&self) -> bool {
+        let Some(rpc) = &self.rpc else { return true };
+        let asked = grpc::client(&rpc.venv, &rpc.folder, &self.front(), "caller", RPC);
+        output(asked, Duration::from_secs(20)).code == Some(0)
+    }
+
+    /// Stops the agent on `host` under load, judges what the clients saw, and starts it again.
+    fn stops(&mut self, host: &str) {
+        let front = self.front();
+        let stop = AtomicBool::new(false);
+        let lasting = self.rpc.as_ref().map(|rpc| {
+            let command = grpc::client(&rpc.venv, &rpc.folder, &front, "lasting", RPC);
+            let mut process = Process::start(command, &rpc.folder.join(format!("{host}.log")));
+            eventually("a stream of gRPC runs", Duration::from_secs(30), || {
+                assert!(process.is_alive(), "{}", process.output());
+                process.output().contains("begun").then_some(())
+            });
+            process
+        });
+        let (seen, stopped, took) = scope(|scope| {
+            let mut threads = Vec::new();
+            let kinds: [(&str, u16, Client); 4] = [
+                ("HTTP/1.1", ORDERS, http1),
+                ("HTTP/2", ORDERS, http2),
+                ("WebSocket", ORDERS, websocket),
+                ("TCP", CACHE, tcp),
+            ];
+            for (kind, port, client) in kinds {
+                for _ in 0..CLIENTS {
+                    let (front, stop) = (front.clone(), &stop);
+                    let thread = scope.spawn(move || front.run(|| client(port, stop)));
+                    threads.push((kind, thread));
+                }
+            }
+            sleep(Duration::from_secs(1));
+            let agent = self.mesh.agent_mut(host).process.as_mut().unwrap();
+            let stopped = Instant::now();
+            let code = agent.stop(DRAIN + GRACE);
+            let took = stopped.elapsed();
+            // what it still had open is found ended by those that last
+            sleep(Duration::from_secs(1));
+            stop.store(true, Ordering::Relaxed);
+            assert_eq!(code, Some(0), "the agent on {host}: {}", agent.output());
+            let join = |(kind, thread): (_, std::thread::ScopedJoinHandle<'_, Seen>)| {
+                (kind, thread.join().unwrap())
+            };
+            (threads.into_iter().map(join).collect::<Vec<_>>(), stopped, took)
+        });
+        if let Some(mut lasting) = lasting {
+            let code = lasting.wait(GRACE);
+            assert_eq!(code, Some(0), "gRPC, {host} stops: {}", lasting.output());
+        }
+        judge(host, &seen, stopped);
+        assert!(took >= DRAIN - Duration::from_millis(500), "{host} stopped after {took:?}");
+        println!(
+            "measured: the agent on {host} stopped {:.1} s after it was told",
+            took.as_secs_f64()
+        );
+        self.mesh.agent_mut(host).start();
+        self.mesh.wait_ready(host);
+        self.answers();
+    }
+}
+
+type Client = fn(u16, &AtomicBool) -> Seen;
+
+fn judge(host: &str, all: &[(&str, Seen)], stopped: Instant) {
+    for kind in ["HTTP/1.1", "HTTP/2", "WebSocket", "TCP"] {
+        let seen: Vec<&Seen> = all.iter().filter(|one| one.0 == kind).map(|one| &one.1).collect();
+        let lasts = matches!(kind, "WebSocket" | "TCP");
+        let (mut before, mut under_way) = (0, 0);
+        for seen in &seen {
+            let begun: Vec<_> = seen.exchanges.iter().filter(|one| one.began < stopped).collect();
+            before += begun.len();
+            let failed: Vec<_> = begun.iter().filter(|one| one.failed.is_some()).collect();
+            assert!(failed.is_empty(), "{kind}, {host} stops: {failed:#?}");
+            if lasts {
+                let ended = seen.ended.expect("it ended").duration_since(stopped);
+                let least = DRAIN - Duration::from_millis(500);
+                assert!(ended >= least && ended < DRAIN + GRACE, "{kind}: ended after {ended:?}");
+                let good = seen.exchanges.iter().rev().find(|one| one.failed.is_none()).unwrap();
+                let good = good.began.saturating_duration_since(stopped);
+                assert!(good + Duration::from_secs(1) >= DRAIN, "{kind}: of use for {good:?} only");
+            } else {
+                let last = begun.iter().map(|one| one.began).max().expect("exchanges");
+                under_way += usize::from(stopped.duration_since(last) < app::TAKES);
+            }
+            // the callers' agent is whom they talk to
+            if host == "front" && !lasts {
+                let told = seen.told.expect("told that the connection will end");
+                assert!(told >= stopped, "{kind}: told too early");
+            }
+        }
+        assert!(before > CLIENTS, "{kind}: {before} exchanges");
+        assert!(lasts || under_way > 0, "{kind}: none was under way");
+        println!("measured: {kind}, {host} stops: {before} exchanges begun before, 0 failed");
+    }
+}
+
+#[test]
+fn what_began_before_an_agent_stops_ends_well() {
+    let _turn = turn();
+    let needs = ["ip", "nsenter", "curl", "python3"].map(Needs::Program);
+    if !has(&[&[Needs::Root][..], &needs].concat()) {
+        return;
+    }
+    let mut world = World::start();
+    world.stops("back");
+    world.stops("front");
+}

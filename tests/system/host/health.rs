@@ -1,0 +1,204 @@
+//! How the instances of a host are, by every kind of check; and taking them out of service so that no
+//! caller notices.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use mesh_tests::cluster::{Mesh, path};
+use mesh_tests::load::Load;
+use mesh_tests::net::Net;
+use mesh_tests::process::{Process, Ran};
+use mesh_tests::{Needs, eventually, has, python};
+use serde_json::Value;
+
+use crate::security::attestation::Units;
+use crate::traffic::clients::grpc;
+use crate::turn;
+use crate::world::{WEB_ORDERS, World, local, nginx};
+
+/// Runs `mesh service` on `host`, for its agent.
+fn service(mesh: &Mesh, host: &str, words: &[&str]) -> Ran {
+    let socket = mesh.agent(host).dir.join("agent.sock");
+    let all = [&["service"], words, &["--socket", path(&socket)]].concat();
+    mesh.cli_at(mesh.net.host(host), &all)
+}
+
+/// What the agent on `host` says of `instance`.
+fn line(mesh: &Mesh, host: &str, instance: &str) -> Value {
+    let listed = service(mesh, host, &["list", "-o", "json"]).good();
+    let listed: Value = serde_json::from_str(&listed.stdout).unwrap();
+    let mut all = listed["services"].as_array().unwrap().iter();
+    all.find(|one| one["instance"] == instance).cloned().unwrap_or_default()
+}
+
+fn becomes(mesh: &Mesh, host: &str, instance: &str, want: &str) -> Duration {
+    let began = Instant::now();
+    eventually(&format!("{instance} is {want}"), Duration::from_secs(60), || {
+        (line(mesh, host, instance)["health"] == want).then_some(())
+    });
+    began.elapsed()
+}
+
+#[test]
+fn an_instance_is_drained_and_restarted_under_load_and_no_call_fails() {
+    let _turn = turn();
+    let Some(mut world) = World::start() else { return };
+    let (front, back) = (world.front(), world.back());
+    let load = Load::start(&front, local(WEB_ORDERS), "/load", 200, 10);
+    for turn in 0..3 {
+        let began = Instant::now();
+        let words = ["drain", "orders-1", "--wait", "--for", "20s", "--reason", "a new release"];
+        let drained = service(&world.mesh, "back", &words).good();
+        assert!(drained.stdout.contains("safe to stop"), "{drained:?}");
+        println!("measured: drained in {:?}", began.elapsed());
+        let before = world.asked_of("orders-1", "/load");
+        if turn == 0 {
+            sleep(Duration::from_secs(1));
+            assert_eq!(world.asked_of("orders-1", "/load"), before, "somebody still calls it");
+        }
+        world.backends[0].kill();
+        world.backends[0] = nginx(&world.mesh, &back, "orders-1", 8081);
+        service(&world.mesh, "back", &["undrain", "orders-1"]).good();
+        eventually("it gets calls again", Duration::from_secs(30), || {
+            (world.asked_of("orders-1", "/load") > before).then_some(())
+        });
+    }
+    maintenance_outlasts_the_agent(&mut world);
+    let seen = load.stop();
+    let shown: Vec<_> = seen.failed.iter().take(5).collect();
+    assert!(seen.failed.is_empty(), "{} of {} failed: {shown:?}", seen.failed.len(), seen.ok);
+}
+
+/// Under maintenance, with the reason wherever people look, also after the agent started anew.
+fn maintenance_outlasts_the_agent(world: &mut World) {
+    let mesh = &mut world.mesh;
+    service(mesh, "back", &["maintenance", "orders-2", "on", "--reason", "a disk"]).good();
+    let told = "back: orders-2 of orders takes no new calls (maintenance: a disk)";
+    for words in [["services"], ["status"]] {
+        eventually(&format!("mesh {words:?} says why"), Duration::from_secs(10), || {
+            mesh.cli(&words).stdout.contains(told).then_some(())
+        });
+    }
+    // It is worth knowing, and no fault.
+    mesh.wait_synced();
+    assert_eq!(line(mesh, "back", "orders-2")["out"], "maintenance: a disk");
+    let unknown = service(mesh, "back", &["maintenance", "mail", "on"]);
+    unknown.bad(1, "which declares cache-1, orders-1, orders-2");
+}
+
+#[test]
+fn who_is_out_of_service_stays_so_when_the_agent_restarts() {
+    let _turn = turn();
+    if !has(&[Needs::Root]) || !has(&["ip", "nsenter", "curl"].map(Needs::Program)) {
+        return;
+    }
+    let mut mesh = Mesh::start(Net::new(&["ctl-1", "back"]), &["ctl-1"]);
+    mesh.add_agent("back", "orders", "[instance.orders-1]\nservice = \"orders\"\nport = 8081\n");
+    becomes(&mesh, "back", "orders-1", "passing");
+    service(&mesh, "back", &["maintenance", "orders", "on", "--reason", "a disk"]).good();
+    service(&mesh, "back", &["drain", "orders-1"]).good();
+    becomes(&mesh, "back", "orders-1", "draining");
+    let agent = mesh.agent_mut("back");
+    agent.process.as_mut().unwrap().kill();
+    agent.start();
+    mesh.wait_ready("back");
+    assert_eq!(line(&mesh, "back", "orders-1")["health"], "draining", "from its start");
+    service(&mesh, "back", &["undrain", "orders-1"]).good();
+    assert_eq!(line(&mesh, "back", "orders-1")["out"], "maintenance: a disk", "another thing");
+    service(&mesh, "back", &["maintenance", "orders", "off"]).good();
+    becomes(&mesh, "back", "orders-1", "passing");
+}
+
+const KINDS: &str = r#"
+[instance.rpc]
+service = "orders"
+port = 8083
+check = [{ grpc = true, interval = "200ms", rise = 1, fall = 1 }]
+[instance.part]
+service = "orders"
+port = 8083
+check = [{ grpc = "shop.Rpc", interval = "200ms" }]
+[instance.other]
+service = "orders"
+port = 8083
+check = [{ grpc = "shop.Other", interval = "200ms" }]
+[instance.twin]
+service = "orders"
+port = 8084
+check = [{ alias = "rpc" }]
+[instance.told]
+service = "orders"
+port = 8085
+check = [{ ttl = "10s" }]
+[instance.script]
+service = "orders"
+port = 8086
+check = [{ exec = ["/bin/sh", "-c", "test -e /proc/self"], interval = "200ms" }]
+"#;
+
+#[test]
+fn every_kind_of_check_follows_its_application() {
+    let _turn = turn();
+    let needs = ["ip", "nsenter", "curl", "python3"].map(Needs::Program);
+    if !has(&[&[Needs::Root][..], &needs].concat()) {
+        return;
+    }
+    let root = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let Some(venv) = python::venv(root, grpc::LIBRARY) else { return };
+    let mut mesh = Mesh::start(Net::new(&["ctl-1", "back"]), &["ctl-1"]);
+    let back = mesh.net.host("back").clone();
+    let folder = mesh.folder("python");
+    fs::write(folder.join("health.py"), include_str!("../traffic/clients/grpc_health.py")).unwrap();
+    let ill = folder.join("ill");
+    let mut command = back.command(path(&venv.join("bin/python")));
+    command.arg(folder.join("health.py")).arg("8083").arg(&ill);
+    let mut application = Process::start(command, &folder.join("log"));
+    mesh.add_agent("back", "orders", KINDS);
+    for instance in ["rpc", "part", "twin", "script"] {
+        becomes(&mesh, "back", instance, "passing");
+    }
+    becomes(&mesh, "back", "other", "critical");
+
+    fs::write(&ill, "").unwrap();
+    becomes(&mesh, "back", "rpc", "critical");
+    becomes(&mesh, "back", "twin", "critical");
+    fs::remove_file(&ill).unwrap();
+    becomes(&mesh, "back", "twin", "passing");
+    application.kill();
+    becomes(&mesh, "back", "rpc", "critical");
+
+    assert_eq!(line(&mesh, "back", "told")["health"], "critical", "nobody has said anything");
+    service(&mesh, "back", &["pass", "told"]).good();
+    becomes(&mesh, "back", "told", "passing");
+    service(&mesh, "back", &["fail", "told", "out of paper"]).good();
+    becomes(&mesh, "back", "told", "critical");
+    service(&mesh, "back", &["warn", "told", "paper is low"]).good();
+    becomes(&mesh, "back", "told", "passing");
+    let lasted = becomes(&mesh, "back", "told", "critical");
+    println!("measured: a word that is good for 10 s held for {lasted:?} more");
+    service(&mesh, "back", &["pass", "rpc"]).bad(1, "rpc has no check that is told");
+    a_unit_that_stops_is_out_within_a_second(&mesh);
+}
+
+/// By a real cgroup, as systemd makes one for a unit.
+fn a_unit_that_stops_is_out_within_a_second(mesh: &Mesh) {
+    let Some(units) = Units::make() else { return };
+    let text = format!(
+        "[instance.cron]\nservice = \"orders\"\nport = 8087\nunit = \"{}\"\ncheck = [{{ unit = true }}]\n",
+        units.unit
+    );
+    fs::write(mesh.agent("back").dir.join("services.d/unit.toml"), text).unwrap();
+    becomes(mesh, "back", "cron", "critical");
+    let mut wait = Command::new("sleep");
+    wait.arg("60");
+    let log = mesh.folder("unit").join("log");
+    let mut process = Process::start(units.command_in(&units.inside, &wait), &log);
+    becomes(mesh, "back", "cron", "passing");
+    process.kill();
+    let took = becomes(mesh, "back", "cron", "critical");
+    println!("measured: a unit that stopped is out of service after {took:?}");
+    assert!(took < Duration::from_secs(1), "out after {took:?}, expected less than a second");
+}

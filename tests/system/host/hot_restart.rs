@@ -1,0 +1,354 @@
+//! Agents that are reloaded, upgraded, restarted and killed under load, run as systemd runs them.
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{ScopedJoinHandle, scope, sleep};
+use std::time::{Duration, Instant};
+
+use mesh_tests::backends::{local, nginx};
+use mesh_tests::cluster::Mesh;
+use mesh_tests::load::{Load, Seen as Loaded};
+use mesh_tests::net::{Host, Net};
+use mesh_tests::process::{Process, Ran, binary, output};
+use mesh_tests::systemd_unit::Unit;
+use mesh_tests::{Needs, eventually, has, http};
+
+use crate::host::drain::app::App;
+use crate::host::drain::clients::{Seen, tcp, websocket};
+use crate::turn;
+
+const ORDERS: u16 = 9001;
+const CACHE: u16 = 9002;
+const SOCKETS: u16 = 9003;
+
+const FRONT: &str = r#"
+[instance.web-1]
+service = "web"
+port = 8080
+upstreams = [
+    { service = "orders", listen = "127.0.0.1:9001" },
+    { service = "cache", listen = "127.0.0.1:9002" },
+    { service = "sockets", listen = "127.0.0.1:9003" },
+]
+"#;
+
+const BACK: &str = r#"
+[instance.orders-1]
+service = "orders"
+port = 8081
+[instance.cache-1]
+service = "cache"
+port = 8082
+[instance.sockets-1]
+service = "sockets"
+port = 8083
+"#;
+
+/// Who calls waits for a process that a busy machine is slow to start.
+const POLICY: &str = r#"[service.orders]
+protocol = "http"
+connect_timeout = "15s"
+timeout = "30s"
+[service.sockets]
+protocol = "http"
+[[allow.orders]]
+from = ["web"]
+[[allow.cache]]
+from = ["web"]
+[[allow.sockets]]
+from = ["web"]
+"#;
+
+/// Requests a second, and over how many connections.
+const RATE: u32 = 400;
+const CONNECTIONS: u32 = 16;
+/// What lasts, of each kind.
+const LASTING: usize = 4;
+/// An agent's default, `limits.drain`.
+const DRAIN: Duration = Duration::from_secs(5);
+
+struct World {
+    mesh: Mesh,
+    program: PathBuf,
+    _nginx: Process,
+    _apps: [App; 2],
+}
+
+impl World {
+    fn start() -> Self {
+        let mut mesh = Mesh::new(Net::new(&["ctl-1", "front", "back"]));
+        mesh.add_server("ctl-1");
+        let back = mesh.net.host("back").clone();
+        let nginx = nginx(&back, &mesh.folder("nginx"), "orders-1", 8081);
+        let apps = [App::echo(&back, 8082), App::http(&back, 8083)];
+        // a binary of its own, so that an upgrade can replace it
+        let program = mesh.folder("bin").join("mesh-agent");
+        fs::copy(binary("mesh-agent"), &program).unwrap();
+        let hosts = [("back", "orders,cache,sockets", BACK), ("front", "web", FRONT)];
+        for (host, services, files) in hosts {
+            let token = mesh.token(&["--node", host, "--service", services]);
+            mesh.prepare_agent(host, &token, files);
+            mesh.agent_mut(host).start_unit(&program);
+        }
+        mesh.apply("mesh.toml", POLICY);
+        mesh.wait_synced();
+        let world = Self { mesh, program, _nginx: nginx, _apps: apps };
+        eventually("web reaches orders", Duration::from_secs(20), || {
+            let answer = world.front().run(|| http::get(local(ORDERS), "orders", "/"));
+            answer.is_ok_and(|answer| answer.status == 200).then_some(())
+        });
+        world
+    }
+
+    fn front(&self) -> Host {
+        self.mesh.net.host("front").clone()
+    }
+
+    fn unit(&mut self, host: &str) -> &mut Unit {
+        self.mesh.agent_mut(host).unit.as_mut().unwrap()
+    }
+
+    fn reload(&self, host: &str) -> Ran {
+        self.mesh.agent(host).local_cli(None, &["agent", "reload"])
+    }
+
+    /// Does `what` while calls of every kind are under way; what they saw, and when it was done.
+    fn under_load(&mut self, what: impl FnOnce(&mut Self)) -> Outcome {
+        let front = self.front();
+        let stop = AtomicBool::new(false);
+        let load = Load::start(&front, local(ORDERS), "/", RATE, CONNECTIONS);
+        scope(|scope| {
+            let mut lasting = Vec::new();
+            for (port, client) in [(CACHE, tcp as Client), (SOCKETS, websocket as Client)] {
+                for _ in 0..LASTING {
+                    let (front, stop) = (front.clone(), &stop);
+                    lasting.push(scope.spawn(move || front.run(|| client(port, stop))));
+                }
+            }
+            sleep(Duration::from_secs(1));
+            let began = Instant::now();
+            what(self);
+            let took = began.elapsed();
+            sleep(Duration::from_secs(1));
+            stop.store(true, Ordering::Relaxed);
+            let joined = lasting.into_iter().map(ScopedJoinHandle::join);
+            let lasting = joined.map(Result::unwrap).collect();
+            Outcome { load: load.stop(), lasting, began, took }
+        })
+    }
+}
+
+type Client = fn(u16, &AtomicBool) -> Seen;
+
+/// What clients saw.
+struct Outcome {
+    load: Loaded,
+    lasting: Vec<Seen>,
+    began: Instant,
+    took: Duration,
+}
+
+impl Outcome {
+    #[track_caller]
+    fn nothing_failed(&self, what: &str) {
+        let Loaded { ok, failed, slowest } = &self.load;
+        println!(
+            "measured: {what} in {:.1} s: {ok} requests, {} failed, the slowest took {} ms",
+            self.took.as_secs_f64(),
+            failed.len(),
+            slowest.as_millis()
+        );
+        assert!(failed.is_empty(), "{what}: {failed:?}");
+        // a busy machine does not manage as many as it should
+        assert!(*ok > u64::from(CONNECTIONS), "{what}: only {ok} requests");
+    }
+
+    #[track_caller]
+    fn nothing_was_cut_off(&self, what: &str) {
+        for seen in &self.lasting {
+            let failed = seen.exchanges.iter().find(|one| one.failed.is_some());
+            assert!(failed.is_none() && seen.ended.is_none(), "{what}: {failed:?}");
+            assert!(seen.exchanges.len() > 1, "{what}: {} exchanges", seen.exchanges.len());
+        }
+    }
+}
+
+/// Another process serves `host`, and the old one ends once nothing is open there any more.
+fn replaced(world: &mut World, host: &str, before: u32) {
+    let unit = world.unit(host);
+    assert_ne!(unit.main(), before, "{host} has another main process");
+    eventually("the old process ends", Duration::from_secs(20), || {
+        (unit.processes() == 1).then_some(())
+    });
+}
+
+fn a_reload_is_not_noticed(world: &mut World) {
+    for host in ["front", "back"] {
+        let before = world.unit(host).main();
+        let seen = world.under_load(|world| {
+            world.reload(host).good();
+            assert_eq!(world.unit(host).processes(), 2, "the old one has what is open");
+        });
+        seen.nothing_failed(&format!("{host} reloaded"));
+        seen.nothing_was_cut_off(&format!("{host} reloaded"));
+        replaced(world, host, before);
+    }
+}
+
+fn an_upgrade_is_not_noticed(world: &mut World) {
+    let before = world.unit("front").main();
+    let exe = |pid: u32| fs::read_link(format!("/proc/{pid}/exe")).unwrap();
+    let seen = world.under_load(|world| {
+        // as a package manager does it
+        let new = world.program.with_extension("new");
+        fs::copy(&world.program, &new).unwrap();
+        fs::rename(&new, &world.program).unwrap();
+        assert!(exe(before).to_string_lossy().ends_with("(deleted)"));
+        world.reload("front").good();
+    });
+    seen.nothing_failed("front upgraded");
+    seen.nothing_was_cut_off("front upgraded");
+    replaced(world, "front", before);
+    let now = world.unit("front").main();
+    assert_eq!(exe(now), world.program, "it runs what is on disk");
+}
+
+fn a_reload_that_cannot_be_changes_nothing(world: &mut World) {
+    let settings = world.mesh.agent("front").dir.join("agent.toml");
+    let good = fs::read_to_string(&settings).unwrap();
+    let before = world.unit("front").main();
+    let seen = world.under_load(|world| {
+        fs::write(&settings, format!("{good}colour = \"red\"\n")).unwrap();
+        world.reload("front").bad(1, "unknown key \"colour\"");
+        fs::write(&settings, format!("{good}http = \"127.0.0.1:8099\"\n")).unwrap();
+        let taken = world.front().run(|| std::net::TcpListener::bind(local(8099)).unwrap());
+        world.reload("front").bad(1, "127.0.0.1:8099");
+        drop(taken);
+        fs::write(&settings, &good).unwrap();
+    });
+    seen.nothing_failed("two reloads refused");
+    seen.nothing_was_cut_off("two reloads refused");
+    let unit = world.unit("front");
+    assert_eq!((unit.main(), unit.processes()), (before, 1));
+    // it still takes what the host declares
+    let added = ["service", "add", "web", "--name", "web-2", "--port", "8077"];
+    world.mesh.agent("front").local_cli(None, &added).good();
+    world.mesh.wait_synced();
+}
+
+/// It is not safe to stop a service while the process before a reload still carries a call of it.
+fn calls_of_the_old_process_are_waited_for(world: &mut World) {
+    let (front, stop) = (world.front(), AtomicBool::new(false));
+    let drain = |world: &World, within: &str| {
+        let words = ["service", "drain", "cache-1", "--wait", "--for", within];
+        world.mesh.agent("back").local_cli(None, &words)
+    };
+    let early = scope(|scope| {
+        let call = scope.spawn(|| front.run(|| tcp(CACHE, &stop)));
+        sleep(Duration::from_secs(1));
+        let reloaded = world.reload("back");
+        let early = drain(world, "4s");
+        // first of all, or a failure would wait for the call
+        stop.store(true, Ordering::Relaxed);
+        call.join().unwrap();
+        reloaded.good();
+        early
+    });
+    early.bad(1, "1 call of before did not end yet");
+    drain(world, "15s").good();
+    world.mesh.agent("back").local_cli(None, &["service", "undrain", "cache-1"]).good();
+    world.mesh.wait_synced();
+}
+
+fn a_restart_refuses_nobody(world: &mut World) {
+    for host in ["front", "back"] {
+        let seen = world.under_load(|world| world.unit(host).restart());
+        seen.nothing_failed(&format!("{host} restarted"));
+        for one in &seen.lasting {
+            let ended = one.ended.expect("it ended").duration_since(seen.began);
+            assert!(ended >= DRAIN - Duration::from_millis(500), "it lasted {ended:?} only");
+        }
+    }
+}
+
+fn a_kill_costs_what_is_in_flight(world: &mut World) {
+    let seen = world.under_load(|world| world.unit("front").kill());
+    let Loaded { ok, failed, slowest } = &seen.load;
+    println!(
+        "measured: front killed: {ok} requests, {} failed, the slowest took {} ms",
+        failed.len(),
+        slowest.as_millis()
+    );
+    assert!(failed.len() <= CONNECTIONS as usize, "{failed:?}");
+    let refused = failed.iter().find(|(_, why)| why.contains("refused"));
+    assert!(refused.is_none(), "{refused:?}");
+    assert!(*slowest < Duration::from_secs(15), "served after {slowest:?}");
+}
+
+/// What is not wanted any more is neither kept nor open.
+fn what_nobody_wants_is_closed(world: &mut World) {
+    let files = world.mesh.agent("front").dir.join("services.d/host.toml");
+    let name = format!("tcp-127.0.0.1_{CACHE}");
+    assert!(world.unit("front").kept().contains(&name));
+    let without = FRONT.replace("    { service = \"cache\", listen = \"127.0.0.1:9002\" },\n", "");
+    fs::write(&files, without).unwrap();
+    let front = world.front();
+    eventually("the port is closed", Duration::from_secs(10), || {
+        let refused = front.run(|| std::net::TcpStream::connect(local(CACHE)).is_err());
+        (refused && !world.unit("front").kept().contains(&name)).then_some(())
+    });
+    fs::write(&files, FRONT).unwrap();
+}
+
+#[test]
+fn processes_of_an_agent_come_and_go_unnoticed() {
+    let _turn = turn();
+    let needs = ["ip", "nsenter", "curl", "nginx", "bash"].map(Needs::Program);
+    if !has(&[&[Needs::Root][..], &needs].concat()) {
+        return;
+    }
+    let mut world = World::start();
+    a_reload_is_not_noticed(&mut world);
+    an_upgrade_is_not_noticed(&mut world);
+    a_reload_that_cannot_be_changes_nothing(&mut world);
+    calls_of_the_old_process_are_waited_for(&mut world);
+    a_restart_refuses_nobody(&mut world);
+    a_kill_costs_what_is_in_flight(&mut world);
+    what_nobody_wants_is_closed(&mut world);
+}
+
+/// Agents and operators wait for a server that restarts.
+#[test]
+fn a_server_that_restarts_refuses_nobody() {
+    let _turn = turn();
+    if !has(&[Needs::Root, Needs::Program("ip"), Needs::Program("curl"), Needs::Program("bash")]) {
+        return;
+    }
+    let mut mesh = Mesh::new(Net::new(&["ctl-1"]));
+    mesh.add_server("ctl-1");
+    let server = mesh.server_mut("ctl-1");
+    server.process.take().unwrap().stop(Duration::from_secs(20));
+    let mut command = server.host.mesh("meshd");
+    command.arg("--config").arg(server.config());
+    let mut unit = Unit::start(&server.dir, &command);
+    let url = format!("https://{}/v1/ready", server.api());
+    let (host, stop) = (server.host.clone(), AtomicBool::new(false));
+    let codes = scope(|scope| {
+        let asking = scope.spawn(|| {
+            let mut codes = Vec::new();
+            while !stop.load(Ordering::Relaxed) {
+                let mut curl = host.command("curl");
+                curl.args(["-sk", "-o", "/dev/null", "--max-time", "20", &url]);
+                // 7: refused
+                codes.push(output(curl, Duration::from_secs(25)).code);
+            }
+            codes
+        });
+        sleep(Duration::from_millis(200));
+        unit.restart();
+        stop.store(true, Ordering::Relaxed);
+        asking.join().unwrap()
+    });
+    assert!(codes.len() > 1 && !codes.contains(&Some(7)), "{codes:?}");
+}

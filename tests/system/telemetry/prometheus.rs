@@ -1,0 +1,463 @@
+//! The real Prometheus, set up as docs/metrics.md says, before a real mesh: it finds all of it, what it
+//! scrapes is documented, dashboards have something to show, and alerts tell of what was broken.
+
+mod documented;
+mod failure_panels;
+mod rules;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::fs;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use mesh_tests::backends::local;
+use mesh_tests::cluster::{Mesh, path};
+use mesh_tests::faulty_apps::{App, Does};
+use mesh_tests::load::Load;
+use mesh_tests::net::{Host, Net};
+use mesh_tests::process::{Process, output};
+use mesh_tests::{Needs, eventually, has, http, within};
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::alone;
+
+const SERVERS: [&str; 3] = ["ctl-1", "ctl-2", "ctl-3"];
+const WEB: &str = r#"
+[instance.web]
+service = "web"
+port = 8080
+upstreams = [{ service = "orders", listen = "127.0.0.1:9001" }]
+[instance.prometheus]
+service = "prometheus"
+port = 9090
+"#;
+const ORDERS: &str = r#"
+[instance.orders]
+service = "orders"
+port = 8081
+[[instance.orders.check]]
+http = "/"
+interval = "500ms"
+"#;
+const POLICY: &str = r#"
+[service.orders]
+protocol = "http"
+trace = "100%"
+[[allow.orders]]
+from = ["web"]
+"#;
+const SOON: Duration = Duration::from_secs(40);
+
+/// With [`MORE_FILES`] and [`CALLS`] it makes the series of panels, but for those of [`troubled`].
+const MORE_POLICY: &str = r#"
+[service.orders.balance]
+by = "round_robin"
+[service.orders.outlier]
+consecutive_5xx = 5
+[[service.orders.route]]
+match = { path = "/aborted" }
+to = [{}]
+fault = { abort = { status = 403 } }
+[[limit.orders]]
+rate = "1/h"
+http = [{ path = "/limited" }]
+[[allow.prometheus]]
+from = ["web"]
+"#;
+/// An instance that nobody listens for, so that its calls are tried again, and which calls its own service,
+/// as it may not; and a way of TCP to Prometheus.
+const MORE_FILES: [(&str, &str); 2] = [
+    (
+        "back",
+        r#"
+[instance.gone]
+service = "orders"
+port = 8089
+upstreams = [{ service = "orders", listen = "127.0.0.1:9001" }]
+"#,
+    ),
+    (
+        "front",
+        r#"
+[instance.more]
+service = "web"
+port = 8089
+upstreams = [{ service = "prometheus", listen = "127.0.0.1:9002" }]
+"#,
+    ),
+];
+/// From where, to which port and path, and the answer. The port 7380 asks who calls, which is no service.
+const CALLS: [(&str, u16, &str, u16); 5] = [
+    ("front", 9001, "/aborted", 403),
+    ("front", 9001, "/limited", 429),
+    ("front", 9002, "/-/ready", 200),
+    ("front", 7380, "/", 403),
+    ("back", 9001, "/", 403),
+];
+
+#[test]
+fn prometheus_finds_the_mesh_shows_it_and_tells_of_faults() {
+    let _turn = alone();
+    let Some(mut world) = Watched::start() else { return };
+    world.finds_everything();
+    documented::pages_are(&world.mesh);
+    world.every_panel_shows_something();
+    world.traces_and_fine_histograms_are_there();
+    world.applications_are_there();
+    world.tells_of_faults();
+}
+
+struct Watched {
+    load: Option<Load>,
+    orders: Option<App>,
+    prometheus: Process,
+    rules: PathBuf,
+    mesh: Mesh,
+}
+
+impl Watched {
+    fn start() -> Option<Self> {
+        let programs =
+            ["ip", "nsenter", "nft", "curl", "prometheus", "promtool"].map(Needs::Program);
+        if !has(&[&[Needs::Root], &programs[..]].concat()) {
+            return None;
+        }
+        let mut net = Net::new(&["ctl-1", "ctl-2", "ctl-3", "front", "back", "late"]);
+        // without a place for them no traces are recorded; nobody need be there
+        net.set_env("MESH_AGENT_OTLP_URL", "http://127.0.0.1:4318");
+        let mut mesh = Mesh::start(net, &SERVERS);
+        let orders = App::start(mesh.net.host("back"), 8081, Does::Answer(200));
+        mesh.add_agent("back", "orders", ORDERS);
+        mesh.add_agent("front", "web,prometheus", WEB);
+        mesh.apply("mesh.toml", POLICY);
+        mesh.wait_synced();
+        let front = mesh.net.host("front").clone();
+        let load = Load::start(&front, local(9001), "/", 40, 2);
+        let dir = mesh.folder("prometheus");
+        certificate(&mesh, &dir);
+        let rules = dir.join("rules.yml");
+        let text = shipped("rules.yml");
+        fs::write(&rules, if in_full() { text } else { hasty(&text) }).unwrap();
+        let settings = settings(&mesh, &dir);
+        fs::write(dir.join("prometheus.yml"), settings).unwrap();
+        let prometheus = prometheus(&front, &dir, 9090, "exemplar-storage");
+        Some(Self { load: Some(load), orders: Some(orders), prometheus, rules, mesh })
+    }
+
+    /// What `query` gives: the labels of each series, and its value.
+    fn ask(&self, query: &str) -> Vec<Value> {
+        let path = format!("/api/v1/query?query={}", escaped(query));
+        self.get(9090, &path)["result"].as_array().unwrap().clone()
+    }
+
+    /// What the Prometheus at `port` answers.
+    fn get(&self, port: u16, path: &str) -> Value {
+        let front = self.mesh.net.host("front");
+        let answer = front.run(|| http::get(local(port), "localhost", path)).unwrap();
+        let answer: Value = serde_json::from_str(&answer.body).unwrap();
+        assert_eq!(answer["status"], "success", "{path}: {answer}");
+        answer["data"].clone()
+    }
+
+    /// What docs/metrics.md says of exemplars, and of native histograms, which another Prometheus takes.
+    fn traces_and_fine_histograms_are_there(&self) {
+        let end = mesh_net::clock::now().0 / 1000 + 3600;
+        let leads_to_a_trace = |port, metric: &str| {
+            let path = format!("/api/v1/query_exemplars?query={metric}&start=0&end={end}");
+            eventually(&format!("{metric} leads to a trace"), SOON, || {
+                let series = self.get(port, &path);
+                let trace = &series.get(0)?["exemplars"].get(0)?["labels"]["trace_id"];
+                (trace.as_str()?.len() == 32).then_some(())
+            });
+        };
+        leads_to_a_trace(9090, "mesh_request_duration_seconds_bucket");
+        let (front, dir) = (self.mesh.net.host("front"), self.mesh.folder("prometheus"));
+        let _fine = prometheus(front, &dir, 9091, "native-histograms,exemplar-storage");
+        // of none but native ones
+        let query = "histogram_count(sum(mesh_request_duration_seconds{dst=\"orders\"}))";
+        let path = format!("/api/v1/query?query={}", escaped(query));
+        eventually("native histograms are scraped", SOON, || {
+            let count = self.get(9091, &path)["result"].get(0)?["value"].get(1)?.clone();
+            (count.as_str()?.parse::<f64>().ok()? > 0.0).then_some(())
+        });
+        leads_to_a_trace(9091, "mesh_request_duration_seconds");
+    }
+
+    /// Prometheus is an application of this mesh as well, and has metrics.
+    fn applications_are_there(&self) {
+        let file = self.mesh.agent("front").dir.join("services.d/host.toml");
+        fs::write(&file, format!("{WEB}metrics = {{}}\n")).unwrap();
+        let query = "prometheus_build_info{service=\"prometheus\",node=\"front\"}";
+        eventually("an agent shows an application's metrics", SOON, || {
+            (!self.ask(query).is_empty()).then_some(())
+        });
+        let metadata = self.get(9090, "/api/v1/metadata");
+        for (name, kind) in
+            [("process_cpu_seconds", "counter"), ("go_gc_duration_seconds", "summary")]
+        {
+            let found = metadata[name].as_array().unwrap();
+            assert!(found.iter().all(|one| one["type"] == kind), "{name}: {found:?}");
+        }
+        // Exit code 3 stands for remarks on the style of names, which are the application's.
+        let mut check = self.mesh.net.host("front").command("sh");
+        let script = "curl -s 127.0.0.1:7302/metrics | promtool check metrics || test $? = 3";
+        check.args(["-c", script]);
+        output(check, SOON).good();
+        fs::write(&file, WEB).unwrap();
+    }
+
+    fn finds_everything(&self) {
+        let all: BTreeSet<_> = SERVERS.iter().chain(&["front", "back"]).copied().collect();
+        eventually("every agent and server is scraped", SOON, || {
+            let up = self.ask("up == 1");
+            let name = |one: &Value| {
+                let labels = &one["metric"];
+                labels["node"].as_str().or(labels["server"].as_str()).map(str::to_owned)
+            };
+            let found: Vec<String> = up.iter().filter_map(name).collect();
+            (found.iter().map(String::as_str).collect::<BTreeSet<_>>() == all).then_some(())
+        });
+    }
+
+    /// Makes calls that panels have nothing of otherwise: refused in every way, tried again, and of TCP.
+    fn calls_of_every_kind(&self) {
+        self.mesh.apply("mesh.toml", &format!("{POLICY}{MORE_POLICY}"));
+        for (host, file) in MORE_FILES {
+            fs::write(self.mesh.agent(host).dir.join("services.d/more.toml"), file).unwrap();
+        }
+        for (host, port, path, status) in CALLS {
+            let host = self.mesh.net.host(host);
+            eventually(&format!("{status} to {path} at {port}"), SOON, || {
+                let answer = host.run(|| http::get(local(port), "orders", path)).ok()?;
+                (answer.status == status).then_some(())
+            });
+        }
+        let front = self.mesh.net.host("front");
+        let answer = front.run(|| http::get((front.ip, 7443).into(), "front", "/"));
+        assert!(answer.is_err(), "whoever has no certificate is let in: {answer:?}");
+    }
+
+    /// The mesh as it was before [`Self::calls_of_every_kind`].
+    fn usual_calls(&self) {
+        for (host, _) in MORE_FILES {
+            fs::remove_file(self.mesh.agent(host).dir.join("services.d/more.toml")).unwrap();
+        }
+        self.mesh.apply("mesh.toml", POLICY);
+    }
+
+    fn every_panel_shows_something(&self) {
+        self.calls_of_every_kind();
+        self.panels_have_series(|query| !failure_panels::is_needed_by(query));
+        // shares of errors have series once there are some: alerts show those
+        for name in ["mesh:requests:rate5m", "mesh:request_duration_seconds:p99"] {
+            eventually(name, SOON, || (!self.ask(name).is_empty()).then_some(()));
+        }
+        self.usual_calls();
+    }
+
+    /// Each query of dashboards that `is_due` gives a series.
+    fn panels_have_series(&self, is_due: fn(&str) -> bool) {
+        let boards =
+            Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/prometheus/dashboards");
+        let mut panels = 0;
+        for name in ["mesh", "service", "host", "control-plane"] {
+            let text = fs::read_to_string(boards.join(format!("{name}.json"))).unwrap();
+            let board: Value = serde_json::from_str(&text).unwrap();
+            self.variables_have_values(&board);
+            for panel in board["panels"].as_array().unwrap() {
+                for target in panel["targets"].as_array().unwrap() {
+                    let query = target["expr"].as_str().unwrap();
+                    let query = query.replace("$service", "orders").replace("$node", "front");
+                    let query = query.replace("$__rate_interval", "15s");
+                    assert!(!query.contains('$'), "a variable is left in {query}");
+                    documented::is_known(&query);
+                    // a zero that is always there would hide that nothing else is
+                    let query = query.strip_suffix(" or vector(0)").unwrap_or(&query);
+                    if !is_due(query) {
+                        continue;
+                    }
+                    let what = format!("{name}, {}: {query}", panel["title"]);
+                    eventually(&what, SOON, || (!self.ask(query).is_empty()).then_some(()));
+                    panels += 1;
+                }
+            }
+        }
+        println!("measured: {panels} queries of dashboards, each with a series");
+    }
+
+    /// What a person may choose from at the top of `board` has what panels are tried with here.
+    fn variables_have_values(&self, board: &Value) {
+        for variable in board["templating"]["list"].as_array().unwrap() {
+            let Some(query) = variable["query"]["query"].as_str() else { continue };
+            let inner = query.strip_prefix("label_values(").and_then(|rest| rest.strip_suffix(')'));
+            let (metric, label) = inner.and_then(|inner| inner.split_once(", ")).unwrap();
+            let path = format!("/api/v1/label/{label}/values?match[]={}", escaped(metric));
+            let want = if variable["name"] == "node" { "front" } else { "orders" };
+            let found = self.get(9090, &path);
+            assert!(found.as_array().unwrap().contains(&want.into()), "{query}: {found}");
+        }
+    }
+
+    /// Alerts that fire now.
+    fn firing(&self) -> BTreeSet<String> {
+        let all = self.ask("ALERTS{alertstate=\"firing\"}");
+        all.iter().map(|one| one["metric"]["alertname"].as_str().unwrap().to_owned()).collect()
+    }
+
+    /// Waits until all of `alerts` fire, which `since` should cause.
+    fn fires(&self, what: &str, alerts: &[&str]) {
+        let (began, mut took) = (Instant::now(), BTreeMap::new());
+        let patience = if in_full() { 10 * SOON } else { SOON };
+        let fired = within(patience, || {
+            let firing = self.firing();
+            for alert in alerts.iter().filter(|alert| firing.contains(**alert)) {
+                took.entry(*alert).or_insert_with(|| began.elapsed());
+            }
+            alerts.iter().all(|alert| firing.contains(*alert)).then_some(())
+        });
+        if fired.is_none() {
+            panic!("{what}: {alerts:?}, but {:?} of {:?}", self.ask("ALERTS"), self.ask("up"));
+        }
+        println!("measured: {what}: {took:?}");
+        for (alert, took) in took.into_iter().filter(|_| in_full()) {
+            let stated = stated(alert);
+            // scraped and looked at once a second here; an agent that hangs is let go after ten
+            let most = stated + Duration::from_secs(30);
+            assert!(took < most, "{alert} took {took:?}, and is said to take {stated:?}");
+        }
+    }
+
+    /// Has all servers issue certificates from now on that last for `life`.
+    fn issues_for(&mut self, life: Duration) {
+        for name in SERVERS {
+            let config = self.mesh.server(name).config();
+            let mut config = fs::OpenOptions::new().append(true).open(config).unwrap();
+            writeln!(config, "\nleaf_ttl = \"{}s\"", life.as_secs()).unwrap();
+            self.mesh.server_mut(name).kill();
+            self.mesh.start_server(name);
+        }
+    }
+
+    fn tells_of_faults(&mut self) {
+        eventually("no alert while nothing is wrong", SOON, || {
+            self.firing().is_empty().then_some(())
+        });
+        self.orders = None;
+        let down = ["MeshInstanceCritical", "MeshServiceDown", "MeshErrorBudgetBurnsFast"];
+        self.fires("an instance was killed", &down);
+        failure_panels::panels_show_it(self);
+        let back = self.mesh.agent("back").process.as_ref().unwrap();
+        back.signal(Signal::STOP);
+        self.fires("an agent hangs", &["MeshAgentDown"]);
+        back.signal(Signal::CONT);
+        // Its last quarter is to outlast the alert's wait: once it has ended, nobody can scrape the agent.
+        let life = Duration::from_secs(if in_full() { 22 * 60 } else { 30 });
+        self.issues_for(life);
+        self.mesh.add_agent("late", "late", "[instance.late]\nservice = \"late\"\nport = 8080\n");
+        self.mesh.net.part(&["late"], &SERVERS);
+        self.fires("an agent is cut off", &["MeshAgentStale"]);
+        eventually("its certificate is late", life + SOON, || {
+            let late = "0 < mesh_agent_certificate_late_timestamp_seconds{node=\"late\"} < time()";
+            self.ask(late).pop()
+        });
+        // both: at first others may have been stale too, for the servers had restarted
+        let late = ["MeshAgentCertificateEnds", "MeshAgentStale"];
+        self.fires("it cannot renew its certificate", &late);
+        self.mesh.net.heal();
+        // those of servers last for a day, whatever they issue
+        let text = fs::read_to_string(&self.rules).unwrap();
+        fs::write(&self.rules, text.replace("6 * 3600", "48 * 3600")).unwrap();
+        self.prometheus.signal(Signal::HUP);
+        self.fires("servers' certificates near their end", &["MeshServerCertificateEnds"]);
+        self.load.take().map(Load::stop);
+        for name in ["ctl-2", "ctl-3"] {
+            self.mesh.server_mut(name).kill();
+        }
+        self.fires("two of three servers were killed", &["MeshNoQuorum", "MeshServerDown"]);
+    }
+}
+
+/// Has the identity of Prometheus written as its timer does.
+fn certificate(mesh: &Mesh, dir: &Path) {
+    eventually("the agent has the certificate of prometheus", SOON, || {
+        let ran = mesh
+            .agent("front")
+            .local_cli(None, &["agent", "certificate", "prometheus", "--out", path(dir)]);
+        (ran.code == Some(0)).then_some(())
+    });
+}
+
+/// The settings in docs/metrics.md, for this mesh, and faster.
+fn settings(mesh: &Mesh, dir: &Path) -> String {
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/metrics.md");
+    let page = fs::read_to_string(page).unwrap();
+    let lines = page.lines().skip_while(|line| line.trim() != "global:");
+    let lines = lines.map_while(|line| line.strip_prefix("       "));
+    let text = lines.fold(String::new(), |text, line| text + line + "\n");
+    let changed = [
+        ("/var/lib/mesh-certificates/prometheus", path(dir)),
+        ("/etc/prometheus", path(dir)),
+        ("ctl-1:7300", &mesh.server("ctl-1").api()),
+        ("15s", "1s"),
+    ];
+    changed.iter().fold(text, |text, (from, to)| {
+        assert!(text.contains(from), "docs/metrics.md has no {from} in:\n{text}");
+        text.replace(from, to)
+    })
+}
+
+/// How long the rule of `alert` waits.
+fn stated(alert: &str) -> Duration {
+    let text = shipped("rules.yml");
+    let rule = text.split(&format!("- alert: {alert}\n")).nth(1).unwrap();
+    let wait = rule.lines().find_map(|line| line.trim().strip_prefix("for: ")).unwrap();
+    mesh_net::settings::duration(wait, Duration::ZERO..=Duration::MAX).unwrap()
+}
+
+/// Whether alerts are to wait for as long as they are shipped to.
+fn in_full() -> bool {
+    std::env::var("MESH_TESTS_ALERTS").is_ok_and(|how| how == "full")
+}
+
+fn prometheus(host: &Host, dir: &Path, port: u16, feature: &str) -> Process {
+    let mut command = host.command("prometheus");
+    command.arg(format!("--config.file={}", path(&dir.join("prometheus.yml"))));
+    command.arg(format!("--storage.tsdb.path={}", path(&dir.join(feature))));
+    command.arg(format!("--web.listen-address=127.0.0.1:{port}"));
+    command.arg(format!("--enable-feature={feature}"));
+    let process = Process::start(command, &dir.join(format!("{feature}.log")));
+    eventually("prometheus is ready", SOON, || {
+        let answer = host.run(|| http::get(local(port), "localhost", "/-/ready"));
+        answer.is_ok_and(|answer| answer.status == 200).then_some(())
+    });
+    process
+}
+
+/// A file of packaging/prometheus.
+fn shipped(name: &str) -> String {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/prometheus");
+    fs::read_to_string(folder.join(name)).unwrap()
+}
+
+/// The rules, with alerts that wait for a second only.
+fn hasty(rules: &str) -> String {
+    let lines = rules.lines().map(|line| match line.trim_start().strip_prefix("for: ") {
+        Some(_) => "        for: 1s",
+        None => line,
+    });
+    lines.fold(String::new(), |text, line| text + line + "\n")
+}
+
+fn escaped(text: &str) -> String {
+    text.bytes().fold(String::new(), |mut text, byte| {
+        if byte.is_ascii_alphanumeric() {
+            text.push(char::from(byte));
+        } else {
+            let _infallible = write!(text, "%{byte:02X}");
+        }
+        text
+    })
+}

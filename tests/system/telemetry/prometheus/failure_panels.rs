@@ -1,0 +1,38 @@
+//! Panels of alerts, circuits and gRPC. Making their series fails calls, so it waits until alerts fire.
+
+use std::fs;
+
+use mesh_tests::backends::local;
+use mesh_tests::eventually;
+use mesh_tests::faulty_apps::{App, Does};
+use mesh_tests::http::Connection;
+
+use super::{MORE_FILES, POLICY, SOON, Watched};
+
+const GRPC: &str = "[[service.orders.route]]\nrespond = { grpc = 14 }\n";
+const CIRCUIT: &str = "[service.orders.circuit]\nopen_at = \"50%\"\nopen_calls = 5\n";
+
+/// Whether `query` asks for a series that is made here.
+pub(super) fn is_needed_by(query: &str) -> bool {
+    ["mesh_grpc_answers_total", "mesh_circuit_open", "ALERTS"].iter().any(|of| query.contains(of))
+}
+
+/// Has `orders`, whose instance was killed, fail a call of gRPC, and then the load until its circuit opens.
+pub(super) fn panels_show_it(world: &Watched) {
+    let mesh = &world.mesh;
+    let _failing = App::start(mesh.net.host("back"), 8089, Does::Answer(503));
+    for (host, file) in MORE_FILES {
+        fs::write(mesh.agent(host).dir.join("services.d/more.toml"), file).unwrap();
+    }
+    mesh.apply("mesh.toml", &(POLICY.replace("\"http\"", "\"grpc\"") + GRPC));
+    eventually("an answer of gRPC is counted", SOON, || {
+        let fields = [("content-type", "application/grpc")];
+        let call = || Connection::open(local(9001), "orders")?.send("POST", "/a.B/C", &fields, "");
+        mesh.net.host("front").run(call).ok()?;
+        world.ask("mesh_grpc_answers_total").pop()
+    });
+    mesh.apply("mesh.toml", &format!("{POLICY}{CIRCUIT}"));
+    eventually("the circuit opens", SOON, || world.ask("mesh_circuit_open == 1").pop());
+    world.panels_have_series(is_needed_by);
+    world.usual_calls();
+}

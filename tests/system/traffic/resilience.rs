@@ -1,0 +1,79 @@
+//! Instances that die, fail, hang and are overloaded, and what callers notice of it.
+
+mod external;
+mod outliers;
+mod overload;
+mod resource_limits;
+mod restarts;
+
+use std::time::Duration;
+
+use mesh_tests::cluster::Mesh;
+use mesh_tests::load::Load;
+use mesh_tests::net::{Host, Net};
+use mesh_tests::{Needs, eventually, has, http};
+
+use crate::world::{WEB_ORDERS, local};
+
+const WEB: &str = "[instance.web-1]\nservice = \"web\"\nport = 8080\n\
+    upstreams = [{ service = \"orders\", listen = \"127.0.0.1:9001\" }]\n";
+
+/// `web` on one host calls `orders` on another.
+struct Scene {
+    mesh: Mesh,
+    front: Host,
+    back: Host,
+}
+
+impl Scene {
+    /// A mesh where `orders` has so many instances, each with a port of [`port`] for an application
+    /// that is still to be started; or says why the test is skipped.
+    fn start(instances: u16) -> Option<Self> {
+        let programs = ["ip", "nsenter", "curl", "nginx"].map(Needs::Program);
+        if !has(&[Needs::Root]) || !has(&programs) {
+            return None;
+        }
+        let mut mesh = Mesh::start(Net::new(&["ctl-1", "front", "back"]), &["ctl-1"]);
+        let instance = |number| {
+            let name = name(number);
+            let port = port(number);
+            format!(
+                "[instance.{name}]\nservice = \"orders\"\nport = {port}\n\
+                 meta = {{ number = \"{number}\" }}\n"
+            )
+        };
+        let declared: String = (1..=instances).map(instance).collect();
+        mesh.add_agent("back", "orders", &declared);
+        mesh.add_agent("front", "web", WEB);
+        let (front, back) = (mesh.net.host("front").clone(), mesh.net.host("back").clone());
+        Some(Self { mesh, front, back })
+    }
+
+    /// Puts `orders` in force as `keys` have it, and waits until it answers.
+    fn apply(&self, keys: &str) {
+        let text = format!(
+            "[service.orders]\nprotocol = \"http\"\n{keys}\n[[allow.orders]]\nfrom = [\"web\"]\n"
+        );
+        self.mesh.apply("orders.toml", &text);
+        self.mesh.wait_synced();
+        eventually("web reaches orders", Duration::from_secs(20), || {
+            let answer = self.front.run(|| http::get(local(WEB_ORDERS), "orders", "/"));
+            answer.is_ok_and(|answer| answer.status == 200).then_some(())
+        });
+    }
+
+    /// So many calls a second of `web`, over so many connections.
+    fn load(&self, rate: u32, connections: u32) -> Load {
+        Load::start(&self.front, local(WEB_ORDERS), "/load", rate, connections)
+    }
+}
+
+/// The instance of this number, from 1.
+fn name(number: u16) -> String {
+    format!("orders-{number}")
+}
+
+/// Where its application listens.
+fn port(number: u16) -> u16 {
+    8080 + number
+}

@@ -1,0 +1,89 @@
+//! One instance of several fails in its own way, and is left out before callers notice much.
+
+use std::collections::BTreeMap;
+use std::thread::sleep;
+use std::time::Duration;
+
+use mesh_tests::eventually;
+use mesh_tests::faulty_apps::{App, Does};
+use mesh_tests::http::Connection;
+use mesh_tests::load::Seen;
+use mesh_tests::process::Process;
+
+use super::{Scene, name, port};
+use crate::turn;
+use crate::world::{WEB_ORDERS, local, nginx};
+
+/// In turn, so that whoever fails is asked, however soon it fails.
+const GUARDED: &str = r#"
+balance = { by = "round_robin", panic = "20%" }
+per_try_timeout = "1s"
+retry = { attempts = 2, on = ["timeout"] }
+outlier = { consecutive_5xx = 3, consecutive_local = 3, eject = "5m", max_ejected = "80%" }
+
+[service.orders.subset.new]
+meta = { number = "1" }
+
+[[service.orders.route]]
+match = { header = { x-canary = "1" } }
+to = [{ subset = "new" }]
+"#;
+const RATE: u32 = 100;
+
+#[test]
+fn who_fails_hangs_or_breaks_off_is_left_out() {
+    let _turn = turn();
+    let Some(scene) = Scene::start(4) else { return };
+    let start = |number| nginx(&scene.mesh, &scene.back, &name(number), port(number));
+    let mut apps: BTreeMap<u16, Process> = (1..=4).map(|n| (n, start(n))).collect();
+    scene.apply(GUARDED);
+
+    apps.remove(&1);
+    let new = App::start(&scene.back, port(1), Does::Answer(500));
+    let seen = until_left_out(&scene, &new);
+    assert!(seen.failed.iter().all(|(_, what)| what.starts_with("500 ")), "{:?}", seen.failed);
+    assert!(!seen.failed.is_empty());
+    // who asks for the new version, which has no other instance, gets it
+    let canary = scene.front.run(|| {
+        let mut connection = Connection::open(local(WEB_ORDERS), "orders")?;
+        connection.send("GET", "/", &[("x-canary", "1")], "")
+    });
+    assert_eq!(canary.unwrap().status, 500);
+
+    apps.remove(&2);
+    let hangs = App::start(&scene.back, port(2), Does::Hang);
+    let seen = until_left_out(&scene, &hangs);
+    assert!(seen.failed.is_empty(), "what takes too long is tried elsewhere: {:?}", seen.failed);
+    assert!(hangs.asked() >= 3);
+
+    apps.remove(&3);
+    let cuts = App::start(&scene.back, port(3), Does::Cut);
+    let seen = until_left_out(&scene, &cuts);
+    let is_answer = |what: &str| what.starts_with(|c: char| c.is_ascii_digit());
+    let taken = seen.failed.iter().find(|(_, what)| is_answer(what));
+    assert_eq!(taken, None, "half an answer is no answer, and never another");
+    assert!(!seen.failed.is_empty());
+
+    let ran = scene.mesh.agent("front").local_cli(None, &["proxy", "endpoints"]).good();
+    let out = ran.stdout.lines().filter(|line| line.contains("left out")).count();
+    assert_eq!(out, 3, "{}", ran.stdout);
+}
+
+/// Calls until `app` gets no more of them, and for a while after that: what callers saw.
+fn until_left_out(scene: &Scene, app: &App) -> Seen {
+    let load = scene.load(RATE, 10);
+    let seen = || (app.asked(), load.seen().failed.len());
+    eventually("it is left out, and nobody notices it any more", Duration::from_secs(60), || {
+        let before = seen();
+        sleep(Duration::from_secs(2));
+        (before.0 > 0 && seen() == before).then_some(())
+    });
+    let (asked, seen) = (app.asked(), load.stop());
+    println!(
+        "measured: {asked} of {} calls went there, {} failed, the slowest took {:?}",
+        seen.ok,
+        seen.failed.len(),
+        seen.slowest
+    );
+    seen
+}
