@@ -46,7 +46,14 @@ fn relative(path: &Path) -> String {
 fn members() -> Vec<String> {
     let workspace = &manifest_of(".")["workspace"];
     let members = workspace["members"].as_array().unwrap();
-    members.iter().map(|member| member.as_str().unwrap().to_owned()).collect()
+    let expand = |member: &str| match member.strip_suffix("/*") {
+        Some(parent) => {
+            let entries = fs::read_dir(root().join(parent)).unwrap();
+            entries.map(|entry| relative(&entry.unwrap().path())).collect()
+        }
+        None => vec![member.to_owned()],
+    };
+    members.iter().flat_map(|member| expand(member.as_str().unwrap())).collect()
 }
 
 /// The source directories of all crates that are not test packages.

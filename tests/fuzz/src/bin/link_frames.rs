@@ -185,7 +185,7 @@ impl World {
         if let Poll::Ready(Ok(room)) = self.connection.poll_room(id, &waiting()) {
             assert!((1..=self.limits.write_batch).contains(&room));
             let data = Bytes::from(vec![b'x'; len.min(room)]);
-            drop(self.connection.send_data(id, data, len % 512 == 0));
+            drop(self.connection.send_data(id, data, len.is_multiple_of(512)));
         }
     }
 
