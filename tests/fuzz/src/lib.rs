@@ -1,8 +1,8 @@
 //! Second readings, written from the pages that say what is read and not from the code that reads
 //! it: slow, plain, and in agreement with it or one of the two is wrong.
 
-pub mod applied;
-pub mod asked;
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
+
 #[path = "../../../agent/src/dns/tests/reader.rs"]
 pub mod dns;
 pub mod hello;
@@ -11,4 +11,6 @@ pub mod http1;
 pub mod matching;
 pub mod path;
 pub mod pattern;
-pub mod served;
+pub mod policy_state;
+pub mod request;
+pub mod server;
