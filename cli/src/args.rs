@@ -4,12 +4,10 @@
 
 mod access;
 mod admin;
-#[cfg(feature = "dev")]
 mod adopt;
 mod agent;
 mod ask;
 mod care;
-#[cfg(feature = "dev")]
 mod doctor;
 mod history;
 mod host;
@@ -39,14 +37,11 @@ pub use admin::{
     ServerCommand, ServerJoinArgs, ServerTransferArgs, SnapshotCommand, TokenCommand,
     TokenCreateArgs, TokenRenewArgs,
 };
-#[cfg(feature = "dev")]
 pub use admin::{ServerRecoverArgs, TokenRescueArgs};
-#[cfg(feature = "dev")]
 pub use adopt::{AdoptArgs, ServiceAdoptArgs};
 pub use agent::{AgentCertificateArgs, AgentCommand, AgentReloadArgs};
 pub use ask::{DebugArgs, EventsArgs, SlowArgs, TapArgs};
 pub use care::{DrainArgs, MaintenanceArgs, Switch, WordArgs};
-#[cfg(feature = "dev")]
 pub use doctor::{DoctorArgs, Topic};
 pub use history::{ConfirmArgs, DiffArgs, LogArgs, RollbackArgs};
 pub use host::{
@@ -125,7 +120,6 @@ pub enum Format {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Make a new mesh: its first server, its CA and its first admin token
-    #[cfg(feature = "dev")]
     Init(Box<InitArgs>),
     /// Set this host up as a node: write the agent's settings and token
     Join(JoinArgs),
@@ -216,10 +210,8 @@ pub enum Command {
     /// Collect what helps to find a fault into one archive
     Debug(DebugArgs),
     /// Look at this host and the mesh from end to end, and say what to do
-    #[cfg(feature = "dev")]
     Doctor(DoctorArgs),
     /// Watch who talks with whom on this host, and propose files for the mesh
-    #[cfg(feature = "dev")]
     Adopt(AdoptArgs),
     /// Refuse an identity, a key or a certificate from now on
     Revoke(RevokeArgs),
@@ -233,7 +225,6 @@ pub enum Command {
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
     /// Run a whole mesh in this process, on loopback
-    #[cfg(feature = "dev")]
     Dev(DevArgs),
     /// Print completions for a shell
     Completions {
@@ -289,7 +280,6 @@ pub struct WaitArgs {
 }
 
 /// `mesh dev`.
-#[cfg(feature = "dev")]
 #[derive(Clone, Debug, Args)]
 pub struct DevArgs {
     /// Control servers, 1, 3 or 5
@@ -303,7 +293,6 @@ pub struct DevArgs {
     pub dir: Option<PathBuf>,
 }
 
-#[cfg(feature = "dev")]
 fn servers_of_dev(text: &str) -> Result<u8, String> {
     match text {
         "1" => Ok(1),

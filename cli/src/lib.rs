@@ -25,17 +25,14 @@ mod files;
 mod agent;
 
 mod interception;
-#[cfg(feature = "dev")]
 mod programs;
 
-#[cfg(feature = "dev")]
 mod render;
 
 mod commands;
 
 mod top;
 
-#[cfg(feature = "dev")]
 mod dev;
 
 use args::Cli;

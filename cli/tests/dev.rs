@@ -1,5 +1,4 @@
 //! `mesh dev` as a newcomer runs it: the real binary, without root.
-#![cfg(feature = "dev")]
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
 use std::io::{BufRead, BufReader};

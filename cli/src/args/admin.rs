@@ -20,7 +20,6 @@ pub enum ServerCommand {
     #[command(visible_alias = "ls")]
     List,
     /// Make this host a server of a mesh that runs, by a join token
-    #[cfg(feature = "dev")]
     Join(Box<ServerJoinArgs>),
     /// Make the token by which a new server joins, or one that lost its disk comes back
     Add(ServerAddArgs),
@@ -33,7 +32,6 @@ pub enum ServerCommand {
     /// Hand leadership over
     Transfer(ServerTransferArgs),
     /// Go on with this host's server alone, when a majority of the servers is lost for good
-    #[cfg(feature = "dev")]
     Recover(Box<ServerRecoverArgs>),
 }
 
@@ -58,7 +56,6 @@ pub struct ServerAddArgs {
 }
 
 /// `mesh server recover`.
-#[cfg(feature = "dev")]
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
 Nothing may run on this host's data directory meanwhile: systemctl stop meshd.\n\
@@ -109,7 +106,6 @@ pub enum TokenCommand {
     /// Get the next admin token by the one in use, into its file, and forget that
     Renew(TokenRenewArgs),
     /// Make an admin token as root on a server's host, when none is left
-    #[cfg(feature = "dev")]
     Rescue(Box<TokenRescueArgs>),
     /// List the tokens, without their secrets
     #[command(visible_alias = "ls")]
@@ -134,7 +130,6 @@ pub struct TokenRenewArgs {
 }
 
 /// `mesh token rescue`.
-#[cfg(feature = "dev")]
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
 It shows the key of this host's server, which root can read; meshd must run here, and the servers must \

@@ -10,7 +10,6 @@ use mesh_core::identity::TrustDomain;
 use mesh_core::name::{Datacenter, InstanceId, NodeName, ServerName};
 use mesh_net::token::JOIN_TOKEN_FILE;
 
-#[cfg(feature = "dev")]
 use super::adopt::ServiceAdoptArgs;
 use super::care::{DrainArgs, MaintenanceArgs, WordArgs};
 use super::{Service, pair};
@@ -148,7 +147,6 @@ pub enum ServiceCommand {
         socket: SocketArgs,
     },
     /// Take a systemd unit of this host into the mesh, or out of it
-    #[cfg(feature = "dev")]
     Adopt(Box<ServiceAdoptArgs>),
     /// Show a service of the mesh: instances and policy
     Show {

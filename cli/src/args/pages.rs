@@ -27,7 +27,6 @@ pub(crate) fn man(dir: &Path) -> Result<(), CliError> {
     Ok(())
 }
 
-#[cfg(feature = "dev")]
 fn daemons(dir: &Path) -> std::io::Result<()> {
     use mesh_agent::{args as agent, config::Config as Agent};
     use meshd::{args as server, config::Config as Server};
@@ -46,10 +45,5 @@ fn daemons(dir: &Path) -> std::io::Result<()> {
         let name = Path::new(file).file_name().unwrap_or_default();
         std::fs::write(dir.join(name), text)?;
     }
-    Ok(())
-}
-
-#[cfg(not(feature = "dev"))]
-fn daemons(_dir: &Path) -> std::io::Result<()> {
     Ok(())
 }

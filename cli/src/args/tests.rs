@@ -210,7 +210,6 @@ fn pages_cover_the_commands() {
     }
 }
 
-#[cfg(feature = "dev")]
 #[test]
 fn pages_cover_the_daemons() {
     let dir = tempfile::tempdir().unwrap();
@@ -227,7 +226,6 @@ fn pages_cover_the_daemons() {
 }
 
 /// Every command that the pages show can be given.
-#[cfg(feature = "dev")]
 #[test]
 fn what_the_pages_show_is_understood() {
     let mut count = 0;
@@ -243,7 +241,6 @@ fn what_the_pages_show_is_understood() {
     assert!(count > 30, "{count} commands");
 }
 
-#[cfg(feature = "dev")]
 fn pages_of_the_tree() -> Vec<(String, String)> {
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
     let docs = std::fs::read_dir(format!("{root}/docs")).unwrap();
@@ -256,7 +253,6 @@ fn pages_of_the_tree() -> Vec<(String, String)> {
 }
 
 /// The commands of a line of shell, as words: quotes kept together, comments cut.
-#[cfg(feature = "dev")]
 fn commands(line: &str) -> Vec<Vec<String>> {
     let mut all = vec![Vec::new()];
     let mut word = String::new();

@@ -1,13 +1,11 @@
 //! One file a noun. Each function asks, then prints.
 
 mod access;
-#[cfg(feature = "dev")]
 mod adopt;
 mod agent;
 mod audit;
 mod ca;
 mod debug;
-#[cfg(feature = "dev")]
 pub(crate) mod doctor;
 mod events;
 mod history;
@@ -19,7 +17,6 @@ mod policy;
 mod proxy;
 mod server;
 mod service;
-#[cfg(feature = "dev")]
 mod setup;
 mod snapshot;
 mod status;
@@ -39,7 +36,6 @@ use crate::output::line;
 /// [`CliError`] if it could not be done, or its answer is no.
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
     match command {
-        #[cfg(feature = "dev")]
         Command::Init(args) => setup::init(context, *args).await,
         Command::Join(args) => host::join(context, args),
         Command::Server(command) => server::run(context, command).await,
@@ -80,14 +76,11 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Command::Slow(args) => traffic::slow(context, args).await,
         Command::Events(args) => events::run(context, args).await,
         Command::Debug(args) => debug::run(context, args).await,
-        #[cfg(feature = "dev")]
         Command::Doctor(args) => doctor::doctor(context, args).await,
-        #[cfg(feature = "dev")]
         Command::Adopt(args) => adopt::adopt(context, args).await,
         Command::Audit(command) => audit::run(context, command).await,
         Command::Ca(command) => ca::run(context, command).await,
         Command::Snapshot(command) => snapshot::run(context, command).await,
-        #[cfg(feature = "dev")]
         Command::Dev(args) => crate::dev::run(args).await,
         Command::Completions { shell } => line(&pages::completions(shell)),
         Command::Man { dir } => pages::man(&dir),

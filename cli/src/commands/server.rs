@@ -18,9 +18,7 @@ pub(super) async fn run(context: &Context, command: ServerCommand) -> Result<(),
     match command {
         ServerCommand::List => list(context).await,
         ServerCommand::Add(args) => add(context, args).await,
-        #[cfg(feature = "dev")]
         ServerCommand::Join(args) => super::setup::join(context, *args).await,
-        #[cfg(feature = "dev")]
         ServerCommand::Recover(args) => super::setup::recover(context, *args).await,
         ServerCommand::Remove { server } => {
             let answer = context.client()?.remove_server(&server).await?;

@@ -1,6 +1,5 @@
 //! Services: of the mesh, by the servers; of this host, by its agent.
 
-#[cfg(feature = "dev")]
 pub(super) mod adopt;
 mod care;
 
@@ -31,7 +30,6 @@ pub(super) async fn run(context: &Context, command: ServiceCommand) -> Result<()
         ServiceCommand::Maintenance(args) => care::maintenance(context, args).await,
         ServiceCommand::Drain(args) => care::drain(context, args).await,
         ServiceCommand::Undrain { name, socket } => care::undrain(context, &name, &socket).await,
-        #[cfg(feature = "dev")]
         ServiceCommand::Adopt(args) => adopt::adopt(context, *args).await,
         ServiceCommand::Show { service } => show(context, &service).await,
     }

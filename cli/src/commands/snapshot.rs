@@ -143,7 +143,6 @@ impl AsyncWrite for Counted {
 
 const SAY_EVERY: u64 = 16 << 20;
 
-#[cfg(feature = "dev")]
 fn inspect(context: &Context, path: &Path) -> Result<(), CliError> {
     let bytes = read(path)?;
     let found = meshd::raft::inspect(&bytes)
@@ -179,9 +178,4 @@ fn inspect(context: &Context, path: &Path) -> Result<(), CliError> {
             hex::encode(found.state_hash),
         )
     })
-}
-
-#[cfg(not(feature = "dev"))]
-fn inspect(_: &Context, _: &Path) -> Result<(), CliError> {
-    Err(CliError::Refused("this mesh was built without the servers' code (feature dev)".into()))
 }

@@ -25,7 +25,6 @@ pub(super) async fn run(context: &Context, command: TokenCommand) -> Result<(), 
     match command {
         TokenCommand::Create(args) => create(context, args).await,
         TokenCommand::Renew(args) => renew(context, args).await,
-        #[cfg(feature = "dev")]
         TokenCommand::Rescue(args) => super::setup::rescue(context, *args).await,
         TokenCommand::List => list(context).await,
         TokenCommand::Delete { id } => {

@@ -4,7 +4,6 @@ mod access;
 mod adoption;
 mod audit;
 mod ca;
-#[cfg(feature = "dev")]
 mod doctor;
 mod events;
 mod history;
@@ -30,7 +29,6 @@ pub(crate) use access::{access, access_change};
 pub(crate) use adoption::{adopted, adoption};
 pub(crate) use audit::{audit, audit_verified};
 pub(crate) use ca::{ca, plan, replacement};
-#[cfg(feature = "dev")]
 pub(crate) use doctor::doctor;
 pub(crate) use events::event;
 pub(crate) use history::{changes, diff, log, version};
