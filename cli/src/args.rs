@@ -1,59 +1,17 @@
-//! The command line: every command, flag and environment variable.
+//! The command tree and its parser.
 //!
-//! Every flag has an environment variable, `MESH_<COMMAND>_<FLAG>`; a test walks the tree.
-
-mod access;
-mod admin;
-mod adopt;
-mod agent;
-mod ask;
-mod care;
-mod doctor;
-mod history;
-mod host;
-mod intercept;
-mod login;
-pub(crate) mod pages;
-mod policy;
-mod proxy;
-mod traffic;
+//! Every flag has an environment variable, `MESH_<COMMAND>_<FLAG>`, and every command has an
+//! example. Tests walk the tree to check both.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
-use std::time::Duration;
 
-use clap::builder::FalseyValueParser;
 use clap::parser::ValueSource;
-use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
-use mesh_core::name::ServiceName;
-use mesh_core::revision::Revision;
+use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use crate::times::parse_duration;
+use crate::util::parse::parse_version;
 
-pub use access::AccessArgs;
-pub use admin::{
-    AuditCommand, AuditListArgs, AuditVerifyArgs, CaCommand, CaRotateArgs, NodeCommand,
-    NodeDrainArgs, NodePolicyArgs, NodePruneArgs, RevokeArgs, RoleName, ServerAddArgs,
-    ServerCommand, ServerJoinArgs, ServerTransferArgs, SnapshotCommand, TokenCommand,
-    TokenCreateArgs, TokenRenewArgs,
-};
-pub use admin::{ServerRecoverArgs, TokenRescueArgs};
-pub use adopt::{AdoptArgs, ServiceAdoptArgs};
-pub use agent::{AgentCertificateArgs, AgentCommand, AgentReloadArgs};
-pub use ask::{DebugArgs, EventsArgs, SlowArgs, TapArgs};
-pub use care::{DrainArgs, MaintenanceArgs, Switch, WordArgs};
-pub use doctor::{DoctorArgs, Topic};
-pub use history::{ConfirmArgs, DiffArgs, LogArgs, RollbackArgs};
-pub use host::{
-    Access, Check, InitArgs, JoinArgs, ServerSettings, ServiceAddArgs, ServiceCommand, SocketArgs,
-};
-pub use intercept::{
-    ExplainArgs, InterceptArgs, InterceptCommand, NetArgs, NetCommand, NetPart, Places,
-};
-pub use login::LoginArgs;
-pub use policy::{ApplyArgs, DeleteArgs, GetArgs, WhyArgs};
-pub use proxy::{ProxyArgs, ProxyCommand, ProxyHost};
-pub use traffic::{DeniedArgs, EdgesArgs, StatArgs, StatusArgs, TopArgs};
+pub use crate::compat::args::*;
 
 /// Operates a service mesh of virtual and physical machines
 #[derive(Debug, Parser)]
@@ -68,52 +26,6 @@ pub struct Cli {
     /// What to do.
     #[command(subcommand)]
     pub command: Command,
-}
-
-/// What holds for every command.
-#[derive(Clone, Debug, Args)]
-#[command(next_help_heading = "Global options")]
-pub struct GlobalArgs {
-    /// Servers to ask, in turn
-    #[arg(long, global = true, env = "MESH_ADDR", value_name = "HOST:PORT", value_delimiter = ',')]
-    pub addr: Vec<String>,
-    /// Token to show; a file is safer, since others see arguments
-    #[arg(long, global = true, env = "MESH_TOKEN", hide_env_values = true)]
-    pub token: Option<String>,
-    /// File with the token to show, - for standard input
-    #[arg(long, global = true, env = "MESH_TOKEN_FILE", value_name = "FILE")]
-    pub token_file: Option<PathBuf>,
-    /// File with the certificate that `mesh login` got; by default ~/.config/mesh/login.json
-    #[arg(long, global = true, env = "MESH_LOGIN_FILE", value_name = "FILE")]
-    pub login_file: Option<PathBuf>,
-    /// CA certificates of the mesh in PEM; without, the token says which CA to trust
-    #[arg(long, global = true, env = "MESH_CACERT", value_name = "FILE")]
-    pub cacert: Option<PathBuf>,
-    /// How to print answers
-    #[arg(long, short, global = true, env = "MESH_OUTPUT", value_enum, default_value = "table")]
-    pub output: Format,
-    /// Longest time for one command's requests, such as 10s
-    #[arg(long, global = true, env = "MESH_TIMEOUT", default_value = "10s", value_parser = parse_duration)]
-    pub timeout: Duration,
-    /// Ask for the newest state, at the price of a round between servers
-    #[arg(long, global = true, env = "MESH_CONSISTENT", value_parser = FalseyValueParser::new(), conflicts_with = "stale")]
-    pub consistent: bool,
-    /// Take any server's answer, also without a leader
-    #[arg(long, global = true, env = "MESH_STALE", value_parser = FalseyValueParser::new())]
-    pub stale: bool,
-    /// File with addr, cacert and token_file to use where nothing else says
-    #[arg(long, global = true, env = "MESH_SETTINGS", value_name = "FILE")]
-    pub settings: Option<PathBuf>,
-}
-
-/// How answers are printed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub enum Format {
-    /// For people.
-    #[default]
-    Table,
-    /// For programs: the API's own answer.
-    Json,
 }
 
 /// What to do.
@@ -168,7 +80,7 @@ pub enum Command {
     /// Print the files of a version of policy
     Show {
         /// The version, such as 12 or v12
-        #[arg(value_parser = policy::version, value_name = "VERSION")]
+        #[arg(value_parser = parse_version, value_name = "VERSION")]
         number: u64,
     },
     /// Say how two versions of policy differ
@@ -267,50 +179,6 @@ fn prefer_flag(matches: &ArgMatches, global: &mut GlobalArgs) {
         (true, true) | (false, false) => {}
     }
 }
-
-/// `mesh wait`.
-#[derive(Clone, Debug, Args)]
-pub struct WaitArgs {
-    /// The revision, as printed by a write; without, the newest one
-    #[arg(long, env = "MESH_WAIT_REVISION", value_name = "EPOCH.INDEX")]
-    pub revision: Option<Revision>,
-    /// Longest wait
-    #[arg(long = "for", env = "MESH_WAIT_FOR", default_value = "60s", value_parser = parse_duration)]
-    pub limit: Duration,
-}
-
-/// `mesh dev`.
-#[derive(Clone, Debug, Args)]
-pub struct DevArgs {
-    /// Control servers, 1, 3 or 5
-    #[arg(long, env = "MESH_DEV_SERVERS", default_value = "1", value_parser = servers_of_dev)]
-    pub servers: u8,
-    /// Prove that it works (register, call, deny, lose the leader) and exit with 0 or 1
-    #[arg(long, env = "MESH_DEV_CHECK", value_parser = FalseyValueParser::new())]
-    pub check: bool,
-    /// Keep keys, logs and policy files in this directory
-    #[arg(long = "keep", env = "MESH_DEV_KEEP", value_name = "DIR")]
-    pub dir: Option<PathBuf>,
-}
-
-fn servers_of_dev(text: &str) -> Result<u8, String> {
-    match text {
-        "1" => Ok(1),
-        "3" => Ok(3),
-        "5" => Ok(5),
-        _ => Err(format!("{text:?} servers, expected 1, 3 or 5")),
-    }
-}
-
-/// `name=value`.
-fn pair(text: &str) -> Result<(String, String), String> {
-    let (name, value) =
-        text.split_once('=').ok_or_else(|| format!("{text:?} has no '=', expected NAME=VALUE"))?;
-    Ok((name.to_owned(), value.to_owned()))
-}
-
-/// The same service name everywhere in the help.
-type Service = ServiceName;
 
 #[cfg(test)]
 mod tests;

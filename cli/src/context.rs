@@ -1,23 +1,26 @@
 //! [`Context`]: where the servers are, whom to trust and what to show, from flags, environment
 //! and the settings file, in this order.
 
+pub(crate) mod args;
+pub(crate) mod login;
+
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::limits::POLICY_APPLY_BYTES_MAX;
 use mesh_core::name::TokenId;
 use mesh_net::client::{Client, ClientBuilder, Consistency, ReadOptions, Trust};
+use mesh_net::clock;
 use mesh_net::tls::SvidSource;
 use mesh_net::token::{JoinToken, Secret, TOKEN_BYTES_MAX, TokenKind};
-use mesh_net::{clock, files};
 use serde::Deserialize;
 
-use crate::args::GlobalArgs;
 use crate::error::{CliError, TOKEN_HINT};
-use crate::login::{self, Login};
 use crate::output::Output;
+use crate::util::input::{is_stdin, read_stdin, read_text};
+use args::GlobalArgs;
+use login::{self, Login};
 
 /// Where settings are read from unless `--settings` says otherwise.
 pub const SETTINGS_FILE: &str = "/etc/mesh/cli.toml";
@@ -277,52 +280,6 @@ fn read_token(path: &Path, hint: &str) -> Result<Secret, CliError> {
     Secret::from_file(path).map_err(|why| {
         let why = mesh_net::telemetry::Chain(&why).to_string();
         CliError::Usage(format!("no token: {why}\n  hint: {hint}"))
-    })
-}
-
-/// Whether `path` is `-`.
-pub(crate) fn is_stdin(path: &Path) -> bool {
-    path.as_os_str() == "-"
-}
-
-/// All of standard input, at most `max` bytes.
-pub(crate) fn read_stdin(max: u64) -> Result<Vec<u8>, CliError> {
-    let path = Path::new("standard input");
-    let mut bytes = Vec::new();
-    let mut input = std::io::stdin().lock().take(max.saturating_add(1));
-    input.read_to_end(&mut bytes).map_err(|why| CliError::file("read", path, why))?;
-    if bytes.len() as u64 > max {
-        return Err(CliError::file("read", path, format!("more than {max} bytes")));
-    }
-    Ok(bytes)
-}
-
-/// A text file, or standard input for `-`.
-pub(crate) fn read_text(path: &Path) -> Result<String, CliError> {
-    let max = POLICY_APPLY_BYTES_MAX as u64;
-    let bytes = if is_stdin(path) {
-        read_stdin(max)?
-    } else {
-        files::read_bounded(path, max)
-            .map_err(|why| CliError::Refused(mesh_net::telemetry::Chain(&why).to_string()))?
-    };
-    String::from_utf8(bytes).map_err(|_| CliError::file("read", path, "it is not UTF-8"))
-}
-
-/// The host's name, as the kernel has it.
-pub(crate) fn raw_host_name() -> String {
-    let text = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    text.trim().to_owned()
-}
-
-/// The host's name, as the default of a name.
-pub(crate) fn host_name<T: std::str::FromStr<Err: std::fmt::Display>>(
-    flag: &str,
-) -> Result<T, CliError> {
-    let whole = raw_host_name();
-    let short = whole.split('.').next().unwrap_or_default().to_lowercase();
-    short.parse().map_err(|why| {
-        CliError::Usage(format!("the host's name is no name: {why}\n  hint: give one by {flag}"))
     })
 }
 

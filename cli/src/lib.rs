@@ -1,39 +1,18 @@
-//! `mesh`, the operator's command. [`run`] does what a command line says; only `main` exits.
+//! `mesh`, the command-line client. [`run`] executes a parsed command line; only `main` exits.
 //!
-//! Reading order: [`args`] is the command line, [`context`] where servers and tokens come from,
-//! `commands` ask and print, `render` makes text of answers and is pure, `top` draws.
+//! [`args`] defines the command tree, and [`context`] finds the servers and credentials. Each
+//! command lives in `commands/<name>` with its flags, logic and output.
 
+mod agent_socket;
 pub mod args;
-mod limits;
-
-pub mod context;
-
-pub mod error;
-
-pub mod output;
-
-mod times;
-
-mod login;
-
-mod lines;
-
-mod tar;
-
-mod files;
-
-mod agent;
-
-mod interception;
-mod programs;
-
-mod render;
-
 mod commands;
-
-mod top;
-
-mod dev;
+mod compat;
+pub mod context;
+mod dispatch;
+pub mod error;
+mod interception;
+pub mod output;
+mod util;
 
 use args::Cli;
 use context::Context;
@@ -45,7 +24,7 @@ use error::CliError;
 /// [`CliError`] if it could not be done, or the answer is no; it carries the exit code.
 pub async fn run(cli: Cli) -> Result<(), CliError> {
     let context = Context::new(cli.global)?;
-    commands::run(&context, cli.command).await
+    dispatch::run(&context, cli.command).await
 }
 
 #[cfg(test)]
@@ -53,6 +32,7 @@ mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
     use super::*;
+    use crate::error::Exit;
 
     async fn outcome(words: &[&str]) -> Result<(), CliError> {
         let words = ["mesh"].iter().chain(words).map(std::ffi::OsString::from);
@@ -71,13 +51,13 @@ mod tests {
         let (bad, good, settings) = (at(&bad), at(&good), at(&settings));
 
         let error = outcome(&["apply", &bad, "--settings", &settings]).await.unwrap_err();
-        assert_eq!(error.exit(), error::Exit::No);
+        assert_eq!(error.exit(), Exit::No);
         assert!(error.to_string().contains("bad.toml:2:1: unknown key"), "{error}");
         let error = outcome(&["apply", &good, "--settings", &settings]).await.unwrap_err();
         assert!(error.to_string().contains("no API token"), "{error}");
 
         let error = outcome(&["lint", &bad, "--settings", &settings]).await.unwrap_err();
-        assert_eq!((error.exit(), error.text()), (error::Exit::No, None), "lint said it already");
+        assert_eq!((error.exit(), error.text()), (Exit::No, None), "lint said it already");
         assert!(outcome(&["lint", &good, "--settings", &settings]).await.is_ok());
     }
 }

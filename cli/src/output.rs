@@ -2,11 +2,21 @@
 
 use std::io::Write;
 
+use clap::ValueEnum;
 use comfy_table::{Cell, ContentArrangement, Table, presets};
 use serde::Serialize;
 
-use crate::args::Format;
 use crate::error::CliError;
+
+/// How answers are printed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum Format {
+    /// For people.
+    #[default]
+    Table,
+    /// For programs: the API's own answer.
+    Json,
+}
 
 /// Prints answers in the form asked for.
 #[derive(Clone, Copy, Debug)]

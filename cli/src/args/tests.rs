@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
+use crate::commands::{completions, man};
 
 fn parsed(words: &str) -> Result<Cli, clap::Error> {
     Cli::try_parse_from(words.split_whitespace())
@@ -201,10 +202,10 @@ fn the_token_is_not_shown_by_help() {
 
 #[test]
 fn pages_cover_the_commands() {
-    let bash = pages::completions(clap_complete::Shell::Bash);
+    let bash = completions::completions(clap_complete::Shell::Bash, Cli::command());
     assert!(bash.contains("snapshot") && bash.contains("--if-version"));
     let dir = tempfile::tempdir().unwrap();
-    pages::man(dir.path()).unwrap();
+    man::run(dir.path(), Cli::command()).unwrap();
     for page in ["mesh.1", "mesh-why.1", "mesh-token-create.1"] {
         assert!(dir.path().join(page).is_file(), "{page}");
     }
@@ -213,7 +214,7 @@ fn pages_cover_the_commands() {
 #[test]
 fn pages_cover_the_daemons() {
     let dir = tempfile::tempdir().unwrap();
-    pages::man(dir.path()).unwrap();
+    man::run(dir.path(), Cli::command()).unwrap();
     for (page, want) in [("meshd.8", "autopilot"), ("mesh-agent.8", "limits"), ("meshd-init.8", "")]
     {
         let text = std::fs::read_to_string(dir.path().join(page)).unwrap();

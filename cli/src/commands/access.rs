@@ -1,18 +1,45 @@
 //! `mesh access`.
 
+use clap::builder::FalseyValueParser;
+use clap::{Args, ValueEnum};
 use mesh_core::api::{SetAccessRequest, Written};
+use mesh_core::name::ServiceName;
 use mesh_core::policy::AccessMode;
 
-use super::snapshot::confirm;
 use super::written;
-use crate::args::{Access, AccessArgs};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
-use crate::render;
+use crate::util::prompt::confirm;
 
 /// `mesh access`.
-pub(super) async fn run(context: &Context, args: AccessArgs) -> Result<(), CliError> {
+#[derive(Clone, Copy, Debug, Args)]
+#[command(after_help = "\
+It holds for services that do not say `access` in their policy. Before a change it names those that \
+no allow rule opens, and asks.\n\
+Examples:\n  \
+mesh access\n  \
+mesh access enforce")]
+pub struct AccessArgs {
+    /// What happens from now on; without, says what does now
+    #[arg(value_enum)]
+    pub mode: Option<Access>,
+    /// Do not ask
+    #[arg(long, env = "MESH_ACCESS_YES", value_parser = FalseyValueParser::new())]
+    pub yes: bool,
+}
+
+/// What happens to calls that no rule allows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Access {
+    /// They are denied
+    Enforce,
+    /// They pass, and are logged
+    Audit,
+}
+
+/// `mesh access`.
+pub(crate) async fn run(context: &Context, args: AccessArgs) -> Result<(), CliError> {
     let client = context.client()?;
     let mode = match args.mode {
         Some(Access::Enforce) => AccessMode::Enforce,
@@ -20,17 +47,70 @@ pub(super) async fn run(context: &Context, args: AccessArgs) -> Result<(), CliEr
         None => {
             let mode = client.status().await?.value.access;
             let value = serde_json::json!({ "mode": mode });
-            return context.output.show(&value, || render::access(mode));
+            return context.output.show(&value, || access(mode));
         }
     };
     let now = client.set_access(&SetAccessRequest { mode, dry_run: true }).await?;
     if now.mode != mode {
-        let change = render::access_change(mode, &now.without_allow);
+        let change = access_change(mode, &now.without_allow);
         match args.yes {
             true => note(&change),
             false => confirm(&change, "not changed")?,
         }
     }
     let revision = client.set_access(&SetAccessRequest { mode, dry_run: false }).await?.revision;
-    written(context, Written { revision }, &render::access(mode))
+    written(context, Written { revision }, &access(mode))
+}
+
+/// The mode of the mesh, in a line.
+fn access(mode: AccessMode) -> String {
+    let what = match mode {
+        AccessMode::Enforce => "are denied",
+        AccessMode::Audit => "pass and are logged",
+    };
+    let mode = mode.as_str();
+    format!("access {mode}: calls that no rule allows {what}, unless a service says otherwise")
+}
+
+/// What a change to `mode` does; `without_allow` are the services that no allow rule opens.
+fn access_change(mode: AccessMode, without_allow: &[ServiceName]) -> String {
+    let (what, when) = match mode {
+        AccessMode::Enforce => ("This denies all calls that no rule allows", "then"),
+        AccessMode::Audit => ("This lets all calls pass, also those that a rule denies", "now"),
+    };
+    let what = format!("{what}, to every service without an `access` of its own.");
+    if without_allow.is_empty() {
+        return format!("{what}\nEach of them has an allow rule.");
+    }
+    let names: String = without_allow.iter().map(|name| format!("\n  {name}")).collect();
+    format!("{what}\nWithout an allow rule, so that nobody may call them {when}:{names}")
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use super::*;
+
+    #[test]
+    fn a_change_names_the_services_that_it_shuts_off() {
+        let names = ["db", "orders"].map(|name| name.parse::<ServiceName>().unwrap());
+        let want = "\
+This denies all calls that no rule allows, to every service without an `access` of its own.
+Without an allow rule, so that nobody may call them then:
+  db
+  orders";
+        assert_eq!(access_change(AccessMode::Enforce, &names), want);
+        let none = access_change(AccessMode::Enforce, &[]);
+        assert!(none.ends_with("\nEach of them has an allow rule."), "{none}");
+        let open = access_change(AccessMode::Audit, &names);
+        assert!(open.starts_with("This lets all calls pass") && open.ends_with("\n  orders"));
+    }
+
+    #[test]
+    fn the_mode_is_said_in_a_line() {
+        let want = "access audit: calls that no rule allows pass and are logged, unless a service says \
+                    otherwise";
+        assert_eq!(access(AccessMode::Audit), want);
+    }
 }

@@ -1,23 +1,41 @@
-//! `login`, `logout` and `logins`.
+//! `mesh login`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::time::Duration;
 
+use clap::Args;
 use mesh_core::api::LoginRequest;
 use mesh_core::name::{OperatorName, TokenId};
 use mesh_net::client::Client;
 use mesh_net::clock::now;
 use mesh_net::csr;
 
-use crate::args::LoginArgs;
 use crate::context::Context;
+use crate::context::login::Login;
 use crate::error::CliError;
-use crate::limits::commands::LOGIN_SECONDS;
-use crate::login::Login;
-use crate::render;
-use crate::times::relative;
+use crate::util::time::{parse_duration, relative};
+
+/// The life of an operator's certificate.
+const LOGIN_SECONDS: std::ops::RangeInclusive<u64> = 60..=86_400;
+
+/// `mesh login`. The token comes by `--token-file`, `--token` or the settings.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+The certificate may do what the token may, and ends with it; other commands show it from then on \
+unless a token is given to them.\n\
+Example:\n  \
+mesh login --token-file alice.token --ttl 8h")]
+pub struct LoginArgs {
+    /// Your name in the mesh, as the audit log shows it; without, that of your user here
+    #[arg(long, env = "MESH_LOGIN_NAME")]
+    pub name: Option<OperatorName>,
+    /// The certificate's life, at most 24h
+    #[arg(long, env = "MESH_LOGIN_TTL", default_value = "8h", value_parser = parse_duration)]
+    pub ttl: Duration,
+}
 
 /// Gets a certificate for the token given; the key is made here and stays here.
-pub(super) async fn login(context: &Context, args: LoginArgs) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, args: LoginArgs) -> Result<(), CliError> {
     let path = context.login_path()?;
     let operator = args.name.map_or_else(user, Ok)?;
     let ttl_seconds = args.ttl.as_secs();
@@ -46,23 +64,6 @@ fn user() -> Result<OperatorName, CliError> {
     user.parse().map_err(|why| CliError::Usage(format!("{why}\n  hint: give a name by --name")))
 }
 
-/// Forgets the certificate that lies here. It is good until it ends: one that was lost is to be
-/// revoked.
-pub(super) fn logout(context: &Context) -> Result<(), CliError> {
-    let there = remove(&context.login_path()?)?;
-    let text = if there { "logged out" } else { "nobody was logged in here" };
-    context.output.show(&serde_json::json!({ "was_logged_in": there }), || text.to_owned())
-}
-
-/// Removes the file of a login; says whether it was there.
-pub(super) fn remove(path: &Path) -> Result<bool, CliError> {
-    match std::fs::remove_file(path) {
-        Ok(()) => Ok(true),
-        Err(why) if why.kind() == std::io::ErrorKind::NotFound => Ok(false),
-        Err(why) => Err(CliError::file("remove", path, why)),
-    }
-}
-
 /// The file of the login that lies here, if it was got for `token`: the two end together.
 pub(super) async fn file_of(
     context: &Context, client: &Client, token: &TokenId,
@@ -75,10 +76,4 @@ pub(super) async fn file_of(
     let all = client.logins(context.read()).await?.value;
     let ours = all.iter().any(|known| known.token == *token && known.serial == *serial);
     Ok(ours.then_some(path))
-}
-
-/// The certificates of operators that count.
-pub(super) async fn list(context: &Context) -> Result<(), CliError> {
-    let all = context.client()?.logins(context.read()).await?.value;
-    context.output.show(&all, || render::logins(&all, now()))
 }

@@ -1,41 +1,7 @@
 //! `mesh tap`.
 
-use std::collections::BTreeSet;
+pub(crate) mod args;
+mod render;
+mod run;
 
-use mesh_core::api::{TapRequest, TapTold};
-use mesh_core::ask::TapFilter;
-
-use crate::args::TapArgs;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::note;
-use crate::render;
-
-/// Shows calls as they end; leaving ends it everywhere.
-pub(super) async fn run(context: &Context, args: TapArgs) -> Result<(), CliError> {
-    let TapArgs { service, to, from, path, method, status, when, node, count, duration } = args;
-    let filter = TapFilter { service, to, from, path, method, status, when };
-    let (what, seconds) = (filter.to_string(), duration.as_secs().max(1));
-    let mut tapped = context.client()?.tap(&TapRequest { filter, nodes: node, seconds }).await?;
-    note(&format!("{what}, for {seconds} s"));
-    let most = count.unwrap_or(u64::MAX);
-    let (mut shown, mut begun, mut missing) = (0, false, BTreeSet::new());
-    while shown < most {
-        let Some(line) = tapped.next().await? else { break };
-        match &line.told {
-            TapTold::Call(_) => shown += 1,
-            TapTold::Begun => begun = true,
-            TapTold::LeftOut(_) => {}
-            TapTold::Missing(why) => drop(missing.insert(format!("{}: {why}", line.node))),
-        }
-        context.output.line(&line, || render::tapped(&line))?;
-    }
-    if !begun {
-        let hosts: Vec<String> = missing.into_iter().collect();
-        return Err(CliError::Unavailable(format!("no host tells: {}", hosts.join("; "))));
-    }
-    if shown == 0 {
-        note("no such call ended meanwhile");
-    }
-    Ok(())
-}
+pub(crate) use run::run;

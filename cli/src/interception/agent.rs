@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use mesh_core::intercept::{self, PORT, Ports};
 
+use super::read_text;
 use crate::error::CliError;
 
 /// Ports of the mesh that are never taken or closed, wherever they are: those of servers and agents.
@@ -39,7 +40,7 @@ impl AgentFacts {
     pub(crate) fn read(etc: &Path) -> Result<Self, CliError> {
         let table = |name: &str| -> Result<toml::Table, CliError> {
             let path = etc.join(name);
-            let text = super::read_text(&path)?.unwrap_or_default();
+            let text = read_text(&path)?.unwrap_or_default();
             text.parse().map_err(|why| CliError::file("understand", &path, why))
         };
         Ok(Self::of(&table("agent.toml")?, &table("meshd.toml")?, etc))

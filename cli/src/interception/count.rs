@@ -3,14 +3,17 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
+use std::time::Duration;
 
 use tokio::time::sleep;
 
 use super::nft;
-use crate::agent::{PlainCall, Request, ask};
+use crate::agent_socket::{PlainCall, Request, ask};
 use crate::error::CliError;
-use crate::limits::interception::COUNT_EVERY;
 use crate::output::note;
+
+/// How often the agent is told who calls around it.
+const COUNT_EVERY: Duration = Duration::from_secs(10);
 
 /// How many connections came from each address to each port, since the rules are in force.
 type Counts = BTreeMap<(IpAddr, u16), u64>;

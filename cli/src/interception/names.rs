@@ -4,8 +4,9 @@
 
 use std::path::Path;
 
+use super::agent::AgentFacts;
+use super::tool;
 use super::trial::has_systemd;
-use super::{AgentFacts, tool};
 use crate::error::CliError;
 
 const INTERFACE: &str = "mesh0";

@@ -217,6 +217,7 @@ mod tests {
     use mesh_core::intercept::{Door, Plaintext};
 
     use super::*;
+    use crate::interception::tests::table;
 
     #[tokio::test]
     async fn a_unit_that_ends_meanwhile_does_not_keep_the_rules_out() {
@@ -262,7 +263,7 @@ mod tests {
             {"elem": {"val": {"concat": ["127.0.0.1", 8080]}, "expires": 86399,
                 "counter": {"packets": 9, "bytes": 540}}}]}}]}"#;
         let door = Door { service: "orders".parse().unwrap(), mode: Plaintext::Audit };
-        let table = Table { doors: [(8080, door)].into(), ..crate::interception::tests::table() };
+        let table = Table { doors: [(8080, door)].into(), ..table() };
         let want = Called {
             from: "10.0.0.9".to_owned(),
             port: 8080,

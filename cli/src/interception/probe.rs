@@ -2,6 +2,7 @@
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use mesh_core::intercept::SSH_PORT;
@@ -10,7 +11,13 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::{Wanted, tool};
-use crate::limits::interception::{PROBE, PROBE_LASTS, PROBED_USERS_MAX};
+
+/// For a neighbour to answer ...
+const PROBE: Duration = Duration::from_secs(5);
+/// ... and how long a connection to one must last.
+const PROBE_LASTS: Duration = Duration::from_millis(500);
+/// Users as whom addresses are tried.
+const PROBED_USERS_MAX: usize = 8;
 
 /// A neighbour, and whether it is there.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,13 +3,16 @@
 use std::ffi::OsString;
 use std::io;
 use std::process::Stdio;
+use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::error::CliError;
-use crate::limits::interception::TOOL;
+
+/// For one program to do its part.
+const TOOL: Duration = Duration::from_secs(10);
 
 /// What a program did.
 #[derive(Clone, Debug, PartialEq, Eq)]

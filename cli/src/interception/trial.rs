@@ -14,7 +14,16 @@ use mesh_net::telemetry::Chain;
 
 use super::{nft, tool, units};
 use crate::error::CliError;
-use crate::limits::interception::{GUARD_LOOK, GUARD_START, POLL, REVERTS, TURN};
+
+/// For the process that takes them back to stand.
+const GUARD_START: Duration = Duration::from_secs(10);
+/// How often it looks whether it is still needed.
+const GUARD_LOOK: Duration = Duration::from_millis(500);
+/// How often it tries again to take them back.
+const REVERTS: usize = 20;
+/// For others to be done with the rules.
+const TURN: Duration = Duration::from_secs(30);
+const POLL: Duration = Duration::from_millis(20);
 
 /// The folder of confirmed rules, held for one process at a time: for one step, never while somebody
 /// is waited for.
@@ -240,6 +249,7 @@ const MARK: &str = "# on trial: ";
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
     use super::*;
 
     #[tokio::test]

@@ -6,8 +6,10 @@ use std::net::{IpAddr, SocketAddr};
 use mesh_core::api::OwnedSocket;
 use mesh_core::intercept::Net;
 
-use crate::commands::service::adopt::name_of;
-use crate::limits::sockets::SEEN_MAX;
+use crate::commands::service::adopt::templates::name_of;
+
+/// Listeners, calls or callers that are kept.
+const SEEN_MAX: usize = 10_000;
 
 /// What was seen of a host's services, each once however often.
 #[derive(Debug, Default)]

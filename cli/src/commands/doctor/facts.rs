@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mesh_agent::status::Status;
 
-use crate::render::Problem;
+use crate::commands::status::problems::Problem;
 
 /// What was found, or why nobody could look.
 pub(super) type Look<T> = Result<T, String>;

@@ -1,6 +1,6 @@
 //! `mesh service adopt`: takes a systemd unit of this host into the mesh, or out of it.
 
-mod texts;
+pub(crate) mod templates;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,12 +15,14 @@ use mesh_net::telemetry::Chain;
 use mesh_sys::sock_diag::TcpState;
 use serde::Serialize;
 
-use crate::args::ServiceAdoptArgs;
+use super::args::ServiceAdoptArgs;
 use crate::context::Context;
 use crate::error::CliError;
-use crate::programs;
-pub(in crate::commands) use texts::name_of;
-use texts::{Adopted, Whose, drop_in, header, host_file, is_hasty, stops, whose, without};
+use crate::output::note;
+use crate::util::subprocess;
+use templates::{
+    Adopted, Whose, drop_in, header, host_file, is_hasty, name_of, stops, whose, without,
+};
 
 /// A file that is written or taken away.
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -47,9 +49,9 @@ pub(super) async fn adopt(context: &Context, args: ServiceAdoptArgs) -> Result<(
         if let Some(former) = &former {
             take_away(former)?;
         }
-        let reloaded = programs::run("systemctl", &["daemon-reload"]).await;
+        let reloaded = subprocess::run("systemctl", &["daemon-reload"]).await;
         if !reloaded.is_ok_and(|said| said.good) {
-            crate::output::note("systemd has not read it yet: systemctl daemon-reload");
+            note("systemd has not read it yet: systemctl daemon-reload");
         }
     }
     context.output.show(&changes, || shown(&unit, &args, &changes))
@@ -162,7 +164,7 @@ async fn cgroup(unit: &str) -> Result<String, CliError> {
 }
 
 async fn systemctl(words: &[&str]) -> Result<String, CliError> {
-    match programs::run("systemctl", words).await {
+    match subprocess::run("systemctl", words).await {
         Ok(said) if said.good => Ok(said.out),
         Ok(said) => Err(CliError::Refused(format!("systemctl: {}", said.err.trim()))),
         Err(why) => Err(CliError::Unavailable(format!("systemd cannot be asked: {why}"))),
@@ -325,8 +327,10 @@ mod tests {
 
     use clap::Parser;
 
+    use super::templates;
     use super::*;
-    use crate::args::{Cli, Command, ServiceCommand};
+    use crate::args::{Cli, Command};
+    use crate::commands::service::args::ServiceCommand;
 
     fn args(dir: &Path) -> ServiceAdoptArgs {
         let (services, units) = (dir.join("services.d"), dir.join("system"));
@@ -401,7 +405,7 @@ mod tests {
         let newer = Adopted { mesh: "/opt/mesh".to_owned(), ..adopted };
         let newer = Change {
             path: drop_in.path.clone(),
-            text: super::drop_in(&newer, std::slice::from_ref(&id)),
+            text: templates::drop_in(&newer, std::slice::from_ref(&id)),
         };
         let left = missing(vec![again(&host), again(&newer)], "web.service").unwrap();
         assert_eq!(left, [newer], "ours is brought up to date");

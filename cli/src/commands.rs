@@ -1,0 +1,62 @@
+//! One module per command.
+//!
+//! A small command is one file. A larger one is a directory: `args` holds the flags and help,
+//! `run` performs the I/O, and `render` formats responses as text without I/O.
+
+pub(crate) mod access;
+pub(crate) mod adopt;
+pub(crate) mod agent;
+pub(crate) mod apply;
+pub(crate) mod audit;
+pub(crate) mod ca;
+pub(crate) mod completions;
+pub(crate) mod confirm;
+pub(crate) mod debug;
+pub(crate) mod delete;
+pub(crate) mod denied;
+pub(crate) mod dev;
+pub(crate) mod diff;
+pub(crate) mod doctor;
+pub(crate) mod edges;
+pub(crate) mod events;
+pub(crate) mod get;
+pub(crate) mod init;
+pub(crate) mod intercept;
+pub(crate) mod join;
+pub(crate) mod lint;
+pub(crate) mod log;
+pub(crate) mod login;
+pub(crate) mod logins;
+pub(crate) mod logout;
+pub(crate) mod man;
+pub(crate) mod members;
+pub(crate) mod net;
+pub(crate) mod node;
+pub(crate) mod proxy;
+pub(crate) mod revoke;
+pub(crate) mod rollback;
+#[cfg(test)]
+mod samples;
+pub(crate) mod server;
+pub(crate) mod service;
+pub(crate) mod show;
+pub(crate) mod slow;
+pub(crate) mod snapshot;
+pub(crate) mod stat;
+pub(crate) mod status;
+pub(crate) mod tap;
+pub(crate) mod token;
+pub(crate) mod top;
+pub(crate) mod version;
+pub(crate) mod wait;
+pub(crate) mod why;
+
+use crate::context::Context;
+use crate::error::CliError;
+
+/// Says that a write is in force.
+fn written(
+    context: &Context, written: mesh_core::api::Written, what: &str,
+) -> Result<(), CliError> {
+    context.output.show(&written, || format!("{what} (revision {})", written.revision))
+}

@@ -1,0 +1,124 @@
+//! Runs `mesh adopt`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::time::Duration;
+
+use mesh_agent::callers::Sockets;
+use mesh_core::api::HostSockets;
+use mesh_core::name::NodeName;
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use super::args::AdoptArgs;
+use super::propose::{Proposal, Seen, propose};
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::note;
+use crate::util::files::begins;
+
+/// How often the sockets are looked at.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Nodes whose services are asked for.
+const NODES_MAX: usize = 1_000;
+
+/// Watches, then proposes.
+pub(crate) async fn run(context: &Context, args: AdoptArgs) -> Result<(), CliError> {
+    let known = known(context).await;
+    let mut looking = match &args.host {
+        Some(host) => Looking::Afar(host),
+        None => Looking::Here(Sockets::open()?),
+    };
+    let until = Instant::now() + Duration::from_secs(60 * u64::from(args.minutes));
+    if args.minutes > 0 {
+        note(&format!("looking for {} min; nothing is changed", args.minutes));
+    }
+    let (mut seen, mut own, mut missed) = (Seen::default(), BTreeSet::<IpAddr>::new(), false);
+    loop {
+        match looking.look(context).await {
+            Ok(HostSockets { listening, connected }) => {
+                own.extend(connected.iter().map(|one| one.local.ip()));
+                seen.add(&listening, &connected);
+                missed = false;
+            }
+            // an agent, or its server, may be replaced meanwhile: what was seen is kept
+            Err(why) if !own.is_empty() => {
+                if !std::mem::replace(&mut missed, true) {
+                    note(&format!("nothing is seen for now: {why}"));
+                }
+            }
+            Err(why) => return Err(why),
+        }
+        if Instant::now() >= until {
+            break;
+        }
+        sleep(LOOK_EVERY).await;
+    }
+    let Proposal { host, policy } = propose(&seen, &own, &known);
+    if !host.contains("[instance.") {
+        let hint = if args.host.is_none() { "; as root all are seen" } else { "" };
+        note(&format!("no systemd unit was seen that listens or calls somebody{hint}"));
+    }
+    if let Some(dir) = &args.out {
+        std::fs::create_dir_all(dir).map_err(|why| CliError::file("make", dir, why))?;
+        write(&dir.join(HOST), &host)?;
+        write(&dir.join(POLICY), &policy)?;
+        let value = json!({ "host": dir.join(HOST), "policy": dir.join(POLICY) });
+        return context.output.show(&value, || {
+            format!(
+                "{HOST} and {POLICY} are in {0}: look at them, then mesh lint {0}",
+                dir.display()
+            )
+        });
+    }
+    let value = json!({ "host": host, "policy": policy });
+    context
+        .output
+        .show(&value, || format!("{}\n{host}\n{}\n{policy}", begins(HOST), begins(POLICY)))
+}
+
+/// Whose sockets are looked at.
+enum Looking<'a> {
+    Here(Sockets),
+    /// Those of a host whose agent tells them to the servers.
+    Afar(&'a NodeName),
+}
+
+impl Looking<'_> {
+    async fn look(&mut self, context: &Context) -> Result<HostSockets, CliError> {
+        match self {
+            Self::Here(sockets) => Ok(sockets.all()?),
+            Self::Afar(host) => context.client()?.node_sockets(host).await.map_err(|why| {
+                match CliError::from(why) {
+                    CliError::Refused(text) => CliError::Refused(format!(
+                        "{text}\n  hint: where no agent runs yet, run `mesh adopt` on the host itself"
+                    )),
+                    other => other,
+                }
+            }),
+        }
+    }
+}
+
+fn write(path: &Path, text: &str) -> Result<(), CliError> {
+    std::fs::write(path, text).map_err(|why| CliError::file("write", path, why))
+}
+
+/// Where the services of the mesh are, if there is a server, and a token for it.
+async fn known(context: &Context) -> BTreeMap<SocketAddr, String> {
+    let mut known = BTreeMap::new();
+    let Ok(client) = context.client() else { return known };
+    let nodes = client.nodes(context.read()).await.map(|answer| answer.value).unwrap_or_default();
+    for node in nodes.iter().take(NODES_MAX) {
+        let Ok(answer) = client.node(&node.name, context.read()).await else { continue };
+        for instance in answer.value.instances {
+            let at = SocketAddr::new(node.address, instance.spec.port);
+            known.insert(at, instance.spec.service.to_string());
+        }
+    }
+    known
+}
+
+const HOST: &str = "host.toml";
+const POLICY: &str = "policy.toml";

@@ -1,0 +1,134 @@
+//! `mesh apply`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use clap::builder::FalseyValueParser;
+use mesh_core::api::{ApplyAnswer, ApplyRequest};
+use mesh_net::client::ClientError;
+
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::plain;
+use crate::util::files::{Found, by_paths, check_policy, collect};
+use crate::util::parse::parse_version;
+use crate::util::time::parse_duration;
+
+/// `mesh apply`.
+#[derive(Clone, Debug, Args)]
+pub struct ApplyArgs {
+    /// Files or directories (all *.toml below), - for standard input
+    #[arg(required_unless_present = "file", value_name = "PATH")]
+    pub paths: Vec<PathBuf>,
+    /// The same by a flag
+    #[arg(long, short, env = "MESH_APPLY_FILE", value_name = "PATH")]
+    pub file: Vec<PathBuf>,
+    /// Take files out of force that are not given
+    #[arg(long, env = "MESH_APPLY_PRUNE", value_parser = FalseyValueParser::new())]
+    pub prune: bool,
+    /// Refuse unless this is the version in force, such as 12 or v12
+    #[arg(long, env = "MESH_APPLY_IF_VERSION", value_parser = parse_version, value_name = "VERSION")]
+    pub if_version: Option<u64>,
+    /// Only say what would change
+    #[arg(long, env = "MESH_APPLY_DRY_RUN", value_parser = FalseyValueParser::new())]
+    pub dry_run: bool,
+    /// Take it back after this time, such as 5m, unless `mesh confirm` comes before
+    #[arg(long, env = "MESH_APPLY_CONFIRM", value_parser = parse_duration, value_name = "TIME")]
+    pub confirm: Option<Duration>,
+    /// Why, for people
+    #[arg(long, short, env = "MESH_APPLY_MESSAGE", default_value = "")]
+    pub message: String,
+}
+
+/// Reads the files here, then has the servers check them with what is in force and add them to it.
+pub(crate) async fn run(context: &Context, args: ApplyArgs) -> Result<(), CliError> {
+    let paths: Vec<PathBuf> = args.paths.into_iter().chain(args.file).collect();
+    let files = collect(&paths)?;
+    let checked = check_policy(&files);
+    if !checked.wrong.is_empty() {
+        return Err(CliError::Files(checked.wrong));
+    }
+    let client = context.client()?;
+    let texts = checked.policy.into_iter().map(|file| (file.name, file.text));
+    let request = ApplyRequest {
+        expected: args.if_version,
+        files: texts.collect(),
+        prune: args.prune,
+        dry_run: args.dry_run,
+        message: args.message,
+        confirm_seconds: args.confirm.map(|time| time.as_secs()),
+    };
+    let answer = client.apply_policy(&request).await.map_err(|why| refused(why, &files))?;
+    show(context, &answer, args.dry_run)
+}
+
+/// Why the servers did not take `files`: what is wrong in them is told by their paths here.
+fn refused(why: ClientError, files: &[Found]) -> CliError {
+    match why.api().filter(|error| error.code == "policy_invalid") {
+        Some(error) => {
+            let found = by_paths(&error.message, files);
+            CliError::Refused(format!("the policy has errors; nothing was changed\n{found}"))
+        }
+        None => why.into(),
+    }
+}
+
+pub(super) fn show(context: &Context, answer: &ApplyAnswer, dry_run: bool) -> Result<(), CliError> {
+    context.output.show(answer, || applied(answer, dry_run))
+}
+
+/// What an apply or delete did, or would do.
+pub(super) fn applied(answer: &ApplyAnswer, dry_run: bool) -> String {
+    let mut lines: Vec<String> = Vec::new();
+    let marks = [("+", &answer.added), ("~", &answer.changed), ("-", &answer.removed)];
+    for (mark, ids) in marks {
+        lines.extend(ids.iter().map(|id| format!("  {mark} {}", plain(id))));
+    }
+    let version = answer.version;
+    lines.insert(
+        0,
+        match (lines.is_empty(), dry_run) {
+            (true, _) => format!("nothing changes: policy v{version} is in force"),
+            (false, true) => format!("would change policy v{version}:"),
+            (false, false) => {
+                format!("policy v{version} is in force (revision {}):", answer.revision)
+            }
+        },
+    );
+    lines.extend(answer.confirm_until.map(|until| {
+        format!("it is taken back at {until} unless it is confirmed: mesh confirm v{version}")
+    }));
+    lines.extend(answer.warnings.iter().map(|text| format!("warning: {}", plain(text))));
+    lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::samples;
+
+    #[test]
+    fn an_apply_says_what_it_did() {
+        let want = "\
+policy v4 is in force (revision 1.42):
+  + allow.orders/readers
+  ~ service.orders
+  - deny.orders/h-01234567
+warning: service db has no instance";
+        assert_eq!(applied(&samples::applied(), false), want);
+        let until = Some(mesh_core::time::UnixMillis(0));
+        let trial = applied(&ApplyAnswer { confirm_until: until, ..samples::applied() }, false);
+        let want =
+            "it is taken back at 1970-01-01T00:00:00Z unless it is confirmed: mesh confirm v4";
+        assert!(trial.contains(want), "{trial}");
+        let dry = applied(&samples::applied(), true);
+        assert!(dry.starts_with("would change policy v4:\n"), "{dry}");
+        let mut same = samples::applied();
+        same.added.clear();
+        same.changed.clear();
+        same.removed.clear();
+        same.warnings.clear();
+        assert_eq!(applied(&same, false), "nothing changes: policy v4 is in force");
+    }
+}

@@ -1,0 +1,70 @@
+//! The audit log.
+
+use mesh_core::api::AuditAnswer;
+use mesh_core::audit::AuditEntry;
+
+use crate::output::table;
+
+/// The entries, one a row.
+pub(super) fn audit(log: &AuditAnswer) -> String {
+    if log.head.number == 0 {
+        return "nothing is in this log yet; it begins with feature level 2, when every server speaks it".to_owned();
+    }
+    let rows = log.entries.iter().map(|entry| {
+        vec![
+            entry.number.to_string(),
+            entry.at.to_string(),
+            entry.by.clone(),
+            entry.request.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string),
+            entry.what.clone(),
+            entry.target.clone(),
+            change(entry),
+        ]
+    });
+    table(&["NO", "WHEN", "BY", "REQUEST", "WHAT", "TARGET", "CHANGE"], rows)
+}
+
+/// What became of it: `before -> after`, or the one there is.
+fn change(entry: &AuditEntry) -> String {
+    match (entry.before.as_str(), entry.after.as_str()) {
+        ("", after) => after.to_owned(),
+        (before, "") => format!("was {before}"),
+        (before, after) => format!("{before} -> {after}"),
+    }
+}
+
+/// That a log is whole, and from where to where.
+pub(super) fn audit_verified(log: &AuditAnswer) -> String {
+    let AuditAnswer { dropped, head, .. } = log;
+    let older = match dropped.number {
+        0 => String::new(),
+        number => format!("; entries 1 to {number} were dropped, as the oldest are"),
+    };
+    let from = (dropped.number + 1).min(head.number);
+    format!("entries {from} to {} are as they were written{older}\n{head}", head.number)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::samples;
+
+    #[test]
+    fn entries_show_who_did_what_and_what_changed() {
+        let want = "\
+NO  WHEN                  BY            REQUEST           WHAT             TARGET  CHANGE
+8   2026-11-22T16:01:01Z  token:k3v9    00aa11bb22cc33dd  set_node_policy  web-7   may host web -> may host *
+9   2026-11-22T17:01:01Z  server:ctl-1  -                 remove_server    ctl-3   was id 3";
+        assert_eq!(audit(&samples::audit()), want);
+    }
+
+    #[test]
+    fn a_whole_log_says_how_far_and_what_to_keep() {
+        let log = samples::audit();
+        let want = "entries 8 to 9 are as they were written; entries 1 to 7 were dropped, as the oldest are\n9:";
+        let text = audit_verified(&log);
+        assert!(text.starts_with(want) && text.ends_with(&log.head.hash.to_string()), "{text}");
+        let whole = AuditAnswer { dropped: mesh_core::audit::Mark::BEGIN, ..log };
+        assert!(audit_verified(&whole).starts_with("entries 1 to 9 are as they were written\n9:"));
+    }
+}

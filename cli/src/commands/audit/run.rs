@@ -1,0 +1,146 @@
+//! Runs `mesh audit`.
+
+use std::path::Path;
+
+use mesh_core::api::AuditAnswer;
+use mesh_core::audit::{AuditEntry, AuditOf, Broken, Mark, verify};
+use mesh_core::time::UnixMillis;
+use mesh_net::clock::now;
+
+use super::args::{AuditCommand, AuditListArgs, AuditVerifyArgs};
+use super::render;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::util::input::read_text;
+
+/// `mesh audit`.
+pub(crate) async fn run(context: &Context, command: AuditCommand) -> Result<(), CliError> {
+    match command {
+        AuditCommand::List(args) => list(context, &args).await,
+        AuditCommand::Verify(args) => check(context, &args).await,
+    }
+}
+
+async fn list(context: &Context, args: &AuditListArgs) -> Result<(), CliError> {
+    let mut log = read(context, args.of).await?;
+    log.entries.retain(|entry| is_asked(entry, args, now()));
+    context.output.show(&log, || render::audit(&log))
+}
+
+fn is_asked(entry: &AuditEntry, args: &AuditListArgs, now: UnixMillis) -> bool {
+    let has = |text: &String, part: &Option<String>| {
+        part.as_ref().is_none_or(|part| text.contains(part.as_str()))
+    };
+    let recent =
+        args.since.is_none_or(|since| u128::from(now.since(entry.at)) <= since.as_millis());
+    let what = has(&entry.what, &args.what) || has(&entry.target, &args.what);
+    recent && has(&entry.by, &args.by) && what
+}
+
+async fn check(context: &Context, args: &AuditVerifyArgs) -> Result<(), CliError> {
+    let log = match &args.file {
+        Some(path) => exported(path)?,
+        None => read(context, args.of).await?,
+    };
+    judge(&log, args.expect).map_err(|why| CliError::Refused(format!("the audit log: {why}")))?;
+    let AuditAnswer { dropped, head, .. } = &log;
+    let value = serde_json::json!({
+        "ok": true, "dropped": dropped, "head": head, "entries": log.entries.len(),
+    });
+    context.output.show(&value, || render::audit_verified(&log))
+}
+
+/// Whether `log` is whole, and has `expect` where it was.
+fn judge(log: &AuditAnswer, expect: Option<Mark>) -> Result<(), String> {
+    verify(log.dropped, &log.entries, log.head).map_err(|why: Broken| why.to_string())?;
+    let Some(expect) = expect else { return Ok(()) };
+    let entries = log.entries.iter().map(AuditEntry::mark);
+    match entries.chain([log.dropped]).find(|mark| mark.number == expect.number) {
+        Some(found) if found == expect => Ok(()),
+        Some(_) => Err(Broken::Other(expect.number).to_string()),
+        None if expect.number < log.dropped.number => Err(format!(
+            "entry {} was dropped since, as the oldest are: nothing tells whether it was the same",
+            expect.number
+        )),
+        None => Err(format!(
+            "it ends with entry {}, and had entry {} before",
+            log.head.number, expect.number
+        )),
+    }
+}
+
+fn exported(path: &Path) -> Result<AuditAnswer, CliError> {
+    let text = read_text(path)?;
+    serde_json::from_str(&text).map_err(|why| CliError::file("read", path, why))
+}
+
+/// The whole log, page by page. One that grows meanwhile is read up to where it ended first.
+async fn read(context: &Context, of: AuditOf) -> Result<AuditAnswer, CliError> {
+    let client = context.client()?;
+    let mut log = client.audit(0, of, context.read()).await?.value;
+    while let Some(last) = log.entries.last().map(|entry| entry.number) {
+        if last >= log.head.number {
+            break;
+        }
+        let page = client.audit(last, of, context.read()).await?.value;
+        if page.entries.is_empty() {
+            break;
+        }
+        let newer = |entry: &AuditEntry| entry.number <= log.head.number;
+        log.entries.extend(page.entries.into_iter().filter(newer));
+    }
+    Ok(log)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use std::time::Duration;
+
+    use super::*;
+    use crate::commands::samples::{NOW, audit};
+
+    #[test]
+    fn entries_are_found_by_who_what_and_when() {
+        let log = audit();
+        let found = |since: Option<u64>, by: Option<&str>, what: Option<&str>| {
+            let args = AuditListArgs {
+                since: since.map(Duration::from_secs),
+                by: by.map(str::to_owned),
+                what: what.map(str::to_owned),
+                of: AuditOf::Admins,
+            };
+            let asked = log.entries.iter().filter(|entry| is_asked(entry, &args, NOW));
+            asked.map(|entry| entry.number).collect::<Vec<_>>()
+        };
+        assert_eq!(found(None, None, None), [8, 9]);
+        assert_eq!(found(Some(60), None, None), [9]);
+        assert_eq!(found(None, Some("server:"), None), [9]);
+        assert_eq!(found(None, None, Some("web-7")), [8]);
+        assert_eq!(found(None, None, Some("remove_")), [9]);
+        assert_eq!(found(None, Some("server:"), Some("web-7")), [0; 0]);
+    }
+
+    #[test]
+    fn what_was_noted_must_still_be_there() {
+        let log = audit();
+        let mark = |number, of: Mark| Mark { number, ..of };
+        let eight = log.entries[0].mark();
+        for good in [None, Some(log.head), Some(eight), Some(log.dropped)] {
+            assert_eq!(judge(&log, good), Ok(()), "{good:?}");
+        }
+        let cases = [
+            (mark(8, log.head), "entry 8 is not the one that was"),
+            (mark(3, log.head), "entry 3 was dropped since"),
+            (mark(10, log.head), "it ends with entry 9, and had entry 10"),
+        ];
+        for (expect, want) in cases {
+            let why = judge(&log, Some(expect)).unwrap_err();
+            assert!(why.contains(want), "{why}");
+        }
+        let mut bad = audit();
+        bad.entries[1].by = "token:other".to_owned();
+        assert!(judge(&bad, None).unwrap_err().starts_with("entry 9 was changed"));
+    }
+}

@@ -1,0 +1,100 @@
+//! Runs `mesh ca`.
+
+use std::path::{Path, PathBuf};
+
+use mesh_core::api::{
+    CaStatus, CaStepAsked, CaStepRequest, CaWritten, ImportRequest, RotateRequest,
+};
+use mesh_core::rotation::Scope;
+use mesh_net::clock::now;
+
+use super::args::{CaCommand, CaRotateArgs};
+use super::render;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::{line, note};
+use crate::util::input::read_text;
+use crate::util::prompt::confirm;
+
+/// `mesh ca`.
+pub(crate) async fn run(context: &Context, command: CaCommand) -> Result<(), CliError> {
+    match command {
+        CaCommand::Status => status(context).await,
+        CaCommand::Rotate(args) => rotate(context, args).await,
+        CaCommand::Csr { out } => csr(context, out).await,
+        CaCommand::Import { file } => import(context, &file).await,
+    }
+}
+
+async fn status(context: &Context) -> Result<(), CliError> {
+    let status = read(context).await?;
+    context.output.show(&status, || render::ca(&status, now()))
+}
+
+async fn read(context: &Context) -> Result<CaStatus, CliError> {
+    Ok(context.client()?.ca(context.read()).await?.value)
+}
+
+async fn rotate(context: &Context, args: CaRotateArgs) -> Result<(), CliError> {
+    let scope = if args.intermediates { Scope::Intermediates } else { Scope::Root };
+    let client = context.client()?;
+    let step = |number, step| CaStepRequest { number, step };
+    match (args.plan, args.force, args.abort) {
+        (true, _, _) => {
+            let status = read(context).await?;
+            context.output.show(&status, || match args.compromised {
+                true => render::replacement(&status),
+                false => render::plan(&status, scope, now()),
+            })
+        }
+        (_, Some(number), _) => {
+            let answer = client.step_ca(&step(number, CaStepAsked::Force)).await?;
+            said(context, answer, "waits no longer")
+        }
+        (_, _, Some(number)) => {
+            let answer = client.step_ca(&step(number, CaStepAsked::Abort)).await?;
+            said(context, answer, "is undone")
+        }
+        (false, None, None) => {
+            let compromised = args.compromised;
+            if compromised {
+                let blast = render::replacement(&read(context).await?);
+                match args.yes {
+                    true => note(&blast),
+                    false => confirm(&blast, "not replaced")?,
+                }
+            }
+            let answer = client.rotate_ca(&RotateRequest { scope, compromised }).await?;
+            let what = match compromised {
+                true => "has replaced the anchor; `mesh status` says who is not back yet",
+                false => "has begun; `mesh ca status` says how far it is",
+            };
+            said(context, answer, what)
+        }
+    }
+}
+
+async fn csr(context: &Context, out: Option<PathBuf>) -> Result<(), CliError> {
+    let answer = context.client()?.ca_csr().await?;
+    let Some(path) = out else { return line(&answer.csr_pem) };
+    std::fs::write(&path, &answer.csr_pem).map_err(|why| CliError::file("write", &path, why))?;
+    let value = serde_json::json!({ "file": path, "revision": answer.revision });
+    context.output.show(&value, || {
+        format!(
+            "the request is in {}: have your CA sign it as a CA with path length 1 or more, then \
+             `mesh ca import FILE`",
+            path.display()
+        )
+    })
+}
+
+async fn import(context: &Context, path: &Path) -> Result<(), CliError> {
+    let request = ImportRequest { cert_pem: read_text(path)? };
+    let answer = context.client()?.import_ca(&request).await?;
+    said(context, answer, "to the imported anchor has begun; `mesh ca status` says how far it is")
+}
+
+fn said(context: &Context, answer: CaWritten, what: &str) -> Result<(), CliError> {
+    let CaWritten { number, revision } = answer;
+    context.output.show(&answer, || format!("rotation {number} {what} (revision {revision})"))
+}

@@ -1,0 +1,31 @@
+//! `mesh confirm`.
+
+use clap::Args;
+use clap::builder::FalseyValueParser;
+use mesh_core::api::ConfirmRequest;
+
+use super::apply;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::util::parse::parse_version;
+
+/// `mesh confirm`.
+#[derive(Clone, Debug, Args)]
+pub struct ConfirmArgs {
+    /// The version, such as 12 or v12; without, the one in force
+    #[arg(value_parser = parse_version, value_name = "VERSION")]
+    pub number: Option<u64>,
+    /// Take it back now rather than keep it
+    #[arg(long, env = "MESH_CONFIRM_UNDO", value_parser = FalseyValueParser::new())]
+    pub undo: bool,
+}
+
+/// Keeps the version on trial, or takes it back.
+pub(crate) async fn run(context: &Context, args: ConfirmArgs) -> Result<(), CliError> {
+    let request = ConfirmRequest { version: args.number, keep: !args.undo };
+    let answer = context.client()?.confirm_policy(&request).await?;
+    context.output.show(&answer, || match args.undo {
+        true => apply::applied(&answer, false),
+        false => format!("policy v{} stays in force", answer.version),
+    })
+}

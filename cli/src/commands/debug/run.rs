@@ -1,0 +1,194 @@
+//! Runs `mesh debug`.
+
+use std::fs::{File, OpenOptions};
+use std::io::{BufWriter, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use futures_util::future::join_all;
+use mesh_core::api::{Report, ServerInfo};
+use mesh_core::audit::AuditOf;
+use mesh_core::limits::AUDIT_PAGE_MAX;
+use mesh_core::redact::{redact, redact_keys};
+use mesh_net::client::{Client, ClientError, ReadOptions};
+use mesh_net::clock::now;
+use mesh_net::report;
+use serde::Serialize;
+
+use super::args::DebugArgs;
+use super::tar::Archive;
+use crate::commands::events::run::Tellers;
+use crate::context::{Context, Credentials};
+use crate::error::{CliError, count};
+use crate::output::note;
+
+/// Hosts that are asked for a report at once: fewer than the questions that one may ask.
+const DEBUG_AT_ONCE: usize = 4;
+
+/// The archive, and what is not in it.
+struct Case<W> {
+    archive: Archive<W>,
+    files: usize,
+    missing: Vec<String>,
+}
+
+/// Collects what can be had, and says what cannot.
+pub(crate) async fn run(context: &Context, args: DebugArgs) -> Result<(), CliError> {
+    let at = now();
+    let stamp: String = at.to_string().chars().filter(char::is_ascii_alphanumeric).collect();
+    let folder = format!("mesh-debug-{stamp}");
+    if args.out.as_deref().is_some_and(is_stdin) {
+        let archive = Archive::new(std::io::stdout(), folder, at);
+        let missing = collect(context, &args, archive).await?.1;
+        missing.iter().for_each(|line| note(line));
+        return Ok(());
+    }
+    let path = args.out.clone().unwrap_or_else(|| PathBuf::from(format!("{folder}.tar")));
+    let archive = Archive::new(BufWriter::new(create(&path)?), folder, at);
+    let (files, missing) = collect(context, &args, archive).await.inspect_err(|_| {
+        // What counts is the first error.
+        let _ = std::fs::remove_file(&path);
+    })?;
+    let value = serde_json::json!({ "file": path, "files": files, "missing": missing });
+    context.output.show(&value, || {
+        let mut text = format!("{} in {}", count(files, "file"), path.display());
+        missing.iter().for_each(|line| text.push_str(&format!("\nmissing: {line}")));
+        text
+    })
+}
+
+fn create(path: &Path) -> Result<File, CliError> {
+    let opened = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
+    opened.map_err(|why| CliError::file("write", path, why))
+}
+
+/// How many files there are, and what could not be had.
+async fn collect(
+    context: &Context, args: &DebugArgs, archive: Archive<impl Write>,
+) -> Result<(usize, Vec<String>), CliError> {
+    let with = context.credentials()?;
+    let client = with.client(context.addresses())?;
+    let mut case = Case { archive, files: 0, missing: Vec::new() };
+    // Without a leader only stale reads are answered, and that is when this matters.
+    let servers = client.servers(ReadOptions::stale()).await?.value;
+    case.json("mesh/servers.json", Ok(&servers))?;
+    of_the_mesh(&mut case, &client).await?;
+    match Tellers::find(context).await?.next().await {
+        Ok(events) => case.json("mesh/events.json", Ok(&events))?,
+        Err(why) => case.missing.push(format!("mesh/events.json: {why}")),
+    }
+    of_servers(&mut case, &with, &servers).await?;
+    for nodes in args.node.chunks(DEBUG_AT_ONCE) {
+        let reports = join_all(nodes.iter().map(|node| client.node_report(node))).await;
+        for (node, report) in nodes.iter().zip(reports) {
+            case.report(&format!("nodes/{node}"), report)?;
+        }
+    }
+    let missing: String = case.missing.iter().map(|line| format!("{line}\n")).collect();
+    case.text("missing.txt", &missing)?;
+    let Case { archive, files, missing } = case;
+    archive.finish().map_err(CliError::Output)?;
+    Ok((files, missing))
+}
+
+/// What any server knows of the whole.
+async fn of_the_mesh(case: &mut Case<impl Write>, client: &Client) -> Result<(), CliError> {
+    let stale = ReadOptions::stale;
+    let status = client.status().await.map(|answer| answer.value);
+    let version = status.as_ref().map_or(0, |status| status.policy_version);
+    case.json("mesh/status.json", status)?;
+    case.json("mesh/agents.json", client.agents(stale()).await.map(|answer| answer.value))?;
+    case.json("mesh/nodes.json", client.nodes(stale()).await.map(|answer| answer.value))?;
+    case.json("mesh/services.json", client.services(stale()).await.map(|answer| answer.value))?;
+    case.json("mesh/ca.json", client.ca(ReadOptions::default()).await.map(|answer| answer.value))?;
+    let head =
+        client.audit(u64::MAX - 1, AuditOf::Admins, stale()).await.map(|answer| answer.value.head);
+    let from = head.map_or(0, |head| head.number.saturating_sub(AUDIT_PAGE_MAX));
+    let audit = client.audit(from, AuditOf::Admins, stale()).await;
+    case.json("mesh/audit.json", audit.map(|answer| answer.value))?;
+    if version == 0 {
+        return Ok(());
+    }
+    match client.policy_version(version, stale()).await {
+        Ok(answer) => {
+            let texts = answer.value.files.iter().map(|(name, text)| format!("# {name}\n{text}\n"));
+            case.text("mesh/policy.toml", &redact(&texts.collect::<String>()))
+        }
+        Err(why) => case.json::<()>("mesh/policy.toml", Err(why)),
+    }
+}
+
+/// What each server says of itself.
+async fn of_servers(
+    case: &mut Case<impl Write>, with: &Credentials, servers: &[ServerInfo],
+) -> Result<(), CliError> {
+    let clients = servers.iter().map(|info| with.client(vec![info.api_address.clone()]));
+    let clients = clients.collect::<Result<Vec<_>, _>>()?;
+    let reports = join_all(clients.iter().map(Client::report)).await;
+    for (info, report) in servers.iter().zip(reports) {
+        case.report(&format!("servers/{}", info.name), report)?;
+    }
+    Ok(())
+}
+
+impl<W: Write> Case<W> {
+    /// Adds an answer as JSON, or notes that it is missing.
+    fn json<T: Serialize>(
+        &mut self, name: &str, answer: Result<T, ClientError>,
+    ) -> Result<(), CliError> {
+        let text = answer.map_err(|why| why.to_string());
+        let text = text.and_then(|value| report::json(&value).map_err(|why| why.to_string()));
+        match text {
+            Ok(text) => self.text(name, &text),
+            Err(why) => {
+                self.missing.push(format!("{name}: {why}"));
+                Ok(())
+            }
+        }
+    }
+
+    /// Adds the files of a daemon's report.
+    fn report(
+        &mut self, folder: &str, report: Result<Report, ClientError>,
+    ) -> Result<(), CliError> {
+        let report = match report {
+            Ok(report) => report,
+            Err(why) => {
+                self.missing.push(format!("{folder}: {why}"));
+                return Ok(());
+            }
+        };
+        report
+            .files
+            .iter()
+            .filter(|(name, _)| is_plain(name))
+            .try_for_each(|(name, text)| self.text(&format!("{folder}/{name}"), text))
+    }
+
+    /// Adds a text. The daemons took their secrets out; a second look costs little.
+    fn text(&mut self, name: &str, text: &str) -> Result<(), CliError> {
+        self.files += 1;
+        self.archive.file(name, redact_keys(text).as_bytes()).map_err(CliError::Output)
+    }
+}
+
+/// Whether a name that a host gave is a file's in its own folder, wherever this is unpacked.
+fn is_plain(name: &str) -> bool {
+    let known = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"._-".contains(&b);
+    !name.is_empty() && !name.starts_with('.') && name.len() <= 32 && name.bytes().all(known)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_host_names_a_file_elsewhere() {
+        for good in ["log.txt", "status.json", "a-b_1"] {
+            assert!(is_plain(good), "{good}");
+        }
+        for bad in ["../x", "/etc/passwd", "a/b", ".bashrc", "", "a\nb", "A", &"x".repeat(33)] {
+            assert!(!is_plain(bad), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! `mesh denied`.
+
+use std::time::Duration;
+
+use clap::Args;
+use mesh_core::api::FlowsAnswer;
+use mesh_core::flow::FlowKey;
+use mesh_core::name::ServiceName;
+
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::table;
+use crate::util::parse::parse_since_1h;
+use crate::util::traffic::{notes, request, span};
+
+/// `mesh denied`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+Examples:\n  \
+mesh denied\n  \
+mesh denied orders --since 5m\n\n\
+`mesh why` says of any such call what decides it, and where that stands.")]
+pub struct DeniedArgs {
+    /// Only calls of this service, and by it
+    pub service: Option<ServiceName>,
+    /// How far back, 1h at most
+    #[arg(long, env = "MESH_DENIED_SINCE", default_value = "1h", value_parser = parse_since_1h)]
+    pub since: Duration,
+}
+
+pub(crate) async fn run(context: &Context, args: DeniedArgs) -> Result<(), CliError> {
+    let answer = context.client()?.flows(args.since, args.service.as_ref(), true).await?.value;
+    context.output.show(&answer, || render(&answer))
+}
+
+/// What was refused, and by what.
+fn render(answer: &FlowsAnswer) -> String {
+    let window = &answer.window;
+    if answer.flows.is_empty() {
+        return format!("nothing was refused in {}{}", span(window), notes(window));
+    }
+    let rows = answer.flows.iter().map(|one| {
+        let flow = &one.flow;
+        let (calls, request) = (one.sums.calls.to_string(), request(flow));
+        vec![calls, flow.src.clone(), flow.dst.clone(), request, decided(flow)]
+    });
+    let table = table(&["CALLS", "FROM", "TO", "REQUEST", "REFUSED BY"], rows);
+    format!("{table}{}", notes(window))
+}
+
+fn decided(flow: &FlowKey) -> String {
+    match (flow.rule.as_str(), flow.flags.as_str()) {
+        ("default", _) => "no rule allows it".to_owned(),
+        ("revoked", _) => "the deny list".to_owned(),
+        ("", "caller_unknown") => "its agent: no telling who calls".to_owned(),
+        ("", "caller_no_service") => "its agent: the caller is no service".to_owned(),
+        ("", "port_of_other") => "its agent: the port is another service's".to_owned(),
+        ("", flags) => flags.to_owned(),
+        (rule, _) => rule.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use mesh_core::api::{FlowSums, NodeGap, Window};
+    use mesh_core::flow::{Class, Gap, Sums, Verdict, Wire};
+    use mesh_core::time::UnixMillis;
+
+    use super::*;
+    use crate::commands::samples::{NOW, edges_answer};
+
+    #[test]
+    fn refused_calls_name_what_refused_them() {
+        let flow = |method: &str, path: &str, rule: &str, flags: &str| FlowSums {
+            flow: FlowKey {
+                src: "batch".to_owned(),
+                dst: "orders".to_owned(),
+                method: method.to_owned(),
+                template: path.to_owned(),
+                verdict: Verdict::Denied,
+                rule: rule.to_owned(),
+                class: Class::Client,
+                flags: flags.to_owned(),
+                wire: Wire::Mtls,
+            },
+            sums: Sums { calls: 7, ..Sums::default() },
+        };
+        let window = Window {
+            gaps: vec![NodeGap {
+                node: "web-7".parse().unwrap(),
+                gap: Gap { from: UnixMillis(NOW.0 - 9_000), to: NOW },
+            }],
+            known_since: NOW,
+            ..edges_answer().window
+        };
+        let flows = vec![
+            flow("GET", "/items/*", "deny.orders/no-batch", "denied"),
+            flow("", "", "default", "denied"),
+            flow("GET", "/", "", "caller_no_service"),
+        ];
+        let want = "\
+CALLS  FROM   TO      REQUEST       REFUSED BY
+7      batch  orders  GET /items/*  deny.orders/no-batch
+7      batch  orders  connection    no rule allows it
+7      batch  orders  GET /         its agent: the caller is no service
+
+the server that answered knows of calls since 2026-11-22T17:01:01Z only
+
+web-7 lost what it counted from 17:00:52 to 17:01:01 UTC";
+        assert_eq!(render(&FlowsAnswer { window, flows }), want);
+        let none = FlowsAnswer { window: edges_answer().window, flows: vec![] };
+        assert_eq!(render(&none), "nothing was refused in the last 5m");
+    }
+}

@@ -1,0 +1,338 @@
+//! What the facts mean, and what to do about them. Pure.
+
+pub(super) mod agent;
+
+use std::time::Duration;
+
+use mesh_core::limits::CLOCK_OFF_MS_MAX;
+use serde::Serialize;
+
+use super::args::Topic;
+use super::facts::{Cluster, Disk, Host, Interception, Look, Names, Port, Server};
+use crate::util::time::coarse;
+
+/// Connections that the agent has the kernel hold for a listener.
+const BACKLOG_LEAST: u64 = 1024;
+/// How far clocks may be apart, with some seconds for how it is told.
+const CLOCK_OFF_MS: u64 = CLOCK_OFF_MS_MAX + 10_000;
+/// Bytes free on a disk: below the first it will soon be full, below the second it is.
+const FREE_FEW: u64 = 1 << 30;
+const FREE_LEAST: u64 = 100 << 20;
+/// A write that takes as long is slow for a control server ...
+const SYNC_SLOW: Duration = Duration::from_millis(10);
+/// ... and one like this is later than its heartbeats.
+const SYNC_LONG: Duration = Duration::from_millis(100);
+
+/// One line of the answer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct Finding {
+    /// What was asked about.
+    pub(crate) topic: Topic,
+    /// What was looked at, in a word or two.
+    pub(crate) check: &'static str,
+    /// How it is.
+    pub(crate) verdict: Verdict,
+    /// What was found.
+    pub(crate) found: String,
+    /// What to do, if something is to be done.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) fix: Option<String>,
+}
+
+/// How something is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Verdict {
+    /// As it should be.
+    Ok,
+    /// It works, and will not always.
+    Warn,
+    /// It does not work.
+    Fail,
+    /// It could not be looked at.
+    Skip,
+}
+
+/// Findings of one topic, in the order in which they are made.
+pub(super) struct Findings {
+    topic: Topic,
+    all: Vec<Finding>,
+}
+
+impl Findings {
+    pub(super) fn new(topic: Topic) -> Self {
+        Self { topic, all: Vec::new() }
+    }
+
+    fn put(&mut self, check: &'static str, verdict: Verdict, found: String, fix: Option<String>) {
+        self.all.push(Finding { topic: self.topic, check, verdict, found, fix });
+    }
+
+    fn ok(&mut self, check: &'static str, found: impl Into<String>) {
+        self.put(check, Verdict::Ok, found.into(), None);
+    }
+
+    fn warn(&mut self, check: &'static str, found: impl Into<String>, fix: impl Into<String>) {
+        self.put(check, Verdict::Warn, found.into(), Some(fix.into()));
+    }
+
+    fn fail(&mut self, check: &'static str, found: impl Into<String>, fix: impl Into<String>) {
+        self.put(check, Verdict::Fail, found.into(), Some(fix.into()));
+    }
+
+    fn skip(&mut self, check: &'static str, why: &str) {
+        self.put(check, Verdict::Skip, why.to_owned(), None);
+    }
+
+    /// The facts of a `look` that worked; why it did not is said.
+    fn seen<'a, T>(&mut self, check: &'static str, look: &'a Look<T>) -> Option<&'a T> {
+        look.as_ref().inspect_err(|why| self.skip(check, why)).ok()
+    }
+}
+
+/// What is said of a topic that has nothing on this host.
+pub(super) fn absent(topic: Topic) -> Vec<Finding> {
+    let mut findings = Findings::new(topic);
+    findings.skip("settings", "this host has none of it: no settings in /etc/mesh, and no rules");
+    findings.all
+}
+
+/// Settings that do not parse; nothing else is known then.
+pub(super) fn settings(topic: Topic, why: &str) -> Vec<Finding> {
+    let mut findings = Findings::new(topic);
+    findings.fail("settings", why, "mend it: docs/operations.md has every key");
+    findings.all
+}
+
+/// The host itself.
+pub(super) fn host(host: &Host) -> Vec<Finding> {
+    let mut findings = Findings::new(Topic::Host);
+    match findings.seen("clock", &host.clock_kept) {
+        Some(true) => findings.ok("clock", "a time service keeps it"),
+        Some(false) => findings.warn(
+            "clock",
+            "no time service keeps it: certificates are judged by it",
+            "systemctl enable --now systemd-timesyncd, or chrony",
+        ),
+        None => {}
+    }
+    match &host.tells_units {
+        Ok(true) => findings.ok("callers", "the kernel tells which user and unit calls"),
+        Ok(false) => findings.warn(
+            "callers",
+            "no cgroup v2 tree is mounted, so host files with `unit` recognise nobody",
+            "boot with systemd.unified_cgroup_hierarchy=1, or recognise services by `user`",
+        ),
+        Err(why) => findings.fail(
+            "callers",
+            format!("the kernel does not tell who calls: {why}"),
+            "modprobe tcp_diag, or run a kernel with CONFIG_INET_TCP_DIAG",
+        ),
+    }
+    match findings.seen("backlog", &host.backlog) {
+        Some(held) if *held < BACKLOG_LEAST => findings.warn(
+            "backlog",
+            format!("net.core.somaxconn is {held}: connections that come in bursts are dropped"),
+            format!(
+                "sysctl -w net.core.somaxconn=4096, and in /etc/sysctl.d (at least {BACKLOG_LEAST})"
+            ),
+        ),
+        Some(held) => findings.ok("backlog", format!("{held} connections may wait")),
+        None => {}
+    }
+    findings.all
+}
+
+/// The host's control server.
+pub(super) fn server(server: &Server) -> Vec<Finding> {
+    let mut findings = Findings::new(Topic::Server);
+    let runs = server.ports.iter().any(|port| port.answers);
+    if runs {
+        ports(&mut findings, &server.ports, runs);
+    } else {
+        let how = "systemctl enable --now meshd; journalctl -u meshd says why it ended";
+        findings.fail("process", "meshd does not run here, though it is set up", how);
+    }
+    disk(&mut findings, &server.disk);
+    if let Some(took) = findings.seen("disk speed", &server.disk.sync).copied() {
+        let found = format!("a write is on the disk after {}", millis(took));
+        let how = "every change waits for it: mount a faster disk, or one of its own, at data_dir";
+        match took {
+            long if long >= SYNC_LONG => findings.fail("disk speed", found, how),
+            slow if slow >= SYNC_SLOW => findings.warn("disk speed", found, how),
+            _ => findings.ok("disk speed", found),
+        }
+    }
+    findings.all
+}
+
+/// Listeners of a daemon that runs, or does not.
+fn ports(findings: &mut Findings, ports: &[Port], runs: bool) {
+    let mut good = Vec::new();
+    for Port { key, address, answers } in ports {
+        match (runs, answers) {
+            (true, true) => good.push(format!("{key} {address}")),
+            (true, false) => findings.fail(
+                "ports",
+                format!("nothing answers at {address} ({key})"),
+                "look into the daemon's log, and for rules of a firewall on this host",
+            ),
+            (false, true) => findings.fail(
+                "ports",
+                format!("another process has {address} ({key})"),
+                format!("stop it (ss -ltnp 'sport = :{}' names it), or set {key}", address.port()),
+            ),
+            (false, false) => {}
+        }
+    }
+    if !good.is_empty() {
+        findings.ok("ports", format!("{} answer", good.join(", ")));
+    }
+}
+
+fn disk(findings: &mut Findings, disk: &Disk) {
+    let Some(free) = findings.seen("disk", &disk.free).copied() else { return };
+    let found = format!("{} MiB are free below {}", free >> 20, disk.dir.display());
+    let how = "make room, or mount a larger disk there";
+    match free {
+        none if none < FREE_LEAST => findings.fail("disk", found, how),
+        few if few < FREE_FEW => findings.warn("disk", found, how),
+        _ => findings.ok("disk", found),
+    }
+}
+
+/// How names are resolved; `asked` says that it was asked for by name, so that it must work.
+pub(super) fn names(names: &Names, asked: bool) -> Vec<Finding> {
+    let mut findings = Findings::new(Topic::Dns);
+    let Some(listener) = names.listener else {
+        findings.skip("agent", "the agent's DNS is off (`dns` in agent.toml)");
+        return findings.all;
+    };
+    if let Err(why) = &names.answers {
+        findings.fail(
+            "agent",
+            format!("the agent's DNS at {listener} does not answer: {why}"),
+            "systemctl status mesh-agent; its log says why the port could not be had",
+        );
+        return findings.all;
+    }
+    findings.ok("agent", format!("its DNS answers at {listener} for .{}", names.zone));
+    let Some((name, address)) = &names.known else {
+        let why = "no service has a name here yet: declare one as an upstream, and look again";
+        findings.skip("resolver", why);
+        return findings.all;
+    };
+    let found = match &names.resolved {
+        Ok(found) if found.contains(address) => {
+            findings.ok("resolver", format!("{name} is {address} for every program"));
+            return findings.all;
+        }
+        Ok(found) => {
+            let found: Vec<String> = found.iter().map(ToString::to_string).collect();
+            format!("{name} is {} here, expected {address}", found.join(", "))
+        }
+        Err(why) => format!("{name} is not resolved here ({why}), expected {address}"),
+    };
+    let fix = resolver_fix(names, listener);
+    match asked {
+        true => findings.fail("resolver", found, fix),
+        false => findings.warn("resolver", found, fix),
+    }
+    findings.all
+}
+
+fn resolver_fix(names: &Names, listener: std::net::SocketAddr) -> String {
+    let zone = &names.zone;
+    if names.nameservers.iter().any(|server| server == RESOLVED) {
+        return format!(
+            "systemctl enable --now mesh-names, or by hand, on an interface of its own: resolvectl dns \
+             mesh0 {listener}; resolvectl domain mesh0 '~{zone}'"
+        );
+    }
+    let now = names.nameservers.join(", ");
+    format!(
+        "/etc/resolv.conf names {}: have that server send .{zone} to {listener}, or set dns = \
+         \"127.0.0.1:53\" in agent.toml and put `nameserver 127.0.0.1` first",
+        if now.is_empty() { "no server" } else { &now }
+    )
+}
+
+/// The rules that redirect connections.
+pub(super) fn interception(rules: &Look<Interception>) -> Vec<Finding> {
+    let mut findings = Findings::new(Topic::Interception);
+    let Some(rules) = findings.seen("rules", rules) else { return findings.all };
+    if rules.lost {
+        let found = "rules were confirmed, and the packet filter has none of them";
+        findings.fail("rules", found, "put them back: systemctl restart mesh-net");
+        return findings.all;
+    }
+    let dead: Vec<String> = rules
+        .ports
+        .iter()
+        .filter(|(_, answers)| !answers)
+        .map(|(port, _)| port.to_string())
+        .collect();
+    if dead.is_empty() {
+        findings.ok("rules", "the table `inet mesh` is there, and somebody answers where it leads");
+    } else {
+        findings.fail(
+            "rules",
+            format!("connections are redirected to port {}, where nobody answers", dead.join(", ")),
+            "start the agent, or take the rules away: mesh intercept undo",
+        );
+    }
+    findings.all
+}
+
+/// The mesh as its servers tell.
+pub(super) fn cluster(cluster: &Look<Cluster>) -> Vec<Finding> {
+    let mut findings = Findings::new(Topic::Cluster);
+    let Some(cluster) = findings.seen("servers", cluster) else { return findings.all };
+    for problem in &cluster.quorum {
+        findings.fail("quorum", problem.found.as_str(), problem.fix.as_str());
+    }
+    if cluster.quorum.is_empty() && cluster.servers > 0 {
+        findings.ok("quorum", format!("one of {} servers leads", cluster.servers));
+    }
+    for problem in &cluster.problems {
+        findings.fail("status", problem.found.as_str(), problem.fix.as_str());
+    }
+    if cluster.problems.is_empty() && cluster.quorum.is_empty() {
+        findings.ok(
+            "status",
+            format!("nothing is wrong with {} servers and their agents", cluster.servers),
+        );
+    }
+    match cluster.versions.as_slice() {
+        [] => {}
+        [(version, _)] => findings.ok("versions", format!("all run {version}")),
+        several => {
+            let each =
+                several.iter().map(|(version, who)| format!("{version}: {}", who.join(", ")));
+            findings.warn(
+                "versions",
+                each.collect::<Vec<_>>().join("; "),
+                "finish the upgrade: what is new waits for the last server",
+            );
+        }
+    }
+    if let Some(ahead) = cluster.ahead_ms {
+        let how = if ahead < 0 { "behind" } else { "ahead of" };
+        let off = format!("this host's is {} {how} the servers'", coarse(ahead.unsigned_abs()));
+        match ahead.unsigned_abs() > CLOCK_OFF_MS {
+            true => findings.fail("clock", off, "mend the time service of whichever is wrong"),
+            false => findings.ok("clock", "this host's agrees with the servers'"),
+        }
+    }
+    findings.all
+}
+
+fn millis(time: Duration) -> String {
+    format!("{:.1} ms", time.as_secs_f64() * 1000.0)
+}
+
+/// The address at which systemd-resolved answers.
+const RESOLVED: &str = "127.0.0.53";
+
+#[cfg(test)]
+mod tests;

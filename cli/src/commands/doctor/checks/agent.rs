@@ -1,0 +1,169 @@
+//! The host's agent: whether it runs, and what it says of itself.
+
+use mesh_agent::status::{Life, Status};
+use mesh_core::limits::LEAF_LATE_PART;
+use mesh_core::time::UnixMillis;
+use mesh_net::open_files;
+
+use super::{Finding, Findings, disk, ports};
+use crate::commands::doctor::args::Topic;
+use crate::commands::doctor::facts::{Agent, Answer, Look};
+use crate::util::time::relative;
+
+/// Judges the agent's facts; `version` is this program's.
+pub(crate) fn agent(agent: &Agent, version: &str, now: UnixMillis) -> Vec<Finding> {
+    let mut findings = Findings::new(Topic::Agent);
+    let runs = !matches!(agent.answer, Answer::Silent);
+    match &agent.answer {
+        Answer::Silent => findings.fail(
+            "process",
+            format!("no agent answers at {}", agent.socket),
+            "systemctl enable --now mesh-agent; journalctl -u mesh-agent says why it ended",
+        ),
+        Answer::Hidden(why) => findings.skip("process", why),
+        Answer::Status(status) => {
+            running(&mut findings, status, version);
+            certificates(&mut findings, status, now);
+            services(&mut findings, status);
+        }
+    }
+    for problem in &agent.host_files {
+        findings.fail("host files", problem.as_str(), HOST_FILES);
+    }
+    for (instance, unit) in &agent.idle_units {
+        findings.warn(
+            "units",
+            format!("{instance} is of unit {unit}, which does not run here: nobody calls as it"),
+            format!("systemctl status '{unit}': is it stopped, or does it have another name?"),
+        );
+    }
+    ports(&mut findings, &agent.ports, runs);
+    servers(&mut findings, agent);
+    others(&mut findings, agent);
+    if runs {
+        open_files(&mut findings, agent);
+    }
+    disk(&mut findings, &agent.disk);
+    findings.all
+}
+
+fn running(findings: &mut Findings, status: &Status, version: &str) {
+    match status.ready() {
+        Ok(()) => findings.ok("process", format!("node {} serves", status.node)),
+        Err(why) => findings.fail("process", why, "journalctl -u mesh-agent says more"),
+    }
+    let revision = status.revision;
+    if status.stale_since.is_some() {
+        let why = status.stream_error.as_deref().unwrap_or("it has just started");
+        findings.warn(
+            "config",
+            format!("no server confirms it, the agent goes on with revision {revision}: {why}"),
+            "are the servers there? `mesh doctor cluster` where you have a token",
+        );
+    } else {
+        findings.ok("config", format!("revision {revision}, confirmed by a server"));
+    }
+    if status.version != version {
+        findings.warn(
+            "version",
+            format!("the agent is {}, this program {version}", status.version),
+            "systemctl restart mesh-agent, if it was upgraded",
+        );
+    }
+}
+
+fn certificates(findings: &mut Findings, status: &Status, now: UnixMillis) {
+    let mut good = 0;
+    for (id, Life { begins, ends }) in &status.leaves {
+        let when = relative(*ends, now);
+        if *ends <= now {
+            let how = "the agent renews it once a server answers; its log says why it could not";
+            findings.fail("certificates", format!("that of {id} ended {when}"), how);
+        } else if ends.since(now) < ends.since(*begins) / LEAF_LATE_PART {
+            let how = "it should have been renewed long ago: the agent's log says why it was not";
+            findings.warn("certificates", format!("that of {id} ends {when}"), how);
+        } else {
+            good += 1;
+        }
+    }
+    for (service, why) in &status.identity_errors {
+        let how = "may the node host it? `mesh node show` says so, `mesh node policy` changes it";
+        findings.fail("certificates", format!("none for {service}: {why}"), how);
+    }
+    if good > 0 {
+        findings.ok("certificates", format!("{good} are good"));
+    }
+}
+
+fn services(findings: &mut Findings, status: &Status) {
+    for problem in &status.problems {
+        let found = format!("{}: {}", problem.file, problem.message);
+        findings.fail("host files", found, HOST_FILES);
+    }
+    for (instance, why) in &status.refused {
+        let found = format!("{instance} is not registered: {why}");
+        findings.fail("services", found, "docs/operations.md explains what servers refuse");
+    }
+    for line in &status.listeners {
+        let Some(why) = &line.error else { continue };
+        let (at, instance) = (line.address, &line.instance);
+        findings.fail(
+            "services",
+            format!("{instance} cannot call {} at {at}: {why}", line.service),
+            format!("stop what has the port (ss -ltnp 'sport = :{}' names it)", at.port()),
+        );
+    }
+    for (instance, line) in &status.instances {
+        for (check, said) in &line.failing {
+            let found = format!("{instance} fails {check}: {said}");
+            findings.warn("services", found, "callers go elsewhere; its own log says more");
+        }
+    }
+    for port in &status.exposed {
+        let (instance, at) = (&port.instance, port.address);
+        let found = format!("{instance} answers at {at} without the agent, so no rule protects it");
+        findings.fail("exposed ports", found, "let it listen on 127.0.0.1");
+    }
+}
+
+/// Which of them are not reached, with why.
+fn lost(places: &[(String, Look<()>)]) -> Vec<String> {
+    let lost = places.iter().filter_map(|(name, look)| Some((name, look.as_ref().err()?)));
+    lost.map(|(name, why)| format!("{name}: {why}")).collect()
+}
+
+fn others(findings: &mut Findings, agent: &Agent) {
+    let (all, lost) = (agent.others.len(), lost(&agent.others));
+    let how = "does mesh-agent run there, and does the firewall let this host to its port?";
+    match lost.len() {
+        0 if all == 0 => {}
+        0 => findings.ok("other agents", format!("{all} of {all} are reached")),
+        _ => findings.fail("other agents", lost.join("; "), how),
+    }
+}
+
+fn servers(findings: &mut Findings, agent: &Agent) {
+    let lost = lost(&agent.servers);
+    let (all, how) = (agent.servers.len(), "does meshd run there, and is its port open from here?");
+    match lost.len() {
+        0 => findings.ok("servers", format!("{all} of {all} are reached")),
+        many if many == all => findings.fail("servers", lost.join("; "), how),
+        _ => findings.warn("servers", lost.join("; "), how),
+    }
+}
+
+fn open_files(findings: &mut Findings, agent: &Agent) {
+    let Some(files) = findings.seen("open files", &agent.open_files).copied() else { return };
+    let room = open_files::connections(agent.connections, files);
+    let found = format!("{files} may be open, good for {room} connections of a listener");
+    if room >= agent.connections {
+        return findings.ok("open files", found);
+    }
+    findings.warn(
+        "open files",
+        format!("{found}, expected {} (limits.connections)", agent.connections),
+        "systemctl edit mesh-agent, and set LimitNOFILE=262144 under [Service]",
+    );
+}
+
+const HOST_FILES: &str = "mend it: docs/hosts.md has every key";

@@ -1,0 +1,382 @@
+//! Gathers what the doctor goes by. Changes nothing, and ends soon whatever does not answer.
+
+pub(super) mod host;
+pub(super) mod names;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Write};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use mesh_agent::callers::Callers;
+use mesh_agent::config::Config as AgentConfig;
+use mesh_core::api::ProxyView;
+use mesh_core::limits::POLICY_FILE_BYTES_MAX;
+use mesh_core::unit::UnitPath;
+use mesh_net::clock::now;
+use mesh_net::files::read_bounded;
+use mesh_net::telemetry::Chain;
+use meshd::args::Action;
+use meshd::config::Config as ServerConfig;
+use rustix::fs::{CWD, Mode, OFlags, openat, statvfs};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::facts::{Agent, Answer, Cluster, Disk, Look, Port, Server};
+use crate::agent_socket::{self, Request};
+use crate::commands::status;
+use crate::commands::status::problems::{Problem, quorum_problems};
+use crate::commands::status::render::Health;
+use crate::context::Context;
+use crate::error::{CliError, Exit};
+use crate::util::files::{sets_nothing, settings_there};
+use crate::util::host_name::raw_host_name;
+
+/// Writes that are timed.
+const SYNCS: usize = 15;
+/// For a connection, and for an answer of a DNS server or resolver.
+const CONNECT: Duration = Duration::from_secs(2);
+/// Agents of other hosts that are tried.
+const AGENTS_TRIED: usize = 32;
+
+/// The agent's settings as it reads them; `None` if this host has none, or only what packages bring.
+pub(super) fn agent_config(path: &Path) -> Option<Look<AgentConfig>> {
+    let words = given("mesh-agent", path).filter(|_| !is_as_packaged(path))?;
+    let read = mesh_agent::args::read(words, &raw_host_name());
+    Some(read.map_err(|why| Chain(&why).to_string()))
+}
+
+/// The control server's settings as it reads them; `None` if this host has none, or no server.
+pub(super) fn server_config(path: &Path) -> Option<Look<ServerConfig>> {
+    let words = given("meshd", path)?;
+    let is_empty = |dir: &Path| match std::fs::read_dir(dir) {
+        Ok(mut entries) => entries.next().is_none(),
+        Err(why) => why.kind() == io::ErrorKind::NotFound,
+    };
+    Some(match meshd::args::read(words, &raw_host_name()) {
+        Ok(Action::Run(config)) if is_as_packaged(path) && is_empty(&config.data_dir) => {
+            return None;
+        }
+        Ok(Action::Run(config)) => Ok(config),
+        // The words ask for nothing else.
+        Ok(Action::Init(_) | Action::Join(_)) => Err("they set a server up".to_owned()),
+        Err(why) => Err(Chain(&why).to_string()),
+    })
+}
+
+fn is_as_packaged(settings: &Path) -> bool {
+    settings_there(settings).is_ok_and(|text| sets_nothing(&text))
+}
+
+/// The command line that has a daemon read `path`, if that is there.
+fn given(daemon: &str, path: &Path) -> Option<[OsString; 3]> {
+    let is_absent = |why: io::Error| why.kind() == io::ErrorKind::NotFound;
+    let absent = std::fs::metadata(path).is_err_and(is_absent);
+    (!absent).then(|| [daemon.into(), "--config".into(), path.into()])
+}
+
+/// This host's agent.
+pub(super) async fn agent(config: &AgentConfig) -> Agent {
+    let (answer, open_files) = ask(config).await;
+    let host_files = match &answer {
+        Answer::Silent => host_files(&config.services_dir),
+        // It says what is wrong with them, or what it says is not for us.
+        Answer::Status(_) | Answer::Hidden(_) => Vec::new(),
+    };
+    let listeners =
+        [("inbound", Some(config.inbound)), ("http", config.http), ("admin", config.admin)];
+    let listeners = listeners.into_iter().filter_map(|(key, at)| Some((key, at?)));
+    Agent {
+        socket: config.socket.as_deref().unwrap_or(Path::new("(off)")).display().to_string(),
+        answer,
+        open_files,
+        connections: config.limits.connections,
+        ports: ports(listeners).await,
+        servers: join_all(config.servers.iter().map(|server| reach(server))).await,
+        others: others(config).await,
+        host_files,
+        idle_units: idle_units(config),
+        disk: disk(&config.data_dir, false).await,
+    }
+}
+
+/// Whether the agents accept connections from here whose services this host calls: a firewall between hosts
+/// is seen by nobody else.
+async fn others(config: &AgentConfig) -> Vec<(String, Look<()>)> {
+    let Some(socket) = config.socket.as_deref() else { return Vec::new() };
+    let view: Result<ProxyView, _> = agent_socket::ask(socket, &Request::Proxy).await;
+    let endpoints = view.map(|view| view.endpoints).unwrap_or_default().into_iter();
+    let elsewhere = endpoints
+        .map(|seen| seen.endpoint)
+        .filter(|one| one.node != config.node && one.state.usable());
+    let agents: BTreeMap<_, _> = elsewhere.map(|one| (one.node, one.address)).collect();
+    let tried = agents.into_iter().take(AGENTS_TRIED);
+    join_all(tried.map(async |(node, at)| (format!("{node} at {at}"), connect(at).await))).await
+}
+
+async fn ask(config: &AgentConfig) -> (Answer, Look<u64>) {
+    let Some(socket) = config.socket.as_deref() else {
+        let why = "the agent's socket is off (`socket` in agent.toml)".to_owned();
+        return (Answer::Hidden(why.clone()), Err(why));
+    };
+    match agent_socket::ask(socket, &Request::Status).await {
+        Ok(status) => {
+            let pid = agent_socket::pid(socket).await;
+            (Answer::Status(Box::new(status)), pid.and_then(open_files))
+        }
+        Err(why) if why.exit() == Exit::Unavailable => (Answer::Silent, Err(why.to_string())),
+        Err(why) => (Answer::Hidden(why.to_string()), Err(why.to_string())),
+    }
+}
+
+/// How many files the process `pid` may have open (proc_pid_limits(5)).
+fn open_files(pid: i32) -> Look<u64> {
+    let path = format!("/proc/{pid}/limits");
+    let table =
+        std::fs::read_to_string(&path).map_err(|why| format!("cannot read {path}: {why}"))?;
+    let line = table.lines().find_map(|line| line.strip_prefix("Max open files"));
+    match line.and_then(|line| line.split_whitespace().next()) {
+        Some("unlimited") => Ok(u64::MAX),
+        Some(soft) => soft.parse().map_err(|_| format!("{path} says {soft:?}")),
+        None => Err(format!("{path} does not say")),
+    }
+}
+
+/// What is wrong with the host files below `dir`.
+fn host_files(dir: &Path) -> Vec<String> {
+    let entries = match std::fs::read_dir(dir) {
+        Ok(entries) => entries,
+        Err(why) => return vec![format!("cannot list {}: {why}", dir.display())],
+    };
+    let mut paths: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
+    paths.retain(|path| path.extension().is_some_and(|end| end == "toml"));
+    paths.sort();
+    let check = |path: &std::path::PathBuf| match read_bounded(path, POLICY_FILE_BYTES_MAX as u64) {
+        Ok(bytes) => mesh_core::hostfile::parse_bytes(&path.display().to_string(), &bytes)
+            .err()
+            .unwrap_or_default()
+            .iter()
+            .map(ToString::to_string)
+            .collect(),
+        Err(why) => vec![Chain(&why).to_string()],
+    };
+    paths.iter().flat_map(check).collect()
+}
+
+/// The instances of host files whose unit does not run, each with that; none if that cannot be told.
+fn idle_units(config: &AgentConfig) -> Vec<(String, String)> {
+    let Ok(callers) = Callers::new(config.cgroup_root.clone(), Vec::new()) else {
+        return Vec::new();
+    };
+    let Some(root) = callers.cgroup_root() else { return Vec::new() };
+    let files = std::fs::read_dir(&config.services_dir).into_iter().flatten().flatten();
+    let files =
+        files.map(|entry| entry.path()).filter(|path| path.extension() == Some("toml".as_ref()));
+    let texts = files.filter_map(|path| read_bounded(&path, POLICY_FILE_BYTES_MAX as u64).ok());
+    let instances =
+        texts.flat_map(|bytes| mesh_core::hostfile::parse_bytes("", &bytes).unwrap_or_default());
+    let units = instances.filter_map(|one| Some((one.id.to_string(), one.unit?)));
+    units.filter(|(_, unit)| !runs(root, unit)).collect()
+}
+
+/// Whether `unit` has processes (cgroups(7)).
+fn runs(root: &Path, unit: &str) -> bool {
+    let Ok(path) = unit.parse::<UnitPath>() else { return false };
+    let events = root.join(path.as_str().trim_start_matches('/')).join("cgroup.events");
+    let said = std::fs::read_to_string(events).unwrap_or_default();
+    said.lines().any(|line| line == "populated 1")
+}
+
+/// This host's control server.
+pub(super) async fn server(config: &ServerConfig) -> Server {
+    let listeners = [("api", config.api), ("raft", config.raft)];
+    Server { ports: ports(listeners).await, disk: disk(&config.data_dir, true).await }
+}
+
+async fn ports(listeners: impl IntoIterator<Item = (&'static str, SocketAddr)>) -> Vec<Port> {
+    let ports = listeners.into_iter().map(async |(key, at)| {
+        let address = from_here(at);
+        Port { key, address, answers: connect(address).await.is_ok() }
+    });
+    join_all(ports).await
+}
+
+/// How a listener is reached from its own host.
+fn from_here(listener: SocketAddr) -> SocketAddr {
+    let ip = match listener.ip() {
+        IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
+        IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
+        ip => ip,
+    };
+    SocketAddr::new(ip, listener.port())
+}
+
+/// Whether a server's API accepts connections from here.
+async fn reach(server: &str) -> (String, Look<()>) {
+    (server.to_owned(), connect(server).await)
+}
+
+/// Opens a connection, and closes it.
+async fn connect(to: impl tokio::net::ToSocketAddrs) -> Look<()> {
+    match timeout(CONNECT, TcpStream::connect(to)).await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(why)) => Err(why.to_string()),
+        Err(_) => Err(format!("no answer within {CONNECT:?}")),
+    }
+}
+
+/// The disk of `dir`; `time` says whether its writes are timed.
+async fn disk(dir: &Path, time: bool) -> Disk {
+    let dir = dir.to_owned();
+    let shown = |why: io::Error| match why.kind() {
+        io::ErrorKind::PermissionDenied => "run as root to look at the data directory".to_owned(),
+        _ => why.to_string(),
+    };
+    let look = tokio::task::spawn_blocking(move || {
+        let free = statvfs(&dir).map(|found| found.f_bavail.saturating_mul(found.f_frsize));
+        let sync = if time { sync_time(&dir) } else { Ok(Duration::ZERO) };
+        let free = free.map_err(|why| shown(why.into()));
+        Disk { free, sync: sync.map_err(shown), dir }
+    });
+    look.await.unwrap_or_else(|why| Disk {
+        dir: Path::new("").to_owned(),
+        free: Err(why.to_string()),
+        sync: Err(why.to_string()),
+    })
+}
+
+/// How long a small write takes until it is on the disk: the median of several, to a file without a
+/// name, of which nothing is left.
+fn sync_time(dir: &Path) -> io::Result<Duration> {
+    let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+    let mut file = File::from(openat(CWD, dir, flags, Mode::RUSR | Mode::WUSR)?);
+    let mut took = Vec::with_capacity(SYNCS);
+    for _ in 0..SYNCS {
+        let begun = Instant::now();
+        file.write_all(&[0; 4096])?;
+        file.sync_data()?;
+        took.push(begun.elapsed());
+    }
+    took.sort();
+    Ok(took.get(SYNCS / 2).copied().unwrap_or_default())
+}
+
+/// The mesh, as its servers tell whoever may ask.
+pub(super) async fn cluster(context: &Context) -> Look<Cluster> {
+    match status::run::health(context).await {
+        Ok(health) => Ok(summary(health)),
+        Err(CliError::Usage(why)) => {
+            let first = why.lines().next().unwrap_or_default();
+            Err(format!("{first}: run this where `mesh status` works, or give --token-file"))
+        }
+        Err(why) => Ok(Cluster {
+            quorum: Vec::new(),
+            problems: vec![Problem::new(why.to_string(), NO_STATUS)],
+            servers: 0,
+            versions: Vec::new(),
+            ahead_ms: None,
+        }),
+    }
+}
+
+fn summary(health: Health) -> Cluster {
+    let mut versions: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (name, status) in
+        health.servers.iter().filter_map(|one| Some((&one.info.name, one.status.as_ref()?)))
+    {
+        versions.entry(status.version.clone()).or_default().push(name.to_string());
+    }
+    let connected = || health.agents.iter().filter(|agent| agent.connected);
+    for agent in connected() {
+        versions.entry(agent.version.clone()).or_default().push(agent.node.to_string());
+    }
+    // The newest sign of life is some seconds old at most.
+    let newest = connected().map(|agent| agent.seen.0).max();
+    let ahead = |seen: u64| i64::try_from(now().0).ok()?.checked_sub(i64::try_from(seen).ok()?);
+    let quorum = quorum_problems(&health.status, &health.servers);
+    let mut problems = health.problems;
+    problems.retain(|problem| !quorum.contains(problem));
+    Cluster {
+        quorum,
+        problems,
+        servers: health.servers.len(),
+        versions: versions.into_iter().collect(),
+        ahead_ms: newest.and_then(ahead),
+    }
+}
+
+/// What to do if nobody says how the mesh is.
+const NO_STATUS: &str =
+    "do the servers run (`systemctl status meshd` there), and is the token here a good one?";
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use super::*;
+
+    #[test]
+    fn a_host_without_settings_is_told_from_one_with_broken_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("agent.toml");
+        assert!(agent_config(&path).is_none());
+        std::fs::write(&path, AgentConfig::sample()).unwrap();
+        assert!(agent_config(&path).is_none());
+        std::fs::write(&path, "servrs = [\"a:1\"]\n").unwrap();
+        let why = agent_config(&path).unwrap().unwrap_err();
+        assert!(why.contains("agent.toml:1:1") && why.contains("servrs"), "{why}");
+        std::fs::write(&path, "servers = [\"a:1\"]\nnode = \"web-7\"\n").unwrap();
+        assert_eq!(agent_config(&path).unwrap().unwrap().node.as_str(), "web-7");
+        let path = dir.path().join("meshd.toml");
+        assert!(server_config(&path).is_none());
+        std::fs::write(&path, "name = \"ctl-1\"\n").unwrap();
+        assert_eq!(server_config(&path).unwrap().unwrap().name.as_str(), "ctl-1");
+    }
+
+    #[tokio::test]
+    async fn disks_and_ports_are_looked_at_for_real() {
+        let dir = tempfile::tempdir().unwrap();
+        let seen = disk(dir.path(), true).await;
+        assert!(seen.free.unwrap() > 0);
+        println!("a write takes {:?}", seen.sync);
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "nothing is left");
+        assert!(disk("/nowhere".as_ref(), true).await.free.is_err());
+        let open = std::net::TcpListener::bind("0.0.0.0:0").unwrap();
+        let port = open.local_addr().unwrap().port();
+        let looked = ports([("api", open.local_addr().unwrap())]).await;
+        assert_eq!(looked[0].address, ([127, 0, 0, 1], port).into());
+        assert!(looked[0].answers);
+        drop(open);
+        assert!(!ports([("api", looked[0].address)]).await[0].answers);
+    }
+
+    #[test]
+    fn the_limit_of_this_process_is_read() {
+        let own = i32::try_from(std::process::id()).unwrap();
+        assert!(open_files(own).unwrap() >= 16);
+        assert!(open_files(-1).is_err());
+    }
+
+    #[test]
+    fn units_without_processes_are_found() {
+        let root = tempfile::tempdir().unwrap();
+        let cgroup = root.path().join("system.slice/web.service");
+        std::fs::create_dir_all(&cgroup).unwrap();
+        std::fs::write(cgroup.join("cgroup.events"), "populated 1\nfrozen 0\n").unwrap();
+        assert!(runs(root.path(), "web.service"));
+        assert!(!runs(root.path(), "wbe.service") && !runs(root.path(), "no unit"));
+    }
+
+    #[test]
+    fn broken_host_files_are_told_with_their_place() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("a.toml"), "[instance.a]\nport = 1\n").unwrap();
+        std::fs::write(dir.path().join("b.md"), "x").unwrap();
+        let wrong = host_files(dir.path());
+        assert!(wrong.len() == 1 && wrong[0].contains("a.toml:1:"), "{wrong:?}");
+    }
+}

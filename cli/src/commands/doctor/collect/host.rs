@@ -1,0 +1,93 @@
+//! The host itself: its clock, its kernel, its firewall.
+
+use std::io;
+use std::path::Path;
+
+use mesh_agent::callers::Callers;
+use mesh_net::telemetry::Chain;
+
+use super::connect;
+use crate::commands::doctor::facts::{Host, Interception, Look};
+use crate::interception::trial::{CONFIRMED_DIR, confirmed};
+use crate::util::subprocess::run;
+
+/// Clock and kernel.
+pub(crate) async fn host() -> Host {
+    let callers = Callers::new(None, Vec::new()).map_err(|why| Chain(&why).to_string());
+    Host {
+        clock_kept: clock_kept().await,
+        tells_units: callers.map(|callers| callers.tells_units()),
+        backlog: number("/proc/sys/net/core/somaxconn"),
+    }
+}
+
+async fn clock_kept() -> Look<bool> {
+    let asked = run("timedatectl", &["show", "--property=NTPSynchronized", "--value"]).await;
+    match asked {
+        Ok(said) if said.good => Ok(said.out.trim() == "yes"),
+        Ok(said) => Err(format!("timedatectl does not say: {}", first_line(&said.err))),
+        Err(why) => Err(format!("timedatectl does not say: {why}")),
+    }
+}
+
+fn number(path: &str) -> Look<u64> {
+    let text = std::fs::read_to_string(path).map_err(|why| format!("cannot read {path}: {why}"))?;
+    text.trim().parse().map_err(|_| format!("{path} says {:?}", text.trim()))
+}
+
+/// The rules that redirect connections; `None` if there are none.
+pub(crate) async fn interception() -> Option<Look<Interception>> {
+    let said = match run("nft", &["list", "table", "inet", "mesh"]).await {
+        Ok(said) => said,
+        // Without nft nobody has made such a table.
+        Err(why) if why.kind() == io::ErrorKind::NotFound => return None,
+        Err(why) => return Some(Err(format!("nft does not say: {why}"))),
+    };
+    if !said.good {
+        let why = said.err.trim();
+        let absent = why.contains("No such file or directory");
+        let lost = absent && matches!(confirmed(Path::new(CONFIRMED_DIR)), Ok(Some(_)));
+        return match (lost, absent) {
+            (true, _) => Some(Ok(Interception { ports: Vec::new(), lost })),
+            (false, true) => None,
+            (false, false) => Some(Err(format!("run as root to see them: {}", first_line(why)))),
+        };
+    }
+    let mut ports = Vec::new();
+    for port in redirected(&said.out) {
+        ports.push((port, connect(("127.0.0.1", port)).await.is_ok()));
+    }
+    Some(Ok(Interception { ports, lost: false }))
+}
+
+fn first_line(text: &str) -> &str {
+    text.lines().next().unwrap_or_default()
+}
+
+/// The ports to which the rules of a table lead, the first of each range, each once (nft(8), REDIRECT
+/// STATEMENT). Pure.
+fn redirected(table: &str) -> Vec<u16> {
+    let after = table.split("redirect to :").skip(1);
+    let digits = |text: &str| {
+        let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+        text.get(..end).and_then(|digits| digits.parse().ok())
+    };
+    let mut ports: Vec<u16> = after.filter_map(digits).collect();
+    ports.sort_unstable();
+    ports.dedup();
+    ports
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_ports_of_a_table_are_found() {
+        let table = "table inet mesh {\n chain out {\n  type nat hook output priority -100;\n  \
+                     meta skuid 990 return\n  tcp dport 22 return\n  tcp dport 80 redirect to :15001\n  \
+                     tcp dport 81 redirect to :15001-15032 comment \"x\"\n  redirect to :15006\n }\n}\n";
+        assert_eq!(redirected(table), [15001, 15006]);
+        assert_eq!(redirected("table inet mesh {\n}\n"), Vec::<u16>::new());
+    }
+}

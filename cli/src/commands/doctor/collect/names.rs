@@ -1,0 +1,155 @@
+//! How names of the mesh are resolved: by the agent's DNS itself, and by what programs here use.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::Path;
+use std::time::Duration;
+
+use mesh_agent::config::Config;
+use mesh_core::api::ProxyView;
+use tokio::net::{UdpSocket, lookup_host};
+use tokio::time::timeout;
+
+use super::CONNECT;
+use crate::agent_socket::{self, Request};
+use crate::commands::doctor::dns::{Reply, question, reply};
+use crate::commands::doctor::facts::{Look, Names};
+
+const RESOLVE: Duration = Duration::from_secs(6);
+/// Names that are tried until one is known.
+const NAMES_TRIED: usize = 16;
+/// Bytes of an answer by UDP.
+const DNS_BYTES_MAX: usize = 4096;
+
+/// Looks at both.
+pub(crate) async fn names(config: &Config) -> Names {
+    let zone = config.dns_zone.clone();
+    let services = match config.socket.as_deref() {
+        Some(socket) => services(socket).await,
+        None => Vec::new(),
+    };
+    let nameservers = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+    look(config.dns, zone, &services, nameservers_in(&nameservers)).await
+}
+
+async fn look(
+    listener: Option<SocketAddr>, zone: String, services: &[String], nameservers: Vec<String>,
+) -> Names {
+    let mut names = Names {
+        listener,
+        answers: Err("it is off".to_owned()),
+        known: None,
+        resolved: Err("nobody was asked".to_owned()),
+        nameservers,
+        zone,
+    };
+    let Some(listener) = listener else { return names };
+    names.answers = ask(listener, &names.zone).await.map(drop);
+    if names.answers.is_err() {
+        return names;
+    }
+    for service in services.iter().take(NAMES_TRIED) {
+        let name = format!("{service}.{}", names.zone);
+        let Ok(reply) = ask(listener, &name).await else { continue };
+        if let Some(address) = reply.addresses.first() {
+            names.resolved = resolve(&name).await;
+            names.known = Some((name, IpAddr::V4(*address)));
+            break;
+        }
+    }
+    names
+}
+
+/// The services that this host may call, as far as its agent tells.
+async fn services(socket: &Path) -> Vec<String> {
+    let view: Result<ProxyView, _> = agent_socket::ask(socket, &Request::Proxy).await;
+    let routes = view.map(|view| view.routes).unwrap_or_default();
+    routes.iter().map(|routes| routes.service.to_string()).collect()
+}
+
+/// Asks the server at `to` for the addresses of `name`.
+async fn ask(to: SocketAddr, name: &str) -> Look<Reply> {
+    let asked = async {
+        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
+        // Connected, so that a port without a listener is told at once.
+        socket.connect(to).await?;
+        let question = question(ID, name).ok_or(std::io::ErrorKind::InvalidInput)?;
+        socket.send(&question).await?;
+        let mut bytes = vec![0; DNS_BYTES_MAX];
+        let len = socket.recv(&mut bytes).await?;
+        bytes.truncate(len);
+        Ok::<_, std::io::Error>(reply(ID, &bytes))
+    };
+    match timeout(CONNECT, asked).await {
+        Ok(Ok(Some(Reply { code: REFUSED, .. }))) => Err(format!("it refuses {name}")),
+        Ok(Ok(Some(reply))) => Ok(reply),
+        Ok(Ok(None)) => Err("its answer is not understood".to_owned()),
+        Ok(Err(why)) => Err(why.to_string()),
+        Err(_) => Err(format!("no answer within {CONNECT:?}")),
+    }
+}
+
+/// What programs on this host are told of `name`.
+async fn resolve(name: &str) -> Look<Vec<IpAddr>> {
+    match timeout(RESOLVE, lookup_host((name, 0))).await {
+        Ok(Ok(found)) => Ok(found.map(|address| address.ip()).collect()),
+        Ok(Err(why)) => Err(why.to_string()),
+        Err(_) => Err(format!("no answer within {RESOLVE:?}")),
+    }
+}
+
+/// The nameservers of a resolv.conf(5).
+fn nameservers_in(text: &str) -> Vec<String> {
+    let server = |line: &str| {
+        let mut words = line.split_whitespace();
+        (words.next() == Some("nameserver")).then(|| words.next().map(str::to_owned))?
+    };
+    text.lines().filter_map(server).collect()
+}
+
+/// One question at a time, each from a socket of its own: any number will do.
+const ID: u16 = 0x6d65;
+const REFUSED: u8 = 5;
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use super::*;
+
+    #[test]
+    fn nameservers_are_read() {
+        let conf = "# x\nnameserver 127.0.0.53\n nameserver  10.0.0.2\noptions edns0\nnameserver\n";
+        assert_eq!(nameservers_in(conf), ["127.0.0.53", "10.0.0.2"]);
+    }
+
+    /// A DNS server that knows `localhost`, and one that is not there.
+    #[tokio::test]
+    async fn a_known_name_is_asked_of_both() {
+        let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let at = server.local_addr().unwrap();
+        let answering = async {
+            loop {
+                let mut bytes = vec![0; 512];
+                let (len, from) = server.recv_from(&mut bytes).await.unwrap();
+                bytes.truncate(len);
+                let known = bytes.windows(9).any(|part| part == b"localhost");
+                (bytes[2], bytes[3], bytes[7]) = (0x84, 0, u8::from(known));
+                if known {
+                    bytes.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 9, 0, 4, 127, 0, 0, 1]);
+                }
+                server.send_to(&bytes, from).await.unwrap();
+            }
+        };
+        let services = ["db".to_owned(), "localhost".to_owned()];
+        // In the zone "localhost" every name is this host (RFC 6761 §6.3).
+        let looked = look(Some(at), "localhost".to_owned(), &services, Vec::new());
+        let names = tokio::select! { names = looked => names, () = answering => unreachable!() };
+        assert_eq!(names.answers, Ok(()));
+        let (name, address) = names.known.unwrap();
+        assert_eq!((name.as_str(), address), ("db.localhost", [127, 0, 0, 1].into()));
+        println!("this host's resolver says {:?}", names.resolved);
+        drop(server);
+        let names = look(Some(at), "mesh".to_owned(), &services, Vec::new()).await;
+        assert!(names.answers.unwrap_err().contains("refused"));
+    }
+}

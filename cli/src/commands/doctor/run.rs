@@ -1,0 +1,79 @@
+//! Runs `mesh doctor`.
+
+use mesh_agent::config::Config as AgentConfig;
+use mesh_net::clock::now;
+use serde::Serialize;
+
+use super::args::{DoctorArgs, Topic};
+use super::checks::{self, Finding, Verdict, agent};
+use super::{collect, render};
+use crate::context::Context;
+use crate::error::CliError;
+
+/// What `mesh doctor -o json` prints.
+#[derive(Debug, Serialize)]
+pub(crate) struct Report {
+    /// Whether nothing fails.
+    pub(crate) ok: bool,
+    /// What was looked at.
+    pub(crate) findings: Vec<Finding>,
+}
+
+/// Looks, and prints what it found; what fails makes exit code 1.
+pub(crate) async fn run(context: &Context, args: DoctorArgs) -> Result<(), CliError> {
+    let findings = examine(context, &args).await;
+    let ok = findings.iter().all(|finding| finding.verdict != Verdict::Fail);
+    let report = Report { ok, findings };
+    context.output.show(&report, || render::doctor(&report))?;
+    if ok { Ok(()) } else { Err(CliError::No) }
+}
+
+async fn examine(context: &Context, args: &DoctorArgs) -> Vec<Finding> {
+    let wants = |topic| args.topic.is_none_or(|only| only == topic);
+    let mut findings = Vec::new();
+    if wants(Topic::Host) {
+        findings.extend(checks::host(&collect::host::host().await));
+    }
+    match collect::agent_config(&args.agent_config) {
+        // A host need not be a node.
+        None => {}
+        Some(Err(why)) if wants(Topic::Agent) || wants(Topic::Dns) => {
+            findings.extend(checks::settings(Topic::Agent, &why));
+        }
+        Some(Err(_)) => {}
+        Some(Ok(config)) => findings.extend(node(args, &config).await),
+    }
+    if wants(Topic::Interception)
+        && let Some(rules) = collect::host::interception().await
+    {
+        findings.extend(checks::interception(&rules));
+    }
+    if wants(Topic::Server) {
+        findings.extend(match collect::server_config(&args.server_config) {
+            None => Vec::new(),
+            Some(Err(why)) => checks::settings(Topic::Server, &why),
+            Some(Ok(config)) => checks::server(&collect::server(&config).await),
+        });
+    }
+    if wants(Topic::Cluster) {
+        findings.extend(checks::cluster(&collect::cluster(context).await));
+    }
+    if let Some(topic) = args.topic.filter(|_| findings.is_empty()) {
+        findings.extend(checks::absent(topic));
+    }
+    findings
+}
+
+async fn node(args: &DoctorArgs, config: &AgentConfig) -> Vec<Finding> {
+    let wants = |topic| args.topic.is_none_or(|only| only == topic);
+    let mut findings = Vec::new();
+    if wants(Topic::Agent) {
+        let agent = collect::agent(config).await;
+        findings.extend(agent::agent(&agent, env!("CARGO_PKG_VERSION"), now()));
+    }
+    if wants(Topic::Dns) {
+        let names = collect::names::names(config).await;
+        findings.extend(checks::names(&names, args.topic == Some(Topic::Dns)));
+    }
+    findings
+}

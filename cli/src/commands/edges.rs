@@ -1,0 +1,80 @@
+//! `mesh edges`.
+
+use std::time::Duration;
+
+use clap::Args;
+use mesh_core::api::{Edge, EdgesAnswer, Window};
+use mesh_core::flow::Traffic;
+use mesh_core::name::ServiceName;
+
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::table;
+use crate::util::numbers::{percent, percentile, rate, wires};
+use crate::util::parse::parse_since_6h;
+use crate::util::traffic::{notes, span};
+
+/// `mesh edges`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+Examples:\n  \
+mesh edges\n  \
+mesh edges orders --since 1h")]
+pub struct EdgesArgs {
+    /// Only who calls this service, and whom it calls
+    pub service: Option<ServiceName>,
+    /// How far back, 6h at most
+    #[arg(long, env = "MESH_EDGES_SINCE", default_value = "1m", value_parser = parse_since_6h)]
+    pub since: Duration,
+}
+
+pub(crate) async fn run(context: &Context, args: EdgesArgs) -> Result<(), CliError> {
+    let answer = context.client()?.edges(args.since, args.service.as_ref(), false).await?.value;
+    context.output.show(&answer, || render(&answer))
+}
+
+/// Who calls whom, most called first.
+fn render(answer: &EdgesAnswer) -> String {
+    let window = &answer.window;
+    if answer.edges.iter().all(|edge| edge.traffic.is_none()) {
+        return format!("nothing was called in {}{}", span(window), notes(window));
+    }
+    format!("{}{}", table_of(answer.edges.iter(), window), notes(window))
+}
+
+pub(super) fn table_of<'a>(edges: impl Iterator<Item = &'a Edge>, window: &Window) -> String {
+    let mut edges: Vec<&Edge> = edges.filter(|edge| !edge.traffic.is_none()).collect();
+    edges.sort_by_key(|edge| std::cmp::Reverse(edge.traffic.calls));
+    let rows = edges.into_iter().map(|edge| {
+        let Traffic { calls, failed, denied, limited, latency, .. } = &edge.traffic;
+        vec![
+            edge.src.clone(),
+            edge.dst.clone(),
+            rate(*calls, window.known_ms()),
+            percent(*failed, *calls),
+            percent(denied + limited, *calls),
+            percentile(latency, 50),
+            percentile(latency, 99),
+            wires(&edge.traffic),
+        ]
+    });
+    table(&["FROM", "TO", "RATE", "FAILED", "REFUSED", "P50", "P99", "MTLS"], rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::samples::edges_answer;
+
+    #[test]
+    fn edges_say_who_calls_whom_and_how_well() {
+        let want = "\
+FROM    TO        RATE    FAILED  REFUSED  P50     P99     MTLS
+web     orders    50.0/s  0.1 %   -        1.3 ms  1.5 ms  yes
+batch   orders    1.0/s   -       100 %    -       -       -
+orders  payments  0.10/s  10 %    -        1.3 ms  1.5 ms  yes";
+        assert_eq!(render(&edges_answer()), want);
+        let none = EdgesAnswer { edges: vec![], ..edges_answer() };
+        assert_eq!(render(&none), "nothing was called in the last 5m");
+    }
+}

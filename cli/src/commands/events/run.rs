@@ -1,0 +1,160 @@
+//! Runs `mesh events`.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use mesh_core::api::Event;
+use mesh_core::name::ServerName;
+use mesh_core::revision::Revision;
+use mesh_core::time::UnixMillis;
+use mesh_net::client::{Client, ReadOptions};
+use mesh_net::clock::now;
+use tokio::time::sleep;
+
+use super::args::EventsArgs;
+use super::render;
+use crate::commands::status::run::STATUS_ANSWER;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::note;
+
+/// How often servers are asked what happened, and how many events are known as told.
+const EVENTS_POLL: Duration = Duration::from_secs(1);
+const EVENTS_TOLD_MAX: usize = 50_000;
+
+/// What happened, by all servers that answer: each knows what the others saw alone not.
+pub(crate) async fn run(context: &Context, args: EventsArgs) -> Result<(), CliError> {
+    let since = u64::try_from(args.since.as_millis()).unwrap_or(u64::MAX);
+    let since = UnixMillis(now().0.saturating_sub(since));
+    let mut mesh = Tellers::find(context).await?;
+    loop {
+        for event in mesh.next().await?.iter().filter(|event| event.at >= since) {
+            context.output.line(event, || Some(render::event(event)))?;
+        }
+        if !args.follow {
+            return Ok(());
+        }
+        sleep(EVENTS_POLL).await;
+    }
+}
+
+/// The servers, and what they told.
+pub(crate) struct Tellers {
+    servers: Vec<Teller>,
+    told: BTreeSet<Key>,
+}
+
+struct Teller {
+    name: ServerName,
+    client: Client,
+    /// Since when it remembers, and the last event that it told.
+    read: (UnixMillis, u64),
+    /// Whether it was said that it does not answer.
+    silent: bool,
+}
+
+/// What tells one event from another, whoever tells it.
+type Key = (Option<Revision>, String, String, String);
+
+impl Tellers {
+    /// Asks for the servers: any of them knows.
+    ///
+    /// # Errors
+    /// [`CliError`] if none answers.
+    pub(super) async fn find(context: &Context) -> Result<Self, CliError> {
+        let with = context.credentials()?;
+        let servers = with.client(context.addresses())?.servers(ReadOptions::stale()).await?.value;
+        let teller = |info: mesh_core::api::ServerInfo| {
+            let client = with.client(vec![info.api_address])?.with_timeout(STATUS_ANSWER);
+            let (read, silent) = ((UnixMillis(0), 0), false);
+            Ok::<_, CliError>(Teller { name: info.name, client, read, silent })
+        };
+        let servers = servers.into_iter().map(teller).collect::<Result<_, _>>()?;
+        Ok(Self { servers, told: BTreeSet::new() })
+    }
+
+    /// What was not told before, in order.
+    ///
+    /// # Errors
+    /// [`CliError::Unavailable`] if no server answers any more.
+    pub(super) async fn next(&mut self) -> Result<Vec<Event>, CliError> {
+        let asked = futures_util::future::join_all(self.servers.iter_mut().map(Teller::next)).await;
+        if asked.iter().all(Option::is_none) {
+            return Err(CliError::Unavailable("no server answers".to_owned()));
+        }
+        let mut events: Vec<Event> = asked.into_iter().flatten().flatten().collect();
+        events.sort();
+        events.retain(|event| self.told.insert(key(event)));
+        while self.told.len() > EVENTS_TOLD_MAX {
+            self.told.pop_first();
+        }
+        Ok(events)
+    }
+}
+
+impl Teller {
+    /// What this one tells; `None` if it does not answer.
+    async fn next(&mut self) -> Option<Vec<Event>> {
+        let (since, last) = self.read;
+        let mut answer = self.client.events(last).await;
+        if let Ok(found) = &answer
+            && found.since != since
+            && last != 0
+        {
+            // it began anew, and counts anew
+            answer = self.client.events(0).await;
+        }
+        match answer {
+            Ok(found) => {
+                (self.read, self.silent) = ((found.since, found.last), false);
+                Some(found.events)
+            }
+            Err(why) => {
+                if !std::mem::replace(&mut self.silent, true) {
+                    note(&format!("server {} does not tell what it knows: {why}", self.name));
+                }
+                None
+            }
+        }
+    }
+}
+
+fn key(event: &Event) -> Key {
+    let Event { at, revision, what, subject, by, text } = event;
+    let alone = match (revision, what.as_str()) {
+        // the same on every server, but for when it learned of it
+        (Some(_), _) => String::new(),
+        (None, "leader") => text.clone(),
+        (None, _) => format!("{by} {}", at.0),
+    };
+    (*revision, what.clone(), subject.clone(), alone)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_several_servers_tell_is_one_event() {
+        let event = |at, revision, what: &str, by: &str| Event {
+            at: UnixMillis(at),
+            revision,
+            what: what.to_owned(),
+            subject: "ctl-1".to_owned(),
+            by: by.to_owned(),
+            text: "term 5".to_owned(),
+        };
+        let (one, other) = ("server:ctl-1", "server:ctl-2");
+        let gone = Some(Revision::new(1, 7));
+        let cases = [
+            ((gone, "node_gone"), true),
+            ((None, "leader"), true),
+            ((None, "no_leader"), false),
+            ((None, "certificate_refused"), false),
+        ];
+        for ((revision, what), same) in cases {
+            let pair = [event(1, revision, what, one), event(2, revision, what, other)];
+            assert_eq!(key(&pair[0]) == key(&pair[1]), same, "{what}");
+        }
+    }
+}

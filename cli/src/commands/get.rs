@@ -1,0 +1,93 @@
+//! `mesh get`.
+
+use clap::Args;
+use mesh_core::api::PolicyList;
+
+use super::{members, node, server, service, token};
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::table;
+
+/// `mesh get`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+Examples:\n  \
+mesh get                        every object of policy\n  \
+mesh get allow.orders/readers   one object as TOML\n  \
+mesh get service.orders         the policy of a service as TOML\n  \
+mesh get service orders         a service of the catalog\n  \
+mesh get services|nodes|members|tokens|servers")]
+pub struct GetArgs {
+    /// An object's id, or a kind of thing
+    pub id: Option<String>,
+    /// The name of a service or node
+    pub name: Option<String>,
+}
+
+/// Lists objects, or prints one.
+pub(crate) async fn run(context: &Context, args: GetArgs) -> Result<(), CliError> {
+    match (args.id.as_deref(), args.name.as_deref()) {
+        (None | Some("policy" | "policies" | "rules" | "routes"), None) => {
+            list_objects(context).await
+        }
+        (Some("services"), None) => service::run::services(context).await,
+        (Some("nodes"), None) => node::run::list(context).await,
+        (Some("members"), None) => members::run(context).await,
+        (Some("servers"), None) => server::run::list(context).await,
+        (Some("tokens"), None) => token::run::list(context).await,
+        (Some("service"), Some(name)) => service::run::show(context, &parse(name)?).await,
+        (Some("node"), Some(name)) => node::run::show(context, &parse(name)?).await,
+        (Some(id), None) => object(context, id).await,
+        (Some(kind), Some(_)) => Err(CliError::Usage(format!(
+            "{kind:?} takes no name, expected `mesh get service NAME` or `mesh get node NAME`"
+        ))),
+        (None, Some(_)) => Err(CliError::Usage("expected an id".to_owned())),
+    }
+}
+
+fn parse<T: std::str::FromStr<Err: std::fmt::Display>>(name: &str) -> Result<T, CliError> {
+    name.parse().map_err(|why| CliError::Usage(format!("{why}")))
+}
+
+async fn list_objects(context: &Context) -> Result<(), CliError> {
+    let list = context.client()?.policy(context.read()).await?.value;
+    context.output.show(&list, || objects(&list))
+}
+
+async fn object(context: &Context, id: &str) -> Result<(), CliError> {
+    let found = context.client()?.policy_object(id, context.read()).await?.value;
+    context.output.show(&found, || found.text.clone())
+}
+
+/// The objects in force.
+fn objects(list: &PolicyList) -> String {
+    if list.objects.is_empty() {
+        return "no policy yet: write some and run `mesh apply DIR`".to_owned();
+    }
+    let rows = list.objects.iter().map(|one| {
+        vec![
+            one.id.clone(),
+            one.origin.to_string(),
+            format!("v{}", one.version),
+            one.summary.clone(),
+        ]
+    });
+    let rows = table(&["ID", "AT", "VERSION", "SUMMARY"], rows);
+    format!("{rows}\n\npolicy v{} is in force", list.version)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::samples;
+
+    #[test]
+    fn objects_say_where_they_stand() {
+        let want = "\
+ID                    AT              VERSION  SUMMARY
+allow.orders/readers  orders.toml:11  v3       web may GET /v2/*
+
+policy v4 is in force";
+        assert_eq!(objects(&samples::policy()), want);
+    }
+}

@@ -1,0 +1,92 @@
+//! `mesh init`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use mesh_core::command::FEATURE_LEVEL;
+use mesh_core::identity::TrustDomain;
+use mesh_core::name::Datacenter;
+use mesh_core::policy::AccessMode;
+use meshd::init::InitOptions;
+
+use super::access::Access;
+use super::server::args::ServerSettings;
+use super::server::setup::{Planned, make_parents, refused, settings_flag, write_cli_settings};
+use super::token;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::util::time::parse_duration;
+
+/// `mesh init`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+Example, on the first server:\n  \
+mesh init --api-address ctl-1:7300 --raft-address ctl-1:7301\n  \
+systemctl enable --now meshd")]
+pub struct InitArgs {
+    /// What meshd goes by.
+    #[command(flatten)]
+    pub server: ServerSettings,
+    /// The namespace of all identities [default: random, such as 4be0643f1d98.mesh.internal]
+    #[arg(long, env = "MESH_INIT_TRUST_DOMAIN")]
+    pub trust_domain: Option<TrustDomain>,
+    /// The datacenter
+    #[arg(long, env = "MESH_INIT_DATACENTER", default_value = "dc1")]
+    pub datacenter: Datacenter,
+    /// What happens to calls that no rule allows
+    #[arg(long, env = "MESH_INIT_ACCESS", value_enum, default_value = "enforce")]
+    pub access: Access,
+    /// Where the first admin token goes (0600); ca.pem and cli.toml go beside it
+    #[arg(long, env = "MESH_INIT_TOKEN_OUT", default_value = "/etc/mesh/admin.token")]
+    pub token_out: PathBuf,
+    /// How long that token lasts, 365d at most
+    #[arg(long, env = "MESH_INIT_TOKEN_TTL", default_value = "90d", value_parser = parse_duration)]
+    pub token_ttl: Duration,
+}
+
+/// Makes a new mesh, of which this host is the first server.
+pub(crate) async fn run(context: &Context, args: InitArgs) -> Result<(), CliError> {
+    let planned = Planned::new(&args.server)?;
+    let api_address = planned.config.api_address.clone();
+    let options = InitOptions {
+        config: planned.config.clone(),
+        trust_domain: args.trust_domain,
+        datacenter: args.datacenter,
+        access: match args.access {
+            Access::Enforce => AccessMode::Enforce,
+            Access::Audit => AccessMode::Audit,
+        },
+        token_out: args.token_out.clone(),
+        token_life: Duration::from_secs(token::run::seconds("token-ttl", args.token_ttl)?),
+        level: FEATURE_LEVEL,
+    };
+    make_parents(&planned.config, &[&args.token_out, &args.server.config])?;
+    let made = meshd::init::init(options).await.map_err(|why| refused(&why))?;
+    planned.write()?;
+    let settings = write_cli_settings(&args.token_out, &api_address)?;
+    let value = serde_json::json!({
+        "server": planned.config.name,
+        "trust_domain": made.trust_domain,
+        "ca_sha256": made.ca_sha256,
+        "ca_file": made.ca_file,
+        "config": args.server.config,
+        "token_file": made.token_file,
+        "token_ends": made.token_ends,
+        "settings": settings,
+    });
+    context.output.show(&value, || {
+        format!(
+            "{} is the first server of {}\n\
+             admin token: {}, until {}; `mesh token renew` gets the next one\nCA: {}\n\
+             next: systemctl enable --now meshd\n\
+             then: mesh status{}",
+            planned.config.name,
+            made.trust_domain,
+            made.token_file.display(),
+            made.token_ends,
+            made.ca_file.display(),
+            settings_flag(settings.as_deref()),
+        )
+    })
+}

@@ -1,0 +1,156 @@
+//! What the packet filter does for the mesh.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use mesh_core::intercept::{Door, Verdict};
+use serde_json::{Value, json};
+
+use crate::interception::nft::Called;
+use crate::output::{bad, good, table};
+use crate::util::diff::{Line, diff};
+use crate::util::time::coarse;
+
+/// How our table differs from what it is to be: only what comes or goes.
+pub(super) fn rules(what: &str, now: &str, then: &str) -> String {
+    let changed = diff(now, then).into_iter().filter_map(|line| match line {
+        Line::Same(_) => None,
+        Line::Gone(text) => Some(bad(&format!("- {}", text.replace('\t', "  ")))),
+        Line::New(text) => Some(good(&format!("+ {}", text.replace('\t', "  ")))),
+    });
+    let changed: Vec<String> = changed.collect();
+    match (changed.is_empty(), then.is_empty()) {
+        (true, true) => "nothing changes: there are no rules, and none are asked for\n\
+                         intercept.toml asks for some by users or units, a host file by plaintext"
+            .to_owned(),
+        (true, false) => "nothing changes: the rules are in force".to_owned(),
+        (false, _) => {
+            format!("{what} the table `inet mesh`, and no other:\n{}", changed.join("\n"))
+        }
+    }
+}
+
+/// `mesh intercept callers`.
+pub(super) fn plain_callers(called: &[Called]) -> String {
+    if called.is_empty() {
+        return "nobody called around the mesh since the rules are in force, or for a day\n\
+                only services with `plaintext` in their host file are watched"
+            .to_owned();
+    }
+    let rows = called.iter().map(|one| {
+        let or = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
+        vec![
+            one.from.clone(),
+            or(&one.service),
+            one.port.to_string(),
+            or(&one.mode),
+            one.connections.to_string(),
+            format!("{} ago", coarse(one.seconds_ago.saturating_mul(1000))),
+        ]
+    });
+    table(&["FROM", "SERVICE", "PORT", "MODE", "CONNECTIONS", "LAST"], rows)
+}
+
+/// What becomes of connections to one address.
+#[derive(Clone, Debug)]
+pub(crate) struct Explained {
+    /// Where they go.
+    pub(crate) address: SocketAddr,
+    /// Whose they are, and what becomes of them.
+    pub(crate) whose: Vec<(String, Verdict)>,
+    /// The services there, by the agent; or why it does not say.
+    pub(crate) services: Result<BTreeSet<String>, String>,
+    /// How this host takes calls to this port of its own.
+    pub(crate) door: Option<Door>,
+}
+
+impl Explained {
+    /// For programs.
+    pub(crate) fn json(&self) -> Value {
+        let whose = self.whose.iter().map(
+            |(who, verdict)| json!({ "who": who, "taken": verdict.taken, "rule": verdict.why }),
+        );
+        json!({
+            "address": self.address,
+            "whose": whose.collect::<Vec<_>>(),
+            "services": self.services.as_ref().ok(),
+            "plaintext": self.door.as_ref().map(|door| door.mode),
+        })
+    }
+}
+
+/// `mesh intercept explain`.
+pub(super) fn explained(explained: &Explained) -> String {
+    let Explained { address, whose, services, door } = explained;
+    let rows = whose.iter().map(|(who, verdict)| {
+        let what = if verdict.taken { "the agent takes it" } else { "it goes there directly" };
+        vec![who.clone(), what.to_owned(), verdict.why.clone()]
+    });
+    let mut out = table(&["WHOSE", "WHAT BECOMES OF IT", "RULE"], rows);
+    let there = match services {
+        Ok(all) if all.is_empty() => format!(
+            "{address} is no service that this host knows: what the agent takes goes on there as it is\n\
+             a service is known once an instance here names it under upstreams"
+        ),
+        Ok(all) => {
+            let names: Vec<&str> = all.iter().map(String::as_str).collect();
+            format!(
+                "{address} is service {}: its rules hold for what the agent takes",
+                names.join(", ")
+            )
+        }
+        Err(why) => format!("which service is at {address} is not known: {why}"),
+    };
+    out.push_str(&format!("\n\n{there}"));
+    if let Some(Door { service, mode }) = door {
+        let mode = mode.as_str();
+        out.push_str(&format!(
+            "\nfrom other hosts, port {} of this one is {service}'s, whose plaintext is {mode}",
+            address.port()
+        ));
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_changes_is_shown() {
+        let now = "table inet mesh {\n\tchain outbound {\n\t\ta\n\t}\n}\n";
+        let then = now.replace("\t\ta\n", "\t\tb\n");
+        let want = "would change the table `inet mesh`, and no other:\n\
+                    \u{1b}[31m-     a\u{1b}[0m\n\u{1b}[32m+     b\u{1b}[0m";
+        assert_eq!(rules("would change", now, &then), want);
+        assert_eq!(rules("would change", now, now), "nothing changes: the rules are in force");
+        assert!(rules("would change", "", "").contains("there are no rules"));
+    }
+
+    #[test]
+    fn an_address_is_explained_by_rule_and_service() {
+        let verdict = |taken, why: &str| Verdict { taken, why: why.to_owned() };
+        let mut one = Explained {
+            address: "10.0.0.5:5432".parse().unwrap(),
+            whose: vec![
+                ("user 1000".to_owned(), verdict(true, "users")),
+                ("all others".to_owned(), verdict(false, "no rule takes it")),
+            ],
+            services: Ok(["db".to_owned()].into()),
+            door: None,
+        };
+        let want = "\
+WHOSE       WHAT BECOMES OF IT      RULE
+user 1000   the agent takes it      users
+all others  it goes there directly  no rule takes it
+
+10.0.0.5:5432 is service db: its rules hold for what the agent takes";
+        assert_eq!(explained(&one), want);
+        one.services = Err("no agent".to_owned());
+        let said = explained(&one);
+        assert!(
+            said.ends_with("which service is at 10.0.0.5:5432 is not known: no agent"),
+            "{said}"
+        );
+    }
+}

@@ -1,0 +1,180 @@
+//! Runs `mesh intercept`.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use mesh_core::api::{ProxyView, SeenEndpoint, SeenName};
+use mesh_core::intercept::{Caller, Table, Verdict};
+
+use super::args::{ExplainArgs, InterceptArgs, InterceptCommand};
+use super::render::{self, Explained};
+use crate::agent_socket::{Request, ask};
+use crate::context::Context;
+use crate::error::CliError;
+use crate::interception::args::Places;
+use crate::interception::trial::{self, State};
+use crate::interception::{Wanted, nft, probe, uid_of};
+use crate::output::note;
+
+/// After this rules are taken back whose application was not even reported as done.
+const TRIAL: Duration = Duration::from_secs(30);
+
+/// `mesh intercept`.
+pub(crate) async fn run(context: &Context, args: InterceptArgs) -> Result<(), CliError> {
+    let places = args.places;
+    match args.command {
+        InterceptCommand::Plan => plan(context, &places).await,
+        InterceptCommand::Apply { confirm, probe } => {
+            apply(context, &places, confirm, &probe).await
+        }
+        InterceptCommand::Confirm => match State::open(&places.state).await?.keep().await? {
+            true => said(context, "kept", "the rules are kept, also over a restart of the host"),
+            false => {
+                let hint = "rules are on trial after `mesh intercept apply --confirm 60s`";
+                Err(CliError::Refused(format!("no rules are on trial\n  hint: {hint}")))
+            }
+        },
+        InterceptCommand::Verify => verify(context, &places).await,
+        InterceptCommand::Explain(args) => explain(context, &places, args).await,
+        InterceptCommand::Callers => {
+            let wanted = Wanted::read(&places).await?;
+            let called = nft::callers(Some(&wanted.table)).await?;
+            context.output.show(&called, || render::plain_callers(&called))
+        }
+        InterceptCommand::Undo => {
+            State::open(&places.state).await?.undo().await?;
+            said(context, "gone", "the rules are gone, and those of others are as they were")
+        }
+    }
+}
+
+/// What `now` is, and what it would be.
+struct Change {
+    now: String,
+    then: String,
+}
+
+impl Change {
+    async fn to(script: &str) -> Result<Self, CliError> {
+        let then = nft::rehearse(script).await?;
+        Ok(Self { now: nft::listing().await?, then })
+    }
+
+    fn is_none(&self) -> bool {
+        self.now == self.then
+    }
+
+    fn show(&self, context: &Context, what: &str) -> Result<(), CliError> {
+        let value = serde_json::json!({ "now": self.now, "then": self.then });
+        context.output.show(&value, || render::rules(what, &self.now, &self.then))
+    }
+}
+
+async fn plan(context: &Context, places: &Places) -> Result<(), CliError> {
+    let script = Wanted::read(places).await?.table.script();
+    Change::to(&script).await?.show(context, "would change")
+}
+
+async fn apply(
+    context: &Context, places: &Places, confirm: Option<Duration>, more: &[SocketAddr],
+) -> Result<(), CliError> {
+    let wanted = Wanted::read(places).await?;
+    if !more.is_empty() && wanted.table.users.is_empty() {
+        let text = "--probe tries addresses as the users of intercept.toml, which names none";
+        return Err(CliError::Usage(text.to_owned()));
+    }
+    let port = wanted.table.agent_ports.first();
+    if wanted.takes() && !probe::takes(port).await {
+        let hint = "start mesh-agent, or look at `intercept` in agent.toml";
+        let text = format!("nothing was changed: no agent listens on 127.0.0.1:{port}");
+        return Err(CliError::Refused(format!("{text}\n  hint: {hint}")));
+    }
+    let script = wanted.table.script();
+    let change = Change::to(&script).await?;
+    let before = probe::look(&wanted, more).await;
+    let limit = confirm.unwrap_or(TRIAL);
+    State::open(&places.state).await?.begin(&script, limit).await?;
+    let lost = probe::lost(&before, &probe::look(&wanted, more).await);
+    if !lost.is_empty() {
+        State::open(&places.state).await?.revert(None).await?;
+        let lost = lost.join("; ");
+        return Err(CliError::Refused(format!(
+            "the rules were taken back, for with them this host does not reach: {lost}\n  \
+             hint: leave these out by `except` or `except_ports` in intercept.toml"
+        )));
+    }
+    if confirm.is_none() && !State::open(&places.state).await?.keep().await? {
+        let text = "the rules were taken back, for it took too long to put them in force";
+        return Err(CliError::Refused(text.to_owned()));
+    }
+    change.show(context, "changed")?;
+    if confirm.is_some() {
+        note(&format!("taken back in {limit:?} unless it is confirmed: mesh intercept confirm"));
+    }
+    Ok(())
+}
+
+async fn verify(context: &Context, places: &Places) -> Result<(), CliError> {
+    let confirmed = trial::confirmed(&places.state)?;
+    let change = Change::to(&confirmed.clone().unwrap_or_default()).await?;
+    if !change.is_none() {
+        change.show(context, "is not as it was confirmed; `mesh net up` would change")?;
+        return Err(CliError::No);
+    }
+    let wanted = Wanted::read(places).await?;
+    let (state, text) = match confirmed {
+        Some(_) => ("confirmed", "the packet filter does what was confirmed"),
+        None => ("none", "no rules were confirmed, and none are in force"),
+    };
+    if confirmed.unwrap_or_else(Table::removal) != wanted.table.script() {
+        note("the files say something else by now: mesh intercept plan");
+    }
+    said(context, state, text)
+}
+
+async fn explain(context: &Context, places: &Places, args: ExplainArgs) -> Result<(), CliError> {
+    let ExplainArgs { address, user, unit, socket } = args;
+    let Wanted { table, dials, .. } = Wanted::read(places).await?;
+    let cgroup = unit.as_ref().map_or("/", |unit| unit.as_str());
+    let mut whose: Vec<(String, Verdict)> = Vec::new();
+    let mut add = |who: String, uid: u32, cgroup: &str| {
+        whose.push((who, table.taken(Caller { uid, cgroup }, address)));
+    };
+    match &user {
+        Some(name) => add(format!("user {name}"), uid_of(name).await?, cgroup),
+        // a user whom no rule names
+        None if unit.is_some() => add(format!("unit {cgroup}"), u32::MAX, cgroup),
+        None => {
+            table.users.iter().for_each(|uid| add(format!("user {uid}"), *uid, "/"));
+            table.units.iter().for_each(|of| add(format!("unit {of}"), u32::MAX, of.as_str()));
+            add("all others".to_owned(), u32::MAX, "/");
+        }
+    }
+    let services = match dials.get(&address) {
+        Some(service) => Ok(BTreeSet::from([service.to_string()])),
+        None => {
+            let view: Result<ProxyView, CliError> = ask(&socket.socket, &Request::Proxy).await;
+            view.map(|view| services_at(&view, address)).map_err(|why| why.to_string())
+        }
+    };
+    let explained =
+        Explained { address, whose, services, door: table.door(address.port()).cloned() };
+    context.output.show(&explained.json(), || render::explained(&explained))
+}
+
+/// The services that have an instance at `address`, or whose name leads there.
+fn services_at(view: &ProxyView, address: SocketAddr) -> BTreeSet<String> {
+    let at = |one: &&SeenEndpoint| {
+        (one.endpoint.address.ip(), one.endpoint.port) == (address.ip(), address.port())
+    };
+    let named =
+        |one: &&SeenName| address.ip() == one.address && one.ports.contains(&address.port());
+    let instances = view.endpoints.iter().filter(at).map(|one| &one.service);
+    let names = view.names.iter().filter(named).map(|one| &one.service);
+    instances.chain(names).map(ToString::to_string).collect()
+}
+
+fn said(context: &Context, state: &str, text: &str) -> Result<(), CliError> {
+    context.output.show(&serde_json::json!({ "state": state }), || text.to_owned())
+}

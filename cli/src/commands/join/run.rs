@@ -1,0 +1,270 @@
+//! Runs `mesh join`.
+
+use std::io::Write;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use mesh_core::name::NodeName;
+use mesh_net::files::write_atomic;
+use mesh_net::telemetry::Chain;
+use mesh_net::token::{JOIN_TOKEN_FILE, TokenKind};
+use toml::de::DeTable;
+
+use super::args::JoinArgs;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::note;
+use crate::util::files::{sets_nothing, settings_there};
+use crate::util::host_name::host_name;
+
+/// Writes the agent's settings and its join token; the agent enrols when it starts.
+pub(crate) fn run(context: &Context, args: JoinArgs) -> Result<(), CliError> {
+    let token = context.join_token(TokenKind::JoinNode)?;
+    let node: NodeName = match args.node.clone() {
+        Some(node) => node,
+        None => host_name("--node")?,
+    };
+    for server in &args.servers {
+        check_server(server)?;
+    }
+    if args.config == Path::new(SETTINGS) {
+        expect_new(Path::new(DATA_DIR), &node)?;
+    }
+    let former = settings_there(&args.config)?;
+    if !sets_nothing(&former) && !args.force {
+        return Err(CliError::Refused(format!(
+            "{} exists already\n  hint: --force puts what is given here in place of what it says, and \
+             leaves its other settings",
+            args.config.display()
+        )));
+    }
+    let text = token.to_text();
+    for path in [&args.token_out, &args.config] {
+        make_parent(path)?;
+    }
+    let failed = |why| CliError::Refused(root_hint(&Chain(&why).to_string()));
+    write_atomic(&args.token_out, format!("{}\n", text.as_str()).as_bytes()).map_err(failed)?;
+    let others = others(&args, &former)?;
+    write_settings(&args.config, &(settings(&args, &node) + &others))?;
+    let value = serde_json::json!({ "node": node, "config": args.config });
+    context.output.show(&value, || {
+        format!(
+            "{} is written: this host is node {node}\nnext: systemctl enable --now mesh-agent",
+            args.config.display()
+        )
+    })
+}
+
+/// Refuses a host whose agent has joined: it goes by what lies in `data_dir`, and looks at no token.
+fn expect_new(data_dir: &Path, node: &NodeName) -> Result<(), CliError> {
+    let identity = data_dir.join("identity/node");
+    if !identity.exists() {
+        return Ok(());
+    }
+    let dir = data_dir.display();
+    Err(CliError::Refused(format!(
+        "this host has joined a mesh: its agent goes by {}, and a token changes nothing\n  \
+         hint: for other settings edit {SETTINGS}. To join anew: `mesh node remove {node}` by an admin, if \
+         `mesh members` still has it; here `systemctl stop mesh-agent && rm -r {dir}/*`; then this again \
+         with --force, and `systemctl start mesh-agent`",
+        identity.display()
+    )))
+}
+
+fn check_server(server: &str) -> Result<(), CliError> {
+    let port = server.rsplit_once(':').filter(|(host, _)| !host.is_empty());
+    match port.map(|(_, port)| port.parse::<u16>()) {
+        Some(Ok(1..)) => Ok(()),
+        Some(_) | None => Err(CliError::Usage(format!(
+            "server is {server:?}, expected HOST:PORT such as ctl-1:7300"
+        ))),
+    }
+}
+
+/// The text of the agent's settings file.
+fn settings(args: &JoinArgs, node: &NodeName) -> String {
+    let quoted = |text: &str| toml::Value::from(text).to_string();
+    let servers: Vec<String> = args.servers.iter().map(|server| quoted(server)).collect();
+    let mut lines = vec![
+        WRITTEN.to_owned(),
+        format!("node = {}", quoted(node.as_str())),
+        format!("servers = [{}]", servers.join(", ")),
+    ];
+    // At its usual place the unit finds it and hands it over.
+    if args.token_out != Path::new(JOIN_TOKEN_FILE) {
+        lines.push(format!("token_file = {}", quoted(&args.token_out.display().to_string())));
+    }
+    lines.extend(args.address.map(|address| format!("address = {}", quoted(&address.to_string()))));
+    lines.join("\n") + "\n"
+}
+
+/// What stays of the `former` settings beside those that are given; all of it is put aside if it is no TOML.
+fn others(args: &JoinArgs, former: &str) -> Result<String, CliError> {
+    let mut given = vec!["node", "servers", "token_file"];
+    given.extend(args.address.map(|_| "address"));
+    if let Some(others) = without(former, &given) {
+        return Ok(others);
+    }
+    let mut aside = args.config.clone().into_os_string();
+    aside.push(".old");
+    let aside = PathBuf::from(aside);
+    write_settings(&aside, former)?;
+    note(&format!(
+        "{} was no TOML, so that its settings are gone: it is kept as {}",
+        args.config.display(),
+        aside.display()
+    ));
+    Ok(String::new())
+}
+
+/// `text` without the lines of the top-level settings `given`, and else as it is, with its comments;
+/// `None` if it is no TOML.
+fn without(text: &str, given: &[&str]) -> Option<String> {
+    let parsed = DeTable::parse(text).ok()?;
+    let found = given.iter().filter_map(|name| parsed.get_ref().get_key_value(*name));
+    let gone: Vec<Range<usize>> =
+        found.map(|(key, value)| key.span().start..value.span().end).collect();
+    let mut end = 0;
+    let stays = |line: &&str| {
+        let start = end;
+        end += line.len();
+        line.trim_end() != WRITTEN && gone.iter().all(|at| at.end <= start || end <= at.start)
+    };
+    Some(text.split_inclusive('\n').filter(stays).collect())
+}
+
+/// Writes a file that all may read: it holds no secret.
+fn write_settings(path: &Path, text: &str) -> Result<(), CliError> {
+    let wrong = |why| CliError::file("write", path, why);
+    let mut file = std::fs::File::create(path).map_err(wrong)?;
+    file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).map_err(wrong)
+}
+
+fn make_parent(path: &Path) -> Result<(), CliError> {
+    let Some(parent) = path.parent() else { return Ok(()) };
+    std::fs::create_dir_all(parent).map_err(|why| {
+        CliError::Refused(root_hint(&format!("cannot make {}: {why}", parent.display())))
+    })
+}
+
+fn root_hint(text: &str) -> String {
+    format!("{text}\n  hint: run this as root, or name other places by --config and --token-out")
+}
+
+/// The first line of settings that [`join`] wrote.
+const WRITTEN: &str = "# Written by `mesh join`.";
+/// What the packaged agent goes by, and where it keeps its identity.
+const SETTINGS: &str = "/etc/mesh/agent.toml";
+const DATA_DIR: &str = "/var/lib/mesh-agent";
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use std::os::unix::fs::PermissionsExt;
+
+    use clap::Parser;
+    use mesh_net::token::JoinToken;
+
+    use super::*;
+    use crate::args::{Cli, Command};
+
+    fn run(dir: &Path, kind: TokenKind, more: &[&str]) -> Result<(), CliError> {
+        let token = JoinToken { kind, id: "t-1".parse().unwrap(), secret: [1; 32], ca: [2; 32] };
+        let text = token.to_text();
+        let (config, out) = (dir.join("etc/agent.toml"), dir.join("etc/join.token"));
+        let words = [
+            "mesh",
+            "join",
+            "ctl-1:7300,[::1]:7300",
+            "--node",
+            "web-7",
+            "--token",
+            &text,
+            "--config",
+            config.to_str().unwrap(),
+            "--token-out",
+            out.to_str().unwrap(),
+            "-o",
+            "json",
+        ];
+        let cli = Cli::try_parse_from(words.iter().chain(more)).unwrap();
+        let Command::Join(args) = cli.command else { panic!() };
+        run(&Context::new(cli.global)?, args)
+    }
+
+    #[test]
+    fn join_writes_what_the_agent_reads() {
+        let dir = tempfile::tempdir().unwrap();
+        run(dir.path(), TokenKind::JoinNode, &["--address", "10.0.0.7"]).unwrap();
+        let out = dir.path().join("etc/join.token");
+        let text = std::fs::read_to_string(dir.path().join("etc/agent.toml")).unwrap();
+        let want = format!(
+            "# Written by `mesh join`.\nnode = \"web-7\"\nservers = [\"ctl-1:7300\", \
+             \"[::1]:7300\"]\ntoken_file = \"{}\"\naddress = \"10.0.0.7\"\n",
+            out.display()
+        );
+        assert_eq!(text, want);
+        assert_eq!(std::fs::metadata(&out).unwrap().permissions().mode() & 0o777, 0o600);
+        let again = run(dir.path(), TokenKind::JoinNode, &[]).unwrap_err();
+        assert!(again.to_string().contains("--force"), "{again}");
+        run(dir.path(), TokenKind::JoinNode, &["--force"]).unwrap();
+        let config = dir.path().join("etc/agent.toml");
+        assert_eq!(std::fs::read_to_string(&config).unwrap(), want, "the address stays");
+        std::fs::write(&config, "zone = rack-1\n").unwrap();
+        run(dir.path(), TokenKind::JoinNode, &["--force"]).unwrap();
+        let aside = std::fs::read_to_string(dir.path().join("etc/agent.toml.old")).unwrap();
+        assert_eq!(aside, "zone = rack-1\n", "no TOML");
+        // what packages bring is not in the way, and stays below what is set
+        std::fs::write(&config, "\n# Control servers\n#servers = []\n").unwrap();
+        run(dir.path(), TokenKind::JoinNode, &[]).unwrap();
+        let text = std::fs::read_to_string(config).unwrap();
+        assert!(text.starts_with("# Written by `mesh join`.\nnode = "), "{text}");
+        assert!(text.ends_with("\n\n# Control servers\n#servers = []\n"), "{text}");
+    }
+
+    #[test]
+    fn settings_that_are_not_given_stay_with_their_comments() {
+        let cases = [
+            ("comments", "\n# Servers\n#servers = []\n", "\n# Servers\n#servers = []\n"),
+            (
+                "among others",
+                "# Written by `mesh join`.\nzone = 'a' # by a door\nnode = 'x'\nlog = 'info'\n",
+                "zone = 'a' # by a door\nlog = 'info'\n",
+            ),
+            (
+                "over several lines",
+                "servers = [\n  'a:1', # first\n]\n\n[limits]\ndrain = '9s'",
+                "\n[limits]\ndrain = '9s'",
+            ),
+            ("in quotes", "\"node\" = 'x'\r\nzone = 'a'\r\n", "zone = 'a'\r\n"),
+            ("of a table", "[otlp]\nnode = 1\n", "[otlp]\nnode = 1\n"),
+        ];
+        for (name, text, want) in cases {
+            let got = without(text, &["node", "servers"]);
+            assert_eq!(got.as_deref(), Some(want), "case: {name}");
+        }
+        assert_eq!(without("node = ", &["node"]), None);
+    }
+
+    #[test]
+    fn a_host_that_has_joined_is_told_how_to_join_anew() {
+        let dir = tempfile::tempdir().unwrap();
+        let node = "web-7".parse().unwrap();
+        expect_new(dir.path(), &node).unwrap();
+        std::fs::create_dir(dir.path().join("identity")).unwrap();
+        std::fs::write(dir.path().join("identity/node"), "").unwrap();
+        let why = expect_new(dir.path(), &node).unwrap_err().to_string();
+        let empty = format!("rm -r {}/*", dir.path().display());
+        assert!(why.contains(&empty) && why.contains("mesh node remove web-7"), "{why}");
+    }
+
+    #[test]
+    fn another_kind_of_token_is_refused_before_anything_is_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let error = run(dir.path(), TokenKind::Api, &[]).unwrap_err();
+        assert_eq!(error.exit() as u8, 2);
+        assert!(error.to_string().contains("is an API token, expected a join token"), "{error}");
+        assert!(!dir.path().join("etc").exists());
+    }
+}

@@ -1,0 +1,106 @@
+//! `mesh log`.
+
+use clap::Args;
+use mesh_core::api::{PolicyHistory, VersionInfo};
+use mesh_core::time::UnixMillis;
+use mesh_net::clock::now;
+
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::{plain, table};
+use crate::util::time::relative;
+
+/// `mesh log`.
+#[derive(Clone, Debug, Args)]
+pub struct LogArgs {
+    /// At most so many versions
+    #[arg(long, short = 'n', env = "MESH_LOG_LIMIT", default_value = "20")]
+    pub limit: usize,
+}
+
+/// Lists versions, the newest first.
+pub(crate) async fn run(context: &Context, args: LogArgs) -> Result<(), CliError> {
+    let (client, most) = (context.client()?, args.limit);
+    let mut log = client.policy_versions(u64::MAX, context.read()).await?.value;
+    while let Some(last) = log.versions.last().filter(|_| log.versions.len() < most) {
+        let older: PolicyHistory =
+            client.policy_versions(last.version, context.read()).await?.value;
+        if older.versions.is_empty() {
+            break;
+        }
+        log.versions.extend(older.versions);
+    }
+    log.versions.truncate(most);
+    context.output.show(&log, || render(&log, now()))
+}
+
+/// The versions, the newest first.
+fn render(log: &PolicyHistory, now: UnixMillis) -> String {
+    if log.versions.is_empty() {
+        return format!(
+            "policy v{} is in force; nothing is known of how it came to be",
+            log.version
+        );
+    }
+    let rows = log.versions.iter().map(|one| {
+        let version = match one.since + 1 {
+            first if first < one.version => format!("v{first}..v{}", one.version),
+            _ => format!("v{}", one.version),
+        };
+        vec![version, relative(one.at, now), one.by.clone(), files(one), plain(&one.message)]
+    });
+    let rows = table(&["VERSION", "WHEN", "BY", "FILES", "MESSAGE"], rows);
+    let trial = log.confirm_until.map(|until| {
+        let (version, until) = (log.version, relative(until, now));
+        format!("\n\nv{version} is taken back {until} unless it is confirmed: `mesh confirm`")
+    });
+    rows + &trial.unwrap_or_default()
+}
+
+/// `+new.toml ~changed.toml -gone.toml`.
+fn files(one: &VersionInfo) -> String {
+    let marks = [("+", &one.added), ("~", &one.changed), ("-", &one.removed)];
+    let all = marks
+        .iter()
+        .flat_map(|(mark, names)| names.iter().map(move |name| format!("{mark}{}", plain(name))));
+    let all: Vec<String> = all.collect();
+    let more = all.len().saturating_sub(FILES_SHOWN);
+    let text = all.iter().take(FILES_SHOWN).cloned().collect::<Vec<_>>().join(" ");
+    if more == 0 { text } else { format!("{text} and {more} more") }
+}
+
+/// Files named in one row.
+const FILES_SHOWN: usize = 4;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::samples::NOW;
+
+    #[test]
+    fn the_log_says_who_when_and_what() {
+        let one = VersionInfo {
+            version: 13,
+            since: 12,
+            at: UnixMillis(NOW.0 - 120_000),
+            revision: "1.42".parse().unwrap_or_default(),
+            by: "operator:alice (token:t-1)".to_owned(),
+            message: "web reads orders".to_owned(),
+            added: vec!["a.toml".to_owned()],
+            changed: ["b", "c", "d"].map(str::to_owned).into(),
+            removed: vec!["e".to_owned()],
+        };
+        let until = Some(UnixMillis(NOW.0 + 300_000));
+        let mut all = PolicyHistory { version: 13, confirm_until: until, versions: vec![one] };
+        let want = "\
+VERSION  WHEN    BY                          FILES                        MESSAGE
+v13      2m ago  operator:alice (token:t-1)  +a.toml ~b ~c ~d and 1 more  web reads orders
+
+v13 is taken back in 5m unless it is confirmed: `mesh confirm`";
+        assert_eq!(render(&all, NOW), want);
+        all.versions[0].since = 8;
+        assert!(render(&all, NOW).contains("\nv9..v13  2m ago"));
+        all.versions.clear();
+        assert!(render(&all, NOW).starts_with("policy v13 is in force"));
+    }
+}

@@ -1,0 +1,56 @@
+//! `mesh logins`.
+
+use mesh_core::api::LoginInfo;
+use mesh_core::time::UnixMillis;
+use mesh_net::clock::now;
+
+use super::token::render::role;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::table;
+use crate::util::time::relative;
+
+/// The certificates of operators that count.
+pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
+    let all = context.client()?.logins(context.read()).await?.value;
+    context.output.show(&all, || render(&all, now()))
+}
+
+/// All of them.
+fn render(all: &[LoginInfo], now: UnixMillis) -> String {
+    if all.is_empty() {
+        return "nobody is logged in".to_owned();
+    }
+    let rows = all.iter().map(|one| {
+        let (name, token) = (one.operator.to_string(), one.token.to_string());
+        vec![name, role(&one.role), token, relative(one.expires_at, now), one.serial.clone()]
+    });
+    table(&["OPERATOR", "MAY ACT AS", "TOKEN", "EXPIRES", "SERIAL"], rows)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use mesh_core::trust::Role;
+
+    use super::*;
+    use crate::commands::samples::NOW;
+
+    #[test]
+    fn logins_say_who_what_and_how_long() {
+        let one = LoginInfo {
+            operator: "alice".parse().unwrap(),
+            role: Role::Operator { services: vec!["pay-*".parse().unwrap()] },
+            token: "t-1".parse().unwrap(),
+            serial: "0a1b".to_owned(),
+            at: NOW,
+            expires_at: NOW.plus(3_600_000),
+        };
+        let want = "\
+OPERATOR  MAY ACT AS         TOKEN  EXPIRES  SERIAL
+alice     operator of pay-*  t-1    in 1h    0a1b";
+        assert_eq!(render(&[one], NOW), want);
+        assert_eq!(render(&[], NOW), "nobody is logged in");
+    }
+}

@@ -1,0 +1,81 @@
+//! Runs `mesh net`.
+
+use std::path::Path;
+
+use super::args::{NetArgs, NetCommand, NetPart};
+use crate::error::CliError;
+use crate::interception::agent::AgentFacts;
+use crate::interception::names::{self, Names};
+use crate::interception::trial::{self, State};
+use crate::interception::{count, nft, probe, units};
+use crate::output::{line, note};
+
+/// `mesh net`.
+pub(crate) async fn run(args: NetArgs) -> Result<(), CliError> {
+    let state = &args.places.state;
+    match args.command {
+        NetCommand::Up { only } => {
+            if only != Some(NetPart::Names) {
+                rules_up(state).await?;
+            }
+            if only != Some(NetPart::Rules) {
+                names_up(&args.places.etc).await?;
+            }
+            Ok(())
+        }
+        NetCommand::Down { only } => {
+            if only != Some(NetPart::Names) {
+                nft::remove().await?;
+            }
+            if only != Some(NetPart::Rules) {
+                names::down().await?;
+            }
+            Ok(())
+        }
+        NetCommand::Join { unit } => units::starts(&unit).await,
+        NetCommand::Knock { address } => match probe::lasts(&address.to_string()).await {
+            true => Ok(()),
+            false => Err(CliError::No),
+        },
+        NetCommand::Count { socket } => {
+            count::count(&socket.socket).await;
+            Ok(())
+        }
+        NetCommand::Guard { trial, after } => trial::guard(state, &trial, after).await,
+    }
+}
+
+async fn rules_up(state: &Path) -> Result<(), CliError> {
+    // what is on trial, or was when the host went down, is not confirmed
+    let reverted = match State::open(state).await {
+        Ok(state) => state.revert(None).await,
+        Err(why) => Err(why),
+    };
+    match reverted {
+        Ok(true) => line("the rules on trial were taken back")?,
+        Ok(false) => {}
+        Err(why) => note(&format!("rules on trial, if there are any, stay so: {why}")),
+    }
+    if let Some(script) = trial::confirmed(state)? {
+        nft::load(&script).await?;
+        line("the confirmed rules are in force")?;
+    }
+    Ok(())
+}
+
+async fn names_up(etc: &Path) -> Result<(), CliError> {
+    let names = match AgentFacts::read(etc) {
+        Ok(agent) => names::up(&agent).await,
+        Err(why) => Err(why),
+    };
+    match names {
+        Ok(Names::Asked) => line("systemd-resolved asks the agent for the mesh's names"),
+        Ok(Names::NoResolved) => line("no systemd-resolved here: names are left as they are"),
+        Ok(Names::Off) => line("the agent answers no names: `dns` is off in agent.toml"),
+        // the rules are in force, and stay so only as long as the unit is
+        Err(why) => {
+            note(&format!("names are left as they are: {why}"));
+            Ok(())
+        }
+    }
+}

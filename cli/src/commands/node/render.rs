@@ -1,0 +1,78 @@
+//! The text output of `mesh node`.
+
+use mesh_core::api::NodeAnswer;
+use mesh_core::catalog::{Liveness, Node};
+use mesh_core::time::UnixMillis;
+
+use crate::commands::service::render::instances;
+use crate::output::{plain, table};
+use crate::util::time::relative;
+
+/// The nodes.
+pub(crate) fn nodes(all: &[Node], now: UnixMillis) -> String {
+    if all.is_empty() {
+        return "no nodes yet: `mesh token create --node NAME --service SERVICE`, then `mesh join` on the host".to_owned();
+    }
+    let rows = all.iter().map(|one| {
+        vec![
+            one.name.to_string(),
+            state(one).to_owned(),
+            address(one),
+            relative(one.last_seen, now),
+            hosts(one),
+        ]
+    });
+    table(&["NODE", "STATE", "AGENT", "SEEN", "MAY HOST"], rows)
+}
+
+/// One node, with its instances.
+pub(super) fn node(answer: &NodeAnswer, now: UnixMillis) -> String {
+    let one = &answer.node;
+    let mut out = format!(
+        "node      {}\nstate     {}, seen {}\nagent     {}\nmay host  {}\nenrolled  {} ({})\nkey       {}\n",
+        one.name,
+        state(one),
+        relative(one.last_seen, now),
+        address(one),
+        hosts(one),
+        one.enrolled_at,
+        relative(one.enrolled_at, now),
+        one.key,
+    );
+    if let Some(why) = &one.drained {
+        out = format!("{out}drained   takes no new calls: {}\n", plain(why));
+    }
+    if !answer.instances.is_empty() {
+        out = format!("{out}\n{}", instances(&answer.instances));
+    }
+    out
+}
+
+fn state(node: &Node) -> &'static str {
+    match (node.liveness, &node.drained) {
+        (Liveness::Alive, None) => "alive",
+        (Liveness::Alive, Some(_)) => "drained",
+        (Liveness::Suspect, _) => "suspect",
+        (Liveness::Gone, _) => "gone",
+    }
+}
+
+fn address(node: &Node) -> String {
+    std::net::SocketAddr::new(node.address, node.port).to_string()
+}
+
+fn hosts(node: &Node) -> String {
+    let globs: Vec<String> = node.policy.services.iter().map(ToString::to_string).collect();
+    if globs.is_empty() { "nothing".to_owned() } else { globs.join(",") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::samples::NOW;
+
+    #[test]
+    fn no_nodes_says_how_to_get_one() {
+        assert!(nodes(&[], NOW).contains("mesh join"));
+    }
+}

@@ -1,0 +1,81 @@
+//! Runs `mesh node`.
+
+use mesh_core::api::{DrainRequest, PruneRequest};
+use mesh_core::catalog::NodePolicy;
+use mesh_core::name::NodeName;
+use mesh_net::clock::now;
+
+use super::args::{NodeCommand, NodeDrainArgs, NodePruneArgs};
+use super::render;
+use crate::commands::written;
+use crate::context::Context;
+use crate::error::{CliError, count};
+
+/// `mesh node`.
+pub(crate) async fn run(context: &Context, command: NodeCommand) -> Result<(), CliError> {
+    match command {
+        NodeCommand::List => list(context).await,
+        NodeCommand::Show { node } => show(context, &node).await,
+        NodeCommand::Policy(args) => {
+            let policy = NodePolicy { services: args.service };
+            let answer = context.client()?.set_node_policy(&args.node, &policy).await?;
+            let globs: Vec<String> = policy.services.iter().map(ToString::to_string).collect();
+            let (node, globs) = (&args.node, globs.join(", "));
+            let what = format!(
+                "{node} may host {globs}; certificates that it has for others last up to 24 h, unless \
+                 `mesh revoke` ends them"
+            );
+            written(context, answer, &what)
+        }
+        NodeCommand::Drain(NodeDrainArgs { node, reason }) => {
+            let request = DrainRequest { drained: true, reason };
+            let answer = context.client()?.drain_node(&node, &request).await?;
+            written(context, answer, &format!("{node} takes no new calls"))
+        }
+        NodeCommand::Undrain { node } => {
+            let request = DrainRequest { drained: false, reason: String::new() };
+            let answer = context.client()?.drain_node(&node, &request).await?;
+            written(context, answer, &format!("{node} takes calls"))
+        }
+        NodeCommand::AcceptLoss => {
+            let answer = context.client()?.accept_loss().await?;
+            let text = || named(&answer.nodes, "no node is suspect", "taken for gone");
+            context.output.show(&answer, text)
+        }
+        NodeCommand::Prune(args) => prune(context, &args).await,
+        NodeCommand::Remove { node } => {
+            let answer = context.client()?.remove_node(&node).await?;
+            written(context, answer, &format!("{node} is removed and its key refused"))
+        }
+    }
+}
+
+async fn prune(context: &Context, args: &NodePruneArgs) -> Result<(), CliError> {
+    let (silent_seconds, dry_run) = (args.older_than.as_secs(), args.dry_run);
+    let request = PruneRequest { silent_seconds, dry_run };
+    let answer = context.client()?.prune_nodes(&request).await?;
+    let done = if dry_run { "to be forgotten" } else { "forgotten" };
+    let text = || named(&answer.nodes, "no node has been silent for so long", done);
+    context.output.show(&answer, text)
+}
+
+/// A line for each of `nodes`, and what became of them.
+fn named(nodes: &[NodeName], none: &str, done: &str) -> String {
+    if nodes.is_empty() {
+        return none.to_owned();
+    }
+    let lines: String = nodes.iter().map(|node| format!("{node}\n")).collect();
+    format!("{lines}{} {done}", count(nodes.len(), "node"))
+}
+
+/// The nodes.
+pub(crate) async fn list(context: &Context) -> Result<(), CliError> {
+    let all = context.client()?.nodes(context.read()).await?.value;
+    context.output.show(&all, || render::nodes(&all, now()))
+}
+
+/// One node.
+pub(crate) async fn show(context: &Context, node: &NodeName) -> Result<(), CliError> {
+    let answer = context.client()?.node(node, context.read()).await?.value;
+    context.output.show(&answer, || render::node(&answer, now()))
+}

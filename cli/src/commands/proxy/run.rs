@@ -1,0 +1,79 @@
+//! Runs `mesh proxy`.
+
+use mesh_core::api::ProxyView;
+use mesh_core::name::ServiceName;
+
+use super::args::{ProxyArgs, ProxyCommand, ProxyHost};
+use super::render;
+use crate::agent_socket::{Request, ask};
+use crate::context::Context;
+use crate::error::CliError;
+
+/// `mesh proxy`.
+pub(crate) async fn run(context: &Context, command: ProxyCommand) -> Result<(), CliError> {
+    match command {
+        ProxyCommand::Status(host) => {
+            let view = view_of(context, &host).await?;
+            context.output.show(&view, || render::proxy(&view))
+        }
+        ProxyCommand::Routes(args) => {
+            let mut view = of_service(context, &args).await?;
+            view.routes.retain(|routes| asked(&args, &routes.service));
+            context.output.show(&view.routes, || render::proxy_routes(&view))
+        }
+        ProxyCommand::Endpoints(args) => {
+            let mut view = of_service(context, &args).await?;
+            view.endpoints.retain(|endpoint| asked(&args, &endpoint.service));
+            context.output.show(&view.endpoints, || render::proxy_endpoints(&view))
+        }
+        ProxyCommand::Names(args) => {
+            let mut view = view_of(context, &args.host).await?;
+            view.names.retain(|one| asked(&args, &one.service));
+            if let (Some(service), true) = (&args.to, view.names.is_empty()) {
+                let text = format!(
+                    "nobody calls {service} by name on this host: no upstreams declare it without a port of its own, and it was not looked up, or is no service"
+                );
+                return Err(CliError::Refused(text));
+            }
+            context.output.show(&view.names, || render::proxy_names(&view))
+        }
+    }
+}
+
+async fn view_of(context: &Context, host: &ProxyHost) -> Result<ProxyView, CliError> {
+    match &host.node {
+        Some(node) => context.client()?.node_proxy(node).await.map_err(|why| match why.into() {
+            CliError::Refused(text) => CliError::Refused(format!(
+                "{text}\n  hint: the host comes first, a service by --to"
+            )),
+            other => other,
+        }),
+        None => ask(&host.socket.socket, &Request::Proxy).await.map_err(|error| match error {
+            CliError::Unavailable(text) => CliError::Unavailable(format!(
+                "{text}\n  hint: mesh proxy status HOST asks another host"
+            )),
+            other => other,
+        }),
+    }
+}
+
+fn asked(args: &ProxyArgs, service: &ServiceName) -> bool {
+    args.to.as_ref().is_none_or(|one| one == service)
+}
+
+/// What the agent says, if it knows the service asked about.
+async fn of_service(context: &Context, args: &ProxyArgs) -> Result<ProxyView, CliError> {
+    let view = view_of(context, &args.host).await?;
+    let mut known = view.routes.iter().map(|routes| &routes.service);
+    let mut at = view.endpoints.iter().map(|endpoint| &endpoint.service);
+    match &args.to {
+        Some(service) if known.all(|one| one != service) && at.all(|one| one != service) => {
+            let text = format!(
+                "{} knows nothing of service {service}: none of its services called it yet, nor declares it under upstreams",
+                view.node
+            );
+            Err(CliError::Refused(text))
+        }
+        _ => Ok(view),
+    }
+}

@@ -1,0 +1,100 @@
+//! `mesh revoke`.
+
+use clap::{ArgGroup, Args};
+use mesh_core::api::RevokeRequest;
+use mesh_core::catalog::KeyHash;
+use mesh_core::identity::SpiffeId;
+use mesh_core::name::{NodeName, OperatorName};
+use mesh_core::trust::{Revoked, serials_of};
+
+use super::written;
+use crate::context::Context;
+use crate::error::CliError;
+
+/// `mesh revoke`.
+#[derive(Clone, Debug, Args)]
+#[command(group = ArgGroup::new("what").required(true).args(["identity", "node", "operator", "key", "serial"]))]
+pub struct RevokeArgs {
+    /// Every certificate of this identity
+    #[arg(env = "MESH_REVOKE_IDENTITY", value_name = "SPIFFE-ID")]
+    pub identity: Option<SpiffeId>,
+    /// This node, by the key that it enrolled with; it stays in the catalog
+    #[arg(long, env = "MESH_REVOKE_NODE")]
+    pub node: Option<NodeName>,
+    /// This operator: every certificate by this name, also those to come
+    #[arg(long, env = "MESH_REVOKE_OPERATOR")]
+    pub operator: Option<OperatorName>,
+    /// Every certificate of this public key: its SHA-256 in hex
+    #[arg(long, env = "MESH_REVOKE_KEY", value_name = "SHA-256")]
+    pub key: Option<KeyHash>,
+    /// The certificate with this serial in hex
+    #[arg(long, env = "MESH_REVOKE_SERIAL")]
+    pub serial: Option<String>,
+    /// Why, for people
+    #[arg(long, env = "MESH_REVOKE_REASON", default_value = "")]
+    pub reason: String,
+}
+
+/// `mesh revoke`.
+pub(crate) async fn run(context: &Context, args: RevokeArgs) -> Result<(), CliError> {
+    let client = context.client()?;
+    let RevokeArgs { identity, node, operator, key, serial, reason } = args;
+    let identity = match operator {
+        Some(operator) => {
+            let trust_domain = client.bundle(context.read()).await?.value.trust_domain;
+            Some(SpiffeId::operator(&trust_domain, &operator))
+        }
+        None => identity,
+    };
+    let (what, name) = match (identity, node, key, serial) {
+        (Some(id), ..) => (Revoked::Identity(id.clone()), id.to_string()),
+        (_, Some(node), ..) => {
+            let known = client.node(&node, context.read()).await?.value.node;
+            // what its services hold, too
+            let what = Revoked::Serial(serials_of(&known.key));
+            client.revoke(&RevokeRequest { what, reason: reason.clone() }).await?;
+            (Revoked::Key(known.key), format!("node {node} (key {})", known.key))
+        }
+        (_, _, Some(key), _) => (Revoked::Key(key), format!("key {key}")),
+        (.., Some(serial)) => {
+            let serial = serial_hex(&serial)?;
+            (Revoked::Serial(serial.clone()), format!("serial {serial}"))
+        }
+        (None, None, None, None) => {
+            let expected = "expected an identity, --node, --operator, --key or --serial";
+            return Err(CliError::Usage(expected.to_owned()));
+        }
+    };
+    // a serial does not tell whether it is a node's own, by which that renews
+    let more = match what {
+        Revoked::Serial(_) => ": a host whose own certificate that is has to join anew",
+        Revoked::Identity(_) | Revoked::Key(_) => "",
+    };
+    let answer = client.revoke(&RevokeRequest { what, reason }).await?;
+    written(context, answer, &format!("{name} is refused from now on{more}"))
+}
+
+/// The serial as the mesh writes it: lower-case hex without separators or leading zero bytes.
+fn serial_hex(text: &str) -> Result<String, CliError> {
+    let digits: String = text.chars().filter(|c| *c != ':').collect::<String>().to_lowercase();
+    let even = if digits.len() % 2 == 1 { format!("0{digits}") } else { digits };
+    let bytes = hex::decode(&even).map_err(|_| {
+        CliError::Usage(format!("serial is {text:?}, expected hex digits such as 0f3a or 0F:3A"))
+    })?;
+    let from = bytes.iter().position(|byte| *byte != 0).unwrap_or(bytes.len());
+    Ok(hex::encode(bytes.get(from..).unwrap_or_default()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn serials_come_in_the_forms_that_tools_print() {
+        let cases =
+            [("0F:3A", Some("0f3a")), ("f3a", Some("0f3a")), ("00ff", Some("ff")), ("xy", None)];
+        for (text, want) in cases {
+            assert_eq!(serial_hex(text).ok().as_deref(), want, "{text}");
+        }
+    }
+}

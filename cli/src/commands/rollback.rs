@@ -1,0 +1,50 @@
+//! `mesh rollback`.
+
+use std::time::Duration;
+
+use clap::Args;
+use clap::builder::FalseyValueParser;
+use mesh_core::api::RollbackRequest;
+
+use super::apply;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::util::parse::parse_version;
+use crate::util::time::parse_duration;
+
+/// `mesh rollback`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+Example:\n  \
+mesh diff v14 v12\n  \
+mesh rollback v12 -m 'orders is unreachable' --confirm 5m")]
+pub struct RollbackArgs {
+    /// The version whose files come back, such as 12 or v12
+    #[arg(value_parser = parse_version, value_name = "VERSION")]
+    pub number: u64,
+    /// Refuse unless this is the version in force, such as 14 or v14
+    #[arg(long, env = "MESH_ROLLBACK_IF_VERSION", value_parser = parse_version, value_name = "VERSION")]
+    pub if_version: Option<u64>,
+    /// Only say what would change
+    #[arg(long, env = "MESH_ROLLBACK_DRY_RUN", value_parser = FalseyValueParser::new())]
+    pub dry_run: bool,
+    /// Take it back after this time, such as 5m, unless `mesh confirm` comes before
+    #[arg(long, env = "MESH_ROLLBACK_CONFIRM", value_parser = parse_duration, value_name = "TIME")]
+    pub confirm: Option<Duration>,
+    /// Why, for people
+    #[arg(long, short, env = "MESH_ROLLBACK_MESSAGE", default_value = "")]
+    pub message: String,
+}
+
+/// Puts the files of an earlier version in force, as a new one.
+pub(crate) async fn run(context: &Context, args: RollbackArgs) -> Result<(), CliError> {
+    let request = RollbackRequest {
+        version: args.number,
+        expected: args.if_version,
+        dry_run: args.dry_run,
+        message: args.message,
+        confirm_seconds: args.confirm.map(|time| time.as_secs()),
+    };
+    let answer = context.client()?.rollback_policy(&request).await?;
+    context.output.show(&answer, || apply::applied(&answer, args.dry_run))
+}

@@ -1,0 +1,46 @@
+//! `mesh server join`.
+
+use mesh_core::command::FEATURE_LEVEL;
+use mesh_net::files::write_atomic;
+use mesh_net::token::TokenKind;
+use meshd::join::JoinOptions;
+
+use super::args::ServerJoinArgs;
+use super::setup::{Planned, make_parents, refused};
+use crate::context::Context;
+use crate::error::CliError;
+
+/// Takes this host into a cluster that runs.
+pub(super) async fn run(context: &Context, args: ServerJoinArgs) -> Result<(), CliError> {
+    let token = context.join_token(TokenKind::JoinServer)?;
+    let planned = Planned::new(&args.server)?;
+    let token_file = args.server.config.with_file_name("server-join.token");
+    make_parents(&planned.config, &[&token_file])?;
+    let text = token.to_text();
+    write_atomic(&token_file, text.as_bytes()).map_err(|why| refused(&why))?;
+    let config = planned.config.clone();
+    let (server, level) = (args.member, FEATURE_LEVEL);
+    let options = JoinOptions { config, token_file: token_file.clone(), server, level };
+    let joined = meshd::join::join(options).await.map_err(|why| refused(&why));
+    // Used or not, it is of no more use here; whoever has the token can try again with it.
+    let _ = std::fs::remove_file(&token_file);
+    let joined = joined?;
+    planned.write()?;
+    let name = &planned.config.name;
+    let value = serde_json::json!({
+        "server": name,
+        "id": joined.id,
+        "trust_domain": joined.trust_domain,
+        "servers": joined.servers,
+        "config": args.server.config,
+    });
+    context.output.show(&value, || {
+        let others = joined.servers.iter().filter(|other| other.as_str() != name.as_str());
+        let others = others.map(String::as_str).collect::<Vec<_>>().join(", ");
+        format!(
+            "{name} is a member of {}, beside {others}\n\
+             next: systemctl enable --now meshd (within a day, or it must join anew)",
+            joined.trust_domain
+        )
+    })
+}

@@ -1,0 +1,60 @@
+//! `mesh server recover`.
+
+use super::args::ServerRecoverArgs;
+use super::setup::{Planned, make_parents, refused, write_cli_settings};
+use crate::commands::snapshot;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::note;
+use crate::util::prompt::confirm;
+
+/// Goes on with this host's server alone, or with a backup if no server is left.
+pub(super) async fn run(context: &Context, args: ServerRecoverArgs) -> Result<(), CliError> {
+    let planned = Planned::new(&args.server)?;
+    if let Some(backup) = &args.backup {
+        return begin_anew(context, &planned, snapshot::run::read(backup)?, &args).await;
+    }
+    let plan = meshd::recover::plan(&planned.config).await.map_err(|why| refused(&why))?;
+    let text = plan.text();
+    if args.yes {
+        note(&text);
+    } else {
+        confirm(&text, "not recovered")?;
+    }
+    let (server, lost) = (plan.server.clone(), plan.others.clone());
+    let revision = plan.carry_out(args.epoch).await.map_err(|why| refused(&why))?;
+    let lost: Vec<String> = lost.into_iter().map(|(name, _)| name.to_string()).collect();
+    let value = serde_json::json!({ "server": server, "revision": revision, "given_up": lost });
+    context.output.show(&value, || {
+        format!(
+            "{server} is the only server now, at revision {revision}\nnext: systemctl start meshd; \
+             then `mesh server add` others, each with an empty data directory"
+        )
+    })
+}
+
+/// Makes this host the first server of a mesh whose servers are all lost.
+async fn begin_anew(
+    context: &Context, planned: &Planned, backup: Vec<u8>, args: &ServerRecoverArgs,
+) -> Result<(), CliError> {
+    let plan = meshd::restore::plan(&planned.config, backup).await.map_err(|why| refused(&why))?;
+    if args.yes {
+        note(&plan.text());
+    } else {
+        confirm(&plan.text(), "not recovered")?;
+    }
+    make_parents(&planned.config, &[&args.server.config])?;
+    let revision = plan.carry_out(args.epoch).await.map_err(|why| refused(&why))?;
+    planned.write()?;
+    let token = args.server.config.with_file_name("admin.token");
+    let settings = write_cli_settings(&token, &planned.config.api_address)?;
+    let server = &planned.config.name;
+    let value = serde_json::json!({ "server": server, "revision": revision, "settings": settings });
+    context.output.show(&value, || {
+        format!(
+            "{server} is the only server now, at revision {revision}\n\
+             next: systemctl enable --now meshd\n\
+             then: mesh token rescue, if no admin token is left; `mesh server add` others"
+        )
+    })
+}

@@ -1,0 +1,124 @@
+//! The text output of `mesh server`.
+
+use mesh_core::api::{AutopilotInfo, ServerHealth, ServerInfo, ServerStatus};
+
+use crate::output::table;
+use crate::util::time::coarse;
+
+/// The control servers.
+pub(crate) fn servers(all: &[ServerInfo]) -> String {
+    let rows = all.iter().map(|one| {
+        vec![
+            one.name.to_string(),
+            role(one).to_owned(),
+            health(one.health.as_ref()),
+            one.id.to_string(),
+            one.feature_level.to_string(),
+            one.api_address.clone(),
+            one.raft_address.clone(),
+        ]
+    });
+    table(&["SERVER", "ROLE", "HEALTH", "ID", "LEVEL", "API", "RAFT"], rows)
+}
+
+/// The servers, and what happens to them by itself.
+pub(super) fn list(all: &[ServerInfo], leader: Option<&ServerStatus>) -> String {
+    let autopilot = leader.and_then(|status| Some((status, status.autopilot.as_ref()?)));
+    let autopilot = autopilot.map(|(status, rules)| format!("\n\n{}", rule(status, rules)));
+    format!("{}{}", servers(all), autopilot.unwrap_or_default())
+}
+
+fn rule(status: &ServerStatus, rules: &AutopilotInfo) -> String {
+    let AutopilotInfo { dead_after_seconds, stable_after_seconds, voters_min } = rules;
+    let dead = match dead_after_seconds {
+        Some(seconds) => format!(
+            "one that is silent for {} is removed, while {voters_min} voters or more are left",
+            coarse(seconds * 1000)
+        ),
+        None => "one that is silent stays".to_owned(),
+    };
+    format!(
+        "autopilot of {}: a newcomer votes once it kept up for {}; {dead}",
+        status.server,
+        coarse(stable_after_seconds * 1000),
+    )
+}
+
+pub(crate) fn role(server: &ServerInfo) -> &'static str {
+    match (server.leader, server.voter) {
+        (true, _) => "leader",
+        (false, true) => "voter",
+        (false, false) => "learner",
+    }
+}
+
+/// What the leader knows of a server.
+fn health(health: Option<&ServerHealth>) -> String {
+    let Some(health) = health else { return "unknown".to_owned() };
+    let ServerHealth { well, for_ms, silent_ms, behind, same_state, clock_off_ms: _ } = health;
+    match (well, same_state) {
+        (_, Some(false)) => "another state".to_owned(),
+        (true, _) => format!("well for {}", coarse(*for_ms)),
+        (false, _) if *silent_ms >= SILENT_MS => format!("silent for {}", coarse(*silent_ms)),
+        (false, _) if *behind > 0 => format!("behind by {behind}"),
+        (false, _) => "not heard yet".to_owned(),
+    }
+}
+
+/// A server that answered so lately is not called silent.
+const SILENT_MS: u64 = 5_000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::samples;
+
+    #[test]
+    fn a_server_is_said_to_fare_as_the_leader_sees_it() {
+        let base = ServerHealth {
+            well: true,
+            for_ms: 180_000,
+            silent_ms: 40,
+            behind: 0,
+            same_state: Some(true),
+            clock_off_ms: None,
+        };
+        let cases = [
+            (None, "unknown"),
+            (Some(base.clone()), "well for 3m"),
+            (Some(ServerHealth { same_state: Some(false), ..base.clone() }), "another state"),
+            (
+                Some(ServerHealth { well: false, silent_ms: 7_400_000, ..base.clone() }),
+                "silent for 2h",
+            ),
+            (Some(ServerHealth { well: false, behind: 812, ..base.clone() }), "behind by 812"),
+            (Some(ServerHealth { well: false, ..base }), "not heard yet"),
+        ];
+        for (given, want) in cases {
+            assert_eq!(health(given.as_ref()), want);
+        }
+    }
+
+    #[test]
+    fn the_list_ends_with_what_happens_by_itself() {
+        let mut status = samples::status();
+        let rules = AutopilotInfo {
+            dead_after_seconds: Some(259_200),
+            stable_after_seconds: 10,
+            voters_min: 3,
+        };
+        status.autopilot = Some(rules.clone());
+        let text = list(&samples::servers(), Some(&status));
+        let want = "\
+SERVER  ROLE    HEALTH       ID  LEVEL  API            RAFT
+ctl-1   leader  well for 3m  1   1      10.0.0.1:7300  10.0.0.1:7301
+ctl-2   voter   well for 3m  2   1      10.0.0.2:7300  10.0.0.2:7301
+
+autopilot of ctl-2: a newcomer votes once it kept up for 10s; one that is silent for 3d is removed, while 3 voters or more are left";
+        assert_eq!(text, want);
+        status.autopilot = Some(AutopilotInfo { dead_after_seconds: None, ..rules });
+        let text = list(&samples::servers(), Some(&status));
+        assert!(text.ends_with("one that is silent stays"), "{text}");
+        assert_eq!(list(&samples::servers(), None), servers(&samples::servers()));
+    }
+}

@@ -1,0 +1,107 @@
+//! Runs `mesh server`.
+
+use mesh_core::api::{ServerInfo, TransferRequest};
+use mesh_core::name::ServerName;
+use mesh_net::client::{Client, ReadOptions};
+use tokio::time::{Instant, sleep};
+
+use super::args::{ServerAddArgs, ServerCommand};
+use super::{join, recover, render};
+use crate::commands::token::args::TokenCreateArgs;
+use crate::commands::wait::STATUS_POLL;
+use crate::commands::{token, written};
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::note;
+
+/// `mesh server`.
+pub(crate) async fn run(context: &Context, command: ServerCommand) -> Result<(), CliError> {
+    match command {
+        ServerCommand::List => list(context).await,
+        ServerCommand::Add(args) => add(context, args).await,
+        ServerCommand::Join(args) => join::run(context, *args).await,
+        ServerCommand::Recover(args) => recover::run(context, *args).await,
+        ServerCommand::Remove { server } => {
+            let answer = context.client()?.remove_server(&server).await?;
+            written(context, answer, &format!("{server} is no longer a member"))
+        }
+        ServerCommand::Transfer(args) => {
+            let request = TransferRequest { to: args.to };
+            let answer = context.client()?.transfer(&request).await?;
+            let to = request.to.map_or_else(|| "another server".to_owned(), |to| to.to_string());
+            written(context, answer, &format!("leadership goes to {to}"))
+        }
+    }
+}
+
+/// The control servers, with what the leader's autopilot goes by.
+pub(crate) async fn list(context: &Context) -> Result<(), CliError> {
+    let credentials = context.credentials()?;
+    let client = credentials.client(context.addresses())?;
+    let all = client.servers(context.read()).await?.value;
+    let leader = all.iter().find(|server| server.leader);
+    // The settings of whoever leads count; the list is worth showing without them.
+    let status = match leader.map(|leader| credentials.client(vec![leader.api_address.clone()])) {
+        Some(Ok(own)) => own.status().await.ok().map(|answer| answer.value),
+        Some(Err(_)) | None => None,
+    };
+    context.output.show(&all, || render::list(&all, status.as_ref()))
+}
+
+/// Makes the token; the server itself joins on its own host.
+async fn add(context: &Context, args: ServerAddArgs) -> Result<(), CliError> {
+    let ServerAddArgs { server, ttl, out, wait } = args;
+    let client = context.client()?;
+    let known = find(&client, &server).await?;
+    let answers = |known: &ServerInfo| {
+        known.health.as_ref().is_some_and(|health| health.silent_ms <= SILENT_MS)
+    };
+    match &known {
+        Some(known) if answers(known) => {
+            return Err(CliError::Refused(format!(
+                "server {server} is there and answers; choose another name"
+            )));
+        }
+        Some(known) => note(&format!(
+            "server {server} with id {} does not answer: the one that joins takes its place, and \
+             the old one, its disk and its key are refused from then on",
+            known.id
+        )),
+        None => {}
+    }
+    let note_text = format!("mesh server add {server}");
+    let token = TokenCreateArgs {
+        node: None,
+        any_node: false,
+        server: Some(server.clone()),
+        any_server: false,
+        role: None,
+        service: Vec::new(),
+        ttl,
+        note: note_text,
+        out,
+    };
+    token::run::create(context, token).await?;
+    let Some(limit) = wait else { return Ok(()) };
+    let (old, until) = (known.map(|known| known.id), Instant::now() + limit);
+    loop {
+        let joined = find(&client, &server).await?.filter(|one| Some(one.id) != old);
+        if let Some(joined) = joined.filter(|one| one.voter) {
+            note(&format!("server {server} votes, with id {}", joined.id));
+            return Ok(());
+        }
+        if Instant::now() >= until {
+            let text = format!("server {server} does not vote yet, after {limit:?}");
+            return Err(CliError::Refused(text));
+        }
+        sleep(STATUS_POLL).await;
+    }
+}
+
+async fn find(client: &Client, server: &ServerName) -> Result<Option<ServerInfo>, CliError> {
+    let all = client.servers(ReadOptions::default()).await?.value;
+    Ok(all.into_iter().find(|one| one.name == *server))
+}
+
+/// A server that answered nothing for longer gives up its place: as servers judge it.
+const SILENT_MS: u64 = 5_000;

@@ -1,0 +1,178 @@
+//! Writes the settings of a control server, for `init`, `server join` and `server recover`.
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use mesh_net::telemetry::Chain;
+use meshd::config::{Config, KekSource};
+
+use super::args::ServerSettings;
+use crate::context::SETTINGS_FILE;
+use crate::error::CliError;
+use crate::util::files::{sets_nothing, settings_there};
+use crate::util::host_name::host_name;
+
+/// The settings of the server, and the file to write if there was none that says anything.
+#[derive(Debug)]
+pub(crate) struct Planned {
+    config: Config,
+    missing: Option<(PathBuf, String)>,
+}
+
+impl Planned {
+    fn new(server: &ServerSettings) -> Result<Self, CliError> {
+        let path = &server.config;
+        let text = settings_there(path)?;
+        let there = !sets_nothing(&text);
+        let wrong = |why: &dyn std::fmt::Display| CliError::Usage(why.to_string());
+        let mut settings =
+            Config::settings(&path.display().to_string(), &text).map_err(|why| wrong(&why))?;
+        let mut lines =
+            vec!["# Written by `mesh`; see `meshd --help` for every setting.".to_owned()];
+        for (key, value) in given(server) {
+            if there && value.is_some() {
+                return Err(CliError::Usage(format!(
+                    "{} exists, so --{} must stand in it, not among the flags",
+                    path.display(),
+                    key.replace('_', "-")
+                )));
+            }
+            if let Some(value) = value {
+                lines.push(format!("{key} = {}", toml::Value::from(value.as_str())));
+                settings.set(key, value);
+            }
+        }
+        // What is not set is made of the host's name, which may be no name.
+        let host = host_name::<mesh_core::name::ServerName>("--name");
+        let host = match (&server.name, host) {
+            (_, Ok(host)) => host.to_string(),
+            (Some(name), Err(_)) => name.to_string(),
+            (None, Err(_)) => String::new(),
+        };
+        let config = Config::resolve(&settings, &host).map_err(|why| wrong(&why))?;
+        let missing = (!there).then(|| (path.clone(), lines.join("\n") + "\n" + &text));
+        Ok(Self { config, missing })
+    }
+
+    /// Writes the settings file if there was none, so that meshd goes by the same.
+    fn write(&self) -> Result<(), CliError> {
+        match &self.missing {
+            Some((path, text)) => write_public(path, text),
+            None => Ok(()),
+        }
+    }
+}
+
+fn given(server: &ServerSettings) -> [(&'static str, Option<String>); 8] {
+    let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
+    [
+        ("name", server.name.as_ref().map(ToString::to_string)),
+        ("api", server.api.map(|address| address.to_string())),
+        ("api_address", server.api_address.clone()),
+        ("raft", server.raft.map(|address| address.to_string())),
+        ("raft_address", server.raft_address.clone()),
+        ("data_dir", path(&server.data_dir)),
+        ("kek_file", path(&server.kek_file)),
+        ("kek_passphrase_file", path(&server.kek_passphrase_file)),
+    ]
+}
+
+/// Writes `cli.toml` beside the admin token, unless there is one; says where it is.
+pub(crate) fn write_cli_settings(
+    token: &Path, api_address: &str,
+) -> Result<Option<PathBuf>, CliError> {
+    let path = token.with_file_name("cli.toml");
+    if path.exists() {
+        return Ok(None);
+    }
+    let quoted = |text: &str| toml::Value::from(text).to_string();
+    let text = format!(
+        "# Written by `mesh`: what `mesh` goes by on this host.\naddr = [{}]\ntoken_file = {}\n",
+        quoted(api_address),
+        quoted(&token.display().to_string()),
+    );
+    write_public(&path, &text)?;
+    Ok(Some(path))
+}
+
+pub(crate) fn settings_flag(settings: Option<&Path>) -> String {
+    match settings {
+        Some(path) if path != Path::new(SETTINGS_FILE) => {
+            format!(" --settings {}", path.display())
+        }
+        Some(_) | None => String::new(),
+    }
+}
+
+/// Writes a file that all may read: it holds no secret.
+fn write_public(path: &Path, text: &str) -> Result<(), CliError> {
+    make_parent(path)?;
+    let wrong = |why| CliError::file("write", path, why);
+    let mut file = std::fs::File::create(path).map_err(wrong)?;
+    file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).map_err(wrong)
+}
+
+/// Makes the directories that files go to, before anything is done that cannot be undone.
+pub(crate) fn make_parents(config: &Config, paths: &[&Path]) -> Result<(), CliError> {
+    if let KekSource::File(path) = &config.kek {
+        make_parent(path)?;
+    }
+    paths.iter().try_for_each(|path| make_parent(path))
+}
+
+pub(crate) fn make_parent(path: &Path) -> Result<(), CliError> {
+    let Some(parent) = path.parent() else { return Ok(()) };
+    std::fs::create_dir_all(parent).map_err(|why| CliError::file("make", parent, why))
+}
+
+pub(crate) fn refused(why: &(dyn std::error::Error + 'static)) -> CliError {
+    CliError::Refused(Chain(why).to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use clap::Parser;
+
+    use super::*;
+    use crate::args::{Cli, Command};
+
+    fn planned(words: &[&str]) -> Result<Planned, CliError> {
+        let cli = Cli::try_parse_from(["mesh", "init"].iter().chain(words)).unwrap();
+        let Command::Init(args) = cli.command else { panic!() };
+        Planned::new(&args.server)
+    }
+
+    #[test]
+    fn flags_become_the_settings_file_that_meshd_reads() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("meshd.toml");
+        let at = path.to_str().unwrap();
+        let words = [
+            "--config",
+            at,
+            "--name",
+            "ctl-1",
+            "--api-address",
+            "ctl-1:7300",
+            "--raft",
+            "127.0.0.1:9",
+        ];
+        let first = planned(&words).unwrap();
+        assert_eq!(first.config.api_address, "ctl-1:7300");
+        first.write().unwrap();
+        let again = planned(&["--config", at]).unwrap();
+        assert_eq!(again.config.name, first.config.name);
+        assert_eq!(again.config.raft, first.config.raft);
+        let both = planned(&words).unwrap_err().to_string();
+        assert!(both.contains("exists, so --name must stand in it"), "{both}");
+        // what packages bring is not in the way, and stays below what is set
+        let sample = Config::sample();
+        std::fs::write(&path, &sample).unwrap();
+        planned(&words).unwrap().write().unwrap();
+        let text = std::fs::read_to_string(&path).unwrap();
+        assert!(text.contains("name = \"ctl-1\"") && text.ends_with(&sample), "{text}");
+        assert_eq!(planned(&["--config", at]).unwrap().config.name, first.config.name);
+    }
+}

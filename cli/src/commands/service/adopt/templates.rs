@@ -1,0 +1,316 @@
+//! What is written for a unit that is taken into the mesh, and how that is known again. Pure.
+
+use std::path::Path;
+
+use mesh_core::hash::sha256;
+use mesh_core::name::{InstanceId, ServiceName};
+
+/// A unit on its way into the mesh.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Adopted {
+    /// Its name, such as `nginx.service`.
+    pub(super) unit: String,
+    /// What recognises it in a host file: that name, or its full path.
+    pub(super) key: String,
+    /// This program.
+    pub(super) mesh: String,
+    /// Its own commands to stop, as its files have them.
+    pub(super) stops: Vec<String>,
+    /// Whether its files give each of them less time than ours takes.
+    pub(super) is_hasty: bool,
+}
+
+/// How long calls that are under way have to end, and what a command for that may take.
+const DRAIN_S: u64 = 30;
+const STOP_S: u64 = DRAIN_S + 5;
+
+/// The host file of an instance of `service` that listens on `port`.
+pub(super) fn host_file(
+    adopted: &Adopted, id: &InstanceId, service: &ServiceName, port: u16,
+) -> String {
+    let key = toml::Value::from(adopted.key.as_str());
+    let body = format!(
+        "[instance.{id}]\nservice = \"{service}\"\nport = {port}\nunit = {key}\n\n\
+         # It is out of service as soon as the unit stops ...\n[[instance.{id}.check]]\nunit = true\n\n\
+         # ... and in service once it takes connections.\n[[instance.{id}.check]]\ntcp = true\n"
+    );
+    sealed(&adopted.unit, &body)
+}
+
+/// The drop-in by which systemd drains `instances` before the unit stops.
+///
+/// A unit's own commands to stop come after ours: they are taken away and put back behind it.
+pub(super) fn drop_in(adopted: &Adopted, instances: &[InstanceId]) -> String {
+    let mesh = &adopted.mesh;
+    let mut lines = vec![
+        "[Unit]".to_owned(),
+        "Wants=mesh-ready.target".to_owned(),
+        "After=mesh-agent.service mesh-ready.target".to_owned(),
+        String::new(),
+        "[Service]".to_owned(),
+    ];
+    // As root, for the agent's socket; and what fails keeps the unit neither from starting nor stopping.
+    lines.extend(instances.iter().map(|id| format!("ExecStartPost=-+{mesh} service undrain {id}")));
+    lines.push("ExecStop=".to_owned());
+    lines.extend(instances.iter().map(|id| {
+        format!("ExecStop=-+{mesh} service drain {id} --reason \"its unit stops\" --wait --for {DRAIN_S}s")
+    }));
+    if adopted.is_hasty {
+        lines.push(format!("TimeoutStopSec={STOP_S}s"));
+    }
+    lines.extend(adopted.stops.iter().map(|stop| format!("ExecStop={stop}")));
+    sealed(&adopted.unit, &(lines.join("\n") + "\n"))
+}
+
+/// What `systemctl cat` prints, without the file at `path`.
+pub(super) fn without(files: &str, path: &Path) -> String {
+    let (own, mut is_own) = (format!("# {}", path.display()), false);
+    let mut is_others = |line: &&str| {
+        if line.starts_with("# /") {
+            is_own = *line == own;
+        }
+        !is_own
+    };
+    files.lines().filter(|line| is_others(line)).map(|line| format!("{line}\n")).collect()
+}
+
+/// The commands to stop of a unit, from what `systemctl cat` prints of its files (systemd.service(5)).
+pub(super) fn stops(files: &str) -> Vec<String> {
+    let mut stops = Vec::new();
+    for (key, value) in settings(files) {
+        match (key.as_str(), value.as_str()) {
+            ("ExecStop", "") => stops.clear(),
+            ("ExecStop", _) => stops.push(value),
+            _ => {}
+        }
+    }
+    stops
+}
+
+/// Whether its files give a command to stop less time than it takes to drain; `usual` is what units have
+/// whose files do not say.
+pub(super) fn is_hasty(files: &str, usual: &str) -> bool {
+    let of_stops = |(key, _): &(String, String)| key == "TimeoutStopSec" || key == "TimeoutSec";
+    let last = settings(files).into_iter().rfind(of_stops).map(|(_, value)| value);
+    seconds(last.as_deref().unwrap_or(usual)).is_some_and(|seconds| seconds < STOP_S as f64)
+}
+
+/// A span of time as systemd.time(7) has it, such as `5` or `1min 30s`; `None` without a bound, or if it
+/// is none.
+fn seconds(text: &str) -> Option<f64> {
+    let mut sum = 0.0;
+    for word in text.split_whitespace() {
+        let unit = word.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(word.len());
+        let (number, unit) = word.split_at(unit);
+        sum += number.parse::<f64>().ok()?
+            * match unit {
+                "" | "s" | "sec" | "second" | "seconds" => 1.0,
+                "ms" | "msec" => 0.001,
+                "m" | "min" | "minute" | "minutes" => 60.0,
+                "h" | "hr" | "hour" | "hours" => 3600.0,
+                _ => return None,
+            };
+    }
+    (sum > 0.0).then_some(sum)
+}
+
+/// What the sections `[Service]` of a unit's files say, in order.
+fn settings(files: &str) -> Vec<(String, String)> {
+    let mut found = Vec::new();
+    let mut is_service = false;
+    for line in joined(files).lines().map(str::trim) {
+        if line.starts_with('[') {
+            is_service = line == "[Service]";
+        } else if is_service && let Some((key, value)) = line.split_once('=') {
+            found.push((key.trim_end().to_owned(), value.trim_start().to_owned()));
+        }
+    }
+    found
+}
+
+/// Lines that end with a backslash go on in the next one; comments in between do not count.
+fn joined(text: &str) -> String {
+    let (mut out, mut open) = (String::with_capacity(text.len()), false);
+    for line in text.lines() {
+        if line.trim_start().starts_with(['#', ';']) {
+            continue;
+        }
+        match line.strip_suffix('\\') {
+            Some(part) => {
+                out.push_str(part);
+                out.push(' ');
+                open = true;
+            }
+            None => {
+                out.push_str(line);
+                out.push('\n');
+                open = false;
+            }
+        }
+    }
+    if open {
+        out.push('\n');
+    }
+    out
+}
+
+/// `body` below two lines that say who wrote it, and whether it is still as it was.
+fn sealed(unit: &str, body: &str) -> String {
+    format!("{}\n{}\n{body}", header(unit), seal(body))
+}
+
+/// The first line of a file that was written for `unit`.
+pub(super) fn header(unit: &str) -> String {
+    format!("# Written by `mesh service adopt {unit}`; with --undo it takes this file away.")
+}
+
+fn seal(body: &str) -> String {
+    let hash: String = sha256(body.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("# {hash}")
+}
+
+/// Whose a file is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Whose {
+    /// Written for the unit, and as it was.
+    Ours,
+    /// Written for the unit, and changed since.
+    Changed,
+    /// Somebody else's.
+    Others,
+}
+
+/// Whose the file with this `text` is.
+pub(super) fn whose(text: &str, unit: &str) -> Whose {
+    let mut parts = text.splitn(3, '\n');
+    if parts.next() != Some(header(unit).as_str()) {
+        return Whose::Others;
+    }
+    let (found, body) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    if found == seal(body) { Whose::Ours } else { Whose::Changed }
+}
+
+/// The name of a service or instance for a unit: `postgresql@15-main.service` is `postgresql-15-main`.
+pub(crate) fn name_of(unit: &str) -> String {
+    let stem = unit.strip_suffix(".service").unwrap_or(unit).to_lowercase();
+    let plain = |c: char| if c.is_ascii_lowercase() || c.is_ascii_digit() { c } else { '-' };
+    let name: String = stem.chars().map(plain).take(NAME_CHARS).collect();
+    name.trim_matches('-').to_owned()
+}
+
+/// As long as a name may be.
+const NAME_CHARS: usize = 63;
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use super::*;
+
+    #[test]
+    fn a_unit_that_stops_in_haste_has_the_time_to_drain() {
+        let of = |line: &str| format!("# /lib/systemd/system/a.service\n[Service]\n{line}\n");
+        for (line, want) in [
+            ("TimeoutStopSec=5", true),
+            ("TimeoutStopSec = 500ms", true),
+            ("TimeoutSec=1min 30s", false),
+            ("TimeoutStopSec=5\nTimeoutStopSec=40s", false),
+            ("TimeoutStopSec=infinity", false),
+            ("TimeoutStopSec=0", false),
+            ("TimeoutStartSec=5", false),
+            ("", false),
+        ] {
+            assert_eq!(is_hasty(&of(line), "1min 30s\n"), want, "{line}");
+        }
+        assert!(is_hasty(&of(""), "10s\n"), "a host where all units stop in haste");
+        assert!(!is_hasty(&of("TimeoutStopSec=90"), "10s\n"));
+        let hasty = Adopted { is_hasty: true, ..nginx(&[]) };
+        let text = drop_in(&hasty, &["nginx".parse().unwrap()]);
+        assert!(text.ends_with("--wait --for 30s\nTimeoutStopSec=35s\n"), "{text}");
+    }
+
+    fn nginx(stops: &[&str]) -> Adopted {
+        Adopted {
+            unit: "nginx.service".to_owned(),
+            key: "nginx.service".to_owned(),
+            mesh: "/usr/bin/mesh".to_owned(),
+            stops: stops.iter().map(|stop| (*stop).to_owned()).collect(),
+            is_hasty: false,
+        }
+    }
+
+    #[test]
+    fn the_drop_in_drains_before_the_units_own_commands() {
+        let own = "-/sbin/start-stop-daemon --quiet --stop --retry QUIT/5 --pidfile /run/nginx.pid";
+        let text = drop_in(&nginx(&[own]), &["nginx".parse().unwrap()]);
+        let want = "\
+[Unit]
+Wants=mesh-ready.target
+After=mesh-agent.service mesh-ready.target
+
+[Service]
+ExecStartPost=-+/usr/bin/mesh service undrain nginx
+ExecStop=
+ExecStop=-+/usr/bin/mesh service drain nginx --reason \"its unit stops\" --wait --for 30s
+ExecStop=-/sbin/start-stop-daemon --quiet --stop --retry QUIT/5 --pidfile /run/nginx.pid
+";
+        assert_eq!(text.splitn(3, '\n').last(), Some(want));
+    }
+
+    #[test]
+    fn the_host_file_is_one() {
+        let (id, service) = ("nginx".parse().unwrap(), "web".parse().unwrap());
+        let text = host_file(&nginx(&[]), &id, &service, 80);
+        let instances = mesh_core::hostfile::parse("nginx.toml", &text).unwrap();
+        assert_eq!((instances[0].port, instances[0].checks.len()), (80, 2));
+        assert_eq!(instances[0].unit.as_deref(), Some("nginx.service"));
+    }
+
+    #[test]
+    fn what_was_written_is_known_again() {
+        let text = drop_in(&nginx(&[]), &["nginx".parse().unwrap()]);
+        assert_eq!(whose(&text, "nginx.service"), Whose::Ours);
+        assert_eq!(whose(&text, "web.service"), Whose::Others);
+        assert_eq!(whose(&text.replace("30s", "5m"), "nginx.service"), Whose::Changed);
+        assert_eq!(whose("", "nginx.service"), Whose::Others);
+        assert_eq!(whose(&header("nginx.service"), "nginx.service"), Whose::Changed);
+    }
+
+    #[test]
+    fn commands_to_stop_are_read_as_systemd_does() {
+        let cases: &[(&str, &[&str])] = &[
+            ("", &[]),
+            ("[Service]\nExecStop=/a b\nExecStopPost=/c\nExecStop = /d\n", &["/a b", "/d"]),
+            ("[Service]\nExecStop=/a\n# /etc/x.conf\n[Service]\nExecStop=\nExecStop=/b\n", &["/b"]),
+            ("[Service]\nExecStop=/a \\\n# not this\n  --b\nType=simple\n", &["/a    --b"]),
+            ("[Unit]\nExecStop=/a\n", &[]),
+        ];
+        for (text, want) in cases {
+            assert_eq!(stops(text), *want, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn who_is_adopted_twice_drains_once() {
+        let cat = "# /lib/nginx.service\n[Service]\nExecStop=/a\n";
+        let id = ["nginx".parse().unwrap()];
+        let text = drop_in(&nginx(&["/a"]), &id);
+        let again =
+            format!("{cat}\n# /etc/override.conf\n[Service]\n\n# /etc/zz-mesh.conf\n{text}");
+        assert_ne!(stops(&again), ["/a"], "systemd would drain first");
+        assert_eq!(stops(&without(&again, Path::new("/etc/zz-mesh.conf"))), ["/a"]);
+    }
+
+    #[test]
+    fn units_give_names() {
+        let cases = [
+            ("nginx.service", "nginx"),
+            ("postgresql@15-main.service", "postgresql-15-main"),
+            ("My_App.service", "my-app"),
+            ("-.service", ""),
+        ];
+        for (unit, want) in cases {
+            assert_eq!(name_of(unit), want, "{unit}");
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! How instances of this host are, and whether they are in service: by their agent.
+
+use std::path::Path;
+use std::time::Duration;
+
+use mesh_core::name::InstanceId;
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use super::args::{DrainArgs, MaintenanceArgs, Switch, WordArgs};
+use crate::agent_socket::{Drained, Request, SocketArgs, ask};
+use crate::context::Context;
+use crate::error::{CliError, count};
+use crate::output::note;
+
+/// How often it is asked whether a drain is over.
+const DRAIN_POLL: Duration = Duration::from_millis(100);
+/// How long an agent may be without a server before a drain is no longer waited for.
+const DRAIN_ALONE: Duration = Duration::from_secs(3);
+
+/// What is said of an instance.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Word {
+    Pass,
+    Warn,
+    Fail,
+}
+
+/// Says how an instance is.
+pub(super) async fn word(context: &Context, args: WordArgs, word: Word) -> Result<(), CliError> {
+    let (good, text) = match word {
+        Word::Pass => (true, args.note),
+        Word::Warn => (true, format!("warning: {}", args.note)),
+        Word::Fail => (false, args.note),
+    };
+    let request = Request::ServiceWord { name: args.name.to_string(), good, note: text };
+    let told: Vec<String> = ask(&args.socket.socket, &request).await?;
+    let state = if good { "passes" } else { "fails" };
+    let value = json!({ "instances": told, "passing": good });
+    context.output.show(&value, || format!("{} {state}", told.join(", ")))
+}
+
+/// Takes instances out of service, or back.
+pub(super) async fn maintenance(context: &Context, args: MaintenanceArgs) -> Result<(), CliError> {
+    let reason = match args.switch {
+        Switch::On => Some(args.reason),
+        Switch::Off => None,
+    };
+    let out = reason.is_some();
+    let request = Request::ServiceMaintenance { name: args.name.to_string(), reason };
+    let changed: Vec<String> = ask(&args.socket.socket, &request).await?;
+    let value = json!({ "instances": changed, "maintenance": out });
+    context.output.show(&value, || {
+        let all = changed.join(", ");
+        match out {
+            true => {
+                format!("{all}: no new calls until `mesh service maintenance {} off`", args.name)
+            }
+            false => format!("{all}: no longer under maintenance"),
+        }
+    })
+}
+
+/// Takes instances back that were drained.
+pub(super) async fn undrain(
+    context: &Context, name: &InstanceId, socket: &SocketArgs,
+) -> Result<(), CliError> {
+    let request = Request::ServiceDrain { name: name.to_string(), reason: None };
+    let changed: Vec<String> = ask(&socket.socket, &request).await?;
+    let value = json!({ "instances": changed, "drained": false });
+    context.output.show(&value, || format!("{}: not drained any more", changed.join(", ")))
+}
+
+/// Has callers go elsewhere; with `--wait`, returns when it is safe to stop.
+pub(super) async fn drain(context: &Context, args: DrainArgs) -> Result<(), CliError> {
+    let until = Instant::now() + args.limit;
+    let request = Request::ServiceDrain { name: args.name.to_string(), reason: Some(args.reason) };
+    let changed: Vec<String> = ask(&args.socket.socket, &request).await?;
+    let all = changed.join(", ");
+    if args.wait {
+        wait(&args.socket.socket, &args.name, until).await?;
+    }
+    let value = json!({ "instances": changed, "drained": true, "safe": args.wait });
+    context.output.show(&value, || match args.wait {
+        true => format!("{all}: drained, safe to stop"),
+        false => format!("{all}: no new calls until `mesh service undrain {}`", args.name),
+    })
+}
+
+/// Returns once nobody calls `name` any more.
+async fn wait(socket: &Path, name: &InstanceId, until: Instant) -> Result<(), CliError> {
+    let mut told = String::new();
+    let mut alone: Option<Instant> = None;
+    loop {
+        let request = Request::ServiceDrained { name: name.to_string() };
+        let drained: Drained = match ask(socket, &request).await {
+            // another process of the agent takes over
+            Err(CliError::Unavailable(_)) if Instant::now() < until => {
+                sleep(DRAIN_POLL).await;
+                continue;
+            }
+            answered => answered?,
+        };
+        let Some(left) = left(&drained) else { return Ok(()) };
+        // An agent changes servers now and then. If there is none, nobody can tell the callers: they will
+        // find out by themselves, and nothing is to wait for.
+        alone = if drained.connected { None } else { alone.or_else(|| Some(Instant::now())) };
+        if alone.is_some_and(|since| since.elapsed() >= DRAIN_ALONE) {
+            return Err(CliError::Refused(format!("{name} is marked, but {left}")));
+        }
+        if Instant::now() >= until {
+            return Err(CliError::Refused(format!("{name} is marked, but in time {left}")));
+        }
+        if told != left {
+            note(&left);
+            told = left;
+        }
+        sleep(DRAIN_POLL).await;
+    }
+}
+
+/// What keeps it from being safe to stop. Pure.
+fn left(drained: &Drained) -> Option<String> {
+    match drained {
+        Drained { connected: false, .. } => Some(
+            "no server is connected to tell its callers: they go elsewhere once it fails"
+                .to_owned(),
+        ),
+        Drained { known: false, .. } => Some("not all callers know it yet".to_owned()),
+        Drained { open: 0, .. } => None,
+        Drained { open: many, .. } => {
+            let calls = count(usize::try_from(*many).unwrap_or(usize::MAX), "call");
+            Some(format!("{calls} of before did not end yet"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn it_is_safe_once_all_know_and_nothing_is_under_way() {
+        let cases = [
+            (true, true, 0, None),
+            (true, true, 1, Some("1 call of before did not end yet")),
+            (true, false, 0, Some("not all callers know it yet")),
+            (false, false, 0, Some("no server is connected")),
+        ];
+        for (connected, known, open, want) in cases {
+            let got = left(&Drained { connected, known, open });
+            let fits = got
+                .as_deref()
+                .zip(want)
+                .map_or(got.is_none() && want.is_none(), |(got, want)| got.starts_with(want));
+            assert!(fits, "{connected} {known} {open}: {got:?}");
+        }
+    }
+}

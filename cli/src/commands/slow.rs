@@ -1,0 +1,7 @@
+//! `mesh slow`.
+
+pub(crate) mod args;
+mod render;
+mod run;
+
+pub(crate) use run::run;

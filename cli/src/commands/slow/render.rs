@@ -1,0 +1,113 @@
+//! The slowest calls, two lines each.
+
+use std::time::Duration;
+
+use mesh_core::api::SlowAnswer;
+use mesh_core::ask::SlowCall;
+use mesh_core::name::ServiceName;
+
+use crate::output::plain;
+use crate::util::numbers::{percent, took};
+use crate::util::time::coarse;
+
+/// Characters of a line: a terminal has no fewer.
+const COLUMNS: usize = 80;
+/// Hosts that are named as silent.
+const MISSING_SHOWN: usize = 5;
+
+/// The slowest calls of the time `since`, of `service` or of all, and who did not tell of theirs.
+pub(super) fn slow(answer: &SlowAnswer, since: Duration, service: Option<&ServiceName>) -> String {
+    let SlowAnswer { calls, asked, missing } = answer;
+    let mut out: Vec<String> = calls.iter().map(call).collect();
+    if calls.is_empty() {
+        let ms = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
+        let to = service.map_or(String::new(), |service| format!(" of or to {service}"));
+        out.push(format!("no request{to} was made in the last {}", coarse(ms)));
+    }
+    if !missing.is_empty() {
+        let names: Vec<&str> =
+            missing.iter().take(MISSING_SHOWN).map(|name| name.as_str()).collect();
+        let more = if missing.len() > names.len() { " and others" } else { "" };
+        let (count, names) = (missing.len(), names.join(", "));
+        out.push(format!("\n{count} of {asked} hosts did not answer: {names}{more}"));
+    }
+    out.join("\n")
+}
+
+fn call(call: &SlowCall) -> String {
+    let SlowCall { src, dst, method, template, code, took_us, stages, trace, .. } = call;
+    let (stage, us) = stages.longest();
+    let stage = format!("{stage} {}", percent(us, *took_us));
+    let what = format!("{src} -> {dst}  {code}  {method} {template}");
+    let place = match (&call.instance, &call.node) {
+        (Some(instance), Some(node)) => format!("{instance} on {node}"),
+        (_, _) => "nowhere".to_owned(),
+    };
+    let time: String = call.at.to_string().chars().skip(11).take(8).collect();
+    let first = format!("{:>8}  {stage:<13}  {what}", took(*took_us));
+    let second = format!("{:>8}  {trace}  {place}", time);
+    format!("{}\n{}", fitting(&first), fitting(&second))
+}
+
+/// `line` as far as a terminal is wide; JSON has all of it.
+fn fitting(line: &str) -> String {
+    let line = plain(line);
+    if line.chars().count() <= COLUMNS {
+        return line;
+    }
+    line.chars().take(COLUMNS - 3).chain("...".chars()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use mesh_core::ask::Stages;
+
+    use super::*;
+    use crate::commands::samples::NOW;
+
+    fn one(path: &str, stages: Stages, instance: Option<&str>) -> SlowCall {
+        SlowCall {
+            at: NOW,
+            src: "web".to_owned(),
+            dst: "orders".to_owned(),
+            method: "GET".to_owned(),
+            template: path.to_owned(),
+            code: "200".to_owned(),
+            instance: instance.map(ToOwned::to_owned),
+            node: instance.map(|_| "app-2".to_owned()),
+            trace: "0af7651916cd43dd8448eb211c80319c".to_owned(),
+            took_us: stages.all().iter().map(|(_, us)| us).sum(),
+            stages,
+        }
+    }
+
+    #[test]
+    fn a_call_says_where_its_time_went() {
+        let app = Stages { connect_us: 40_000, app_us: 4_160_000, ..Stages::default() };
+        let place = Stages { place_us: 900_000, ..Stages::default() };
+        let long = format!("/{}", "x".repeat(90));
+        let calls = vec![one("/v2/items/*", app, Some("orders-1")), one(&long, place, None)];
+        let missing = vec!["db-1".parse().unwrap()];
+        let text = slow(&SlowAnswer { calls, asked: 3, missing }, Duration::from_secs(900), None);
+        let want = [
+            "   4.2 s  app 99 %       web -> orders  200  GET /v2/items/*",
+            "17:01:01  0af7651916cd43dd8448eb211c80319c  orders-1 on app-2",
+            "  900 ms  place 100 %    web -> orders  200  GET /xxxxxxxxxxxxxxxxxxxxxxxxxxx...",
+            "17:01:01  0af7651916cd43dd8448eb211c80319c  nowhere",
+            "",
+            "1 of 3 hosts did not answer: db-1",
+        ]
+        .join("\n");
+        assert_eq!(text, want);
+        assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
+        let none = SlowAnswer { calls: vec![], asked: 3, missing: vec![] };
+        let said = |service: Option<&str>| {
+            let service = service.map(|name| name.parse().unwrap());
+            slow(&none, Duration::from_secs(900), service.as_ref())
+        };
+        assert_eq!(said(None), "no request was made in the last 15m");
+        assert_eq!(said(Some("orders")), "no request of or to orders was made in the last 15m");
+    }
+}

@@ -1,0 +1,204 @@
+//! `mesh status --adoption`: how much of what is called is on the mesh, and who still calls in plain.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use mesh_core::api::{AgentStatus, EdgesAnswer, ServiceSummary, Window};
+use mesh_core::catalog::{Instance, Node};
+use mesh_core::flow::Wire;
+use mesh_core::name::ServiceName;
+use serde::Serialize;
+
+use crate::output::table;
+use crate::util::numbers::percent;
+use crate::util::traffic::{notes, span};
+
+/// See the module.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct Adoption {
+    window: Window,
+    /// Every service of the mesh.
+    services: BTreeMap<ServiceName, Ways>,
+    /// Who called in plain, most calls first.
+    callers: Vec<PlainCaller>,
+}
+
+/// How a service was called: requests and connections.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+struct Ways {
+    mtls: u64,
+    same_host: u64,
+    plain: u64,
+    /// Whether calls in plain are counted on any of its hosts.
+    counted: bool,
+    /// Where its own port answers without the agent, such as `db-1 10.0.0.3:5432`.
+    open: BTreeSet<String>,
+}
+
+/// An address that called a service in plain.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+struct PlainCaller {
+    from: String,
+    /// The host of the mesh that has the address.
+    node: Option<String>,
+    service: ServiceName,
+    connections: u64,
+}
+
+impl Adoption {
+    /// Whether nobody called in plain, and nobody could have unseen.
+    pub(crate) fn is_done(&self) -> bool {
+        let unseen = |ways: &Ways| !ways.open.is_empty() && !ways.counted;
+        self.callers.is_empty() && !self.services.values().any(unseen)
+    }
+}
+
+/// Puts together what servers and agents say. Pure.
+pub(super) fn adopted(
+    answer: &EdgesAnswer, services: &[ServiceSummary], nodes: &[Node],
+    (agents, instances): (&[AgentStatus], &[Instance]),
+) -> Adoption {
+    let names = services.iter().map(|one| (one.service.clone(), Ways::default()));
+    let mut services: BTreeMap<ServiceName, Ways> = names.collect();
+    let mut callers = Vec::new();
+    for edge in &answer.edges {
+        let name = edge.dst.parse::<ServiceName>().ok();
+        let Some((service, ways)) =
+            name.and_then(|name| services.get_mut(&name).map(|ways| (name, ways)))
+        else {
+            continue;
+        };
+        let of = |wire: Wire| edge.traffic.wires.get(&wire).copied();
+        ways.mtls += of(Wire::Mtls).unwrap_or(0);
+        ways.same_host += of(Wire::Host).unwrap_or(0);
+        let Some(connections) = of(Wire::Plain) else { continue };
+        (ways.plain, ways.counted) = (ways.plain + connections, true);
+        if connections > 0 {
+            let node = edge.src.parse::<IpAddr>().ok().and_then(|from| {
+                let node = nodes.iter().find(|node| node.address.to_canonical() == from);
+                node.map(|node| node.name.to_string())
+            });
+            callers.push(PlainCaller { from: edge.src.clone(), node, service, connections });
+        }
+    }
+    callers.sort_by(|a, b| (b.connections, &a.from).cmp(&(a.connections, &b.from)));
+    for (agent, port) in agents.iter().flat_map(|a| a.report.exposed.iter().map(move |p| (a, p))) {
+        let own = |one: &&Instance| one.node == agent.node && one.spec.id == port.instance;
+        let service = instances.iter().find(own).map(|one| &one.spec.service);
+        if let Some(ways) = service.and_then(|service| services.get_mut(service)) {
+            ways.open.insert(format!("{} {}", agent.node, port.address));
+        }
+    }
+    Adoption { window: answer.window.clone(), services, callers }
+}
+
+/// The same for people.
+pub(super) fn adoption(adoption: &Adoption) -> String {
+    let Adoption { window, services, callers } = adoption;
+    if services.is_empty() {
+        return "the mesh has no services yet".to_owned();
+    }
+    let rows = services.iter().map(|(service, ways)| {
+        let all = ways.mtls + ways.same_host + ways.plain;
+        let plain = match (ways.plain, ways.counted, ways.open.is_empty()) {
+            (1.., _, _) => percent(ways.plain, all),
+            (0, true, _) => "none".to_owned(),
+            (0, false, true) => "closed".to_owned(),
+            (0, false, false) => "not counted".to_owned(),
+        };
+        let (mtls, host) = (percent(ways.mtls, all), percent(ways.same_host, all));
+        vec![service.to_string(), all.to_string(), mtls, host, plain]
+    });
+    let mut out = format!(
+        "how services were called, {}\n{}",
+        span(window),
+        table(&["SERVICE", "CALLS", "MTLS", "SAME HOST", "PLAINTEXT"], rows)
+    );
+    if !callers.is_empty() {
+        let rows = callers.iter().map(|one| {
+            let node = one.node.clone().unwrap_or_else(|| "-".to_owned());
+            vec![one.from.clone(), node, one.service.to_string(), one.connections.to_string()]
+        });
+        let rows = table(&["FROM", "HOST", "SERVICE", "CONNECTIONS"], rows);
+        out.push_str(&format!("\n\nstill called in plain by\n{rows}"));
+    }
+    for (service, ways) in services.iter().filter(|(_, ways)| !ways.counted) {
+        for place in &ways.open {
+            out.push_str(&format!(
+                "\n\n{service} answers without its agent on {place}, and nobody counts who calls it there\n  \
+                 hint: plaintext = \"permissive\" in its host file, then `mesh intercept apply` there"
+            ));
+        }
+    }
+    out + &notes(window)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use mesh_core::api::Edge;
+    use mesh_core::flow::Traffic;
+
+    use super::*;
+    use crate::commands::samples;
+    use crate::commands::status::render::Said;
+
+    fn edge(src: &str, dst: &str, wires: &[(Wire, u64)]) -> Edge {
+        let calls = wires.iter().map(|(_, calls)| calls).sum();
+        let traffic =
+            Traffic { calls, wires: wires.iter().copied().collect(), ..Traffic::default() };
+        Edge { src: src.to_owned(), dst: dst.to_owned(), traffic, series: vec![] }
+    }
+
+    fn said(edges: Vec<Edge>, names: &[&str]) -> (Adoption, String) {
+        let answer = EdgesAnswer { edges, ..EdgesAnswer::default() };
+        let mut services = samples::services();
+        let sample = services.remove(0);
+        let services: Vec<ServiceSummary> = names
+            .iter()
+            .map(|name| ServiceSummary { service: name.parse().unwrap(), ..sample.clone() })
+            .collect();
+        // db-1 of db answers at 10.0.0.3:5432 without its agent
+        let Said { agents, instances, nodes, .. } = samples::said();
+        let adoption = adopted(&answer, &services, &nodes, (&agents, &instances));
+        let text = super::adoption(&adoption);
+        (adoption, text)
+    }
+
+    #[test]
+    fn who_still_calls_in_plain_is_named_and_what_nobody_counts_too() {
+        let edges = vec![
+            edge("web", "orders", &[(Wire::Mtls, 90), (Wire::Host, 10)]),
+            edge("10.0.9.9", "orders", &[(Wire::Plain, 100)]),
+            edge("unknown", "mail", &[(Wire::Plain, 0)]),
+            edge("web", "outer", &[(Wire::Outside, 7)]),
+        ];
+        let (adoption, text) = said(edges, &["orders", "mail", "web", "db"]);
+        assert!(!adoption.is_done());
+        let rows: Vec<String> = text
+            .lines()
+            .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
+            .collect();
+        for want in [
+            "orders 200 45 % 5.0 % 50 %",
+            "mail 0 - - none",
+            "web 0 - - closed",
+            "db 0 - - not counted",
+            "10.0.9.9 - orders 100",
+        ] {
+            assert!(rows.iter().any(|row| row == want), "{want}: {text}");
+        }
+        assert!(text.contains("db answers without its agent on db-1 10.0.0.3:5432"), "{text}");
+        assert!(!text.contains("outer"), "it is outside of the mesh: {text}");
+    }
+
+    #[test]
+    fn it_is_done_once_nobody_calls_in_plain_and_nobody_could_unseen() {
+        let watched = || edge("unknown", "db", &[(Wire::Plain, 0)]);
+        assert!(said(vec![watched()], &["db", "web"]).0.is_done());
+        assert!(!said(vec![], &["db", "web"]).0.is_done(), "nobody counts");
+        let called = edge("10.0.0.7", "db", &[(Wire::Plain, 1)]);
+        assert!(!said(vec![watched(), called], &["db", "web"]).0.is_done());
+    }
+}

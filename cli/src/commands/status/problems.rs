@@ -1,0 +1,376 @@
+//! What is wrong with the mesh, and what to do about it.
+
+use std::fmt;
+
+use mesh_core::api::{AgentStatus, ServerStatus};
+use mesh_core::catalog::{Instance, Liveness, Node};
+use mesh_core::limits::LEAF_LATE_PART;
+use mesh_core::stream::ExposedPort;
+use mesh_core::time::UnixMillis;
+use serde::{Serialize, Serializer};
+
+use super::render::{Asked, Said, behind};
+use super::servers;
+use crate::error::count;
+use crate::output::plain;
+use crate::util::time::relative;
+
+/// Something that is wrong. As text and in JSON it is its line of `mesh status`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Problem {
+    /// What is wrong, for people.
+    pub(crate) found: String,
+    /// The end of its line, which has no other place for what to do.
+    advice: String,
+    /// What to do: a command where there is one.
+    pub(crate) fix: String,
+}
+
+impl Problem {
+    pub(crate) fn new(found: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self { found: found.into(), advice: String::new(), fix: fix.into() }
+    }
+
+    /// The same, with `advice` at the end of its line; who shows the fix leaves that out.
+    pub(crate) fn advising(self, advice: impl Into<String>) -> Self {
+        Self { advice: advice.into(), ..self }
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", self.found, self.advice)
+    }
+}
+
+impl Serialize for Problem {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+/// Everything that is wrong, in the order in which it is told.
+pub(super) fn all(said: &Said, now: UnixMillis) -> Vec<Problem> {
+    let Said { status, servers, agents, nodes, instances, services: _, ca } = said;
+    let mut found = quorum_problems(status, servers);
+    found.extend(servers.iter().filter_map(silent));
+    found.extend(differing(servers));
+    found.extend(servers::problems(servers, now));
+    let life = ca.as_ref().and_then(|ca| ca.agent_leaf_seconds);
+    let life = life.map_or(DAY_MILLIS, |seconds| seconds.saturating_mul(1000));
+    for agent in agents {
+        found.extend(agent_problems(agent, life / LEAF_LATE_PART, now));
+        found.extend(agent.report.exposed.iter().map(|port| exposed(agent, port, instances)));
+        found.extend(agent.report.warnings.iter().map(|text| {
+            let text = format!("{}: {}", agent.node, plain(text));
+            Problem::new(text, "mend it there: docs/hosts.md has every key")
+        }));
+    }
+    for node in nodes.iter().filter(|node| !agents.iter().any(|agent| agent.node == node.name)) {
+        let text = format!("{}: its agent has not connected to these servers", node.name);
+        found.push(Problem::new(text, "`systemctl enable --now mesh-agent` there"));
+    }
+    found.extend(suspects(nodes));
+    found.extend(servers.iter().filter_map(|server| own_certificate(server, now)));
+    // The servers say in these what to do.
+    let of_ca = ca.iter().flat_map(|ca| &ca.warnings);
+    found.extend(of_ca.map(|text| Problem::new(plain(text), SEE_CA)));
+    found.extend(status.warnings.iter().map(|text| Problem::new(plain(text), SEE_TOKENS)));
+    found
+}
+
+/// Why the servers can change nothing, if they cannot.
+pub(crate) fn quorum_problems(status: &ServerStatus, servers: &[Asked]) -> Vec<Problem> {
+    let mut found = Vec::new();
+    if status.leader.is_none() {
+        let how = "a majority of them must run and reach each other";
+        let text = format!("the servers have no leader, so nothing can change: {how}");
+        found.push(Problem::new(text, NO_QUORUM));
+    }
+    let voters = servers.iter().filter(|server| server.info.voter);
+    let (all, alive) = (voters.clone().count(), voters.filter(|one| one.status.is_some()).count());
+    if alive * 2 <= all {
+        let text = format!(
+            "{alive} of {all} voting servers answer, expected a majority: nothing can change, \
+             traffic goes on"
+        );
+        found.push(Problem::new(text, NO_QUORUM));
+    }
+    found
+}
+
+fn silent(server: &Asked) -> Option<Problem> {
+    let why = plain(server.error.as_ref()?);
+    let (name, at) = (&server.info.name, plain(&server.info.api_address));
+    Some(Problem::new(
+        format!("{name}: no answer at {at}: {why}"),
+        "`systemctl start meshd` there; `journalctl -u meshd` says why it ended",
+    ))
+}
+
+/// Servers of one revision have one state.
+fn differing(servers: &[Asked]) -> Vec<Problem> {
+    let known = servers.iter().filter_map(|one| Some((&one.info.name, one.status.as_ref()?)));
+    let alike = |status: &ServerStatus| {
+        let same = |other: &&ServerStatus| {
+            other.revision == status.revision && other.state_hash == status.state_hash
+        };
+        known.clone().map(|(_, other)| other).filter(same).count()
+    };
+    let differs = |(_, status): &(_, &ServerStatus)| {
+        let others = known.clone().map(|(_, other)| other);
+        let others = others.filter(|other| other.revision == status.revision);
+        others.clone().any(|other| {
+            // of two alone nobody can tell which is right
+            other.state_hash != status.state_hash && alike(other) >= alike(status)
+        })
+    };
+    let differing = known.clone().filter(differs).map(|(name, status)| {
+        servers::parted(name, &format!("at revision {} is not the others'", status.revision))
+    });
+    differing.collect()
+}
+
+fn agent_problems(agent: &AgentStatus, late_ms: u64, now: UnixMillis) -> Vec<Problem> {
+    let node = &agent.node;
+    let mut found = Vec::new();
+    if !agent.connected {
+        let seen = relative(agent.seen, now);
+        found.push(Problem::new(
+            format!("{node}: no connection, last seen {seen}; it serves what it had then"),
+            format!(
+                "`journalctl -u mesh-agent` there says why; is the host gone for good: \
+                 `mesh node remove {node}`"
+            ),
+        ));
+    }
+    if let Some(behind) = behind(agent) {
+        let (has, wants) = (agent.report.applied, agent.wanted);
+        found.push(Problem::new(
+            format!("{node}: {behind} (has {has}, wants {wants})"),
+            "`mesh events` and that agent's log say what holds it up",
+        ));
+    }
+    if let Some(error) = &agent.error {
+        found.push(Problem::new(
+            format!("{node}: it refused its last config: {}", plain(error)),
+            "upgrade that agent, or take the change back: `mesh rollback`",
+        ));
+    }
+    for (id, end) in &agent.report.leaves {
+        let (id, when) = (plain(id), relative(*end, now));
+        let fix = "`journalctl -u mesh-agent` there says why it was not renewed";
+        if *end <= now {
+            let text = format!("{node}: the certificate of {id} expired {when}");
+            found.push(Problem::new(text, fix));
+        } else if end.since(now) < late_ms {
+            let late = "it should have been renewed long ago";
+            let text = format!("{node}: the certificate of {id} ends {when}: {late}");
+            let advice = ", the agent's log says why it was not";
+            found.push(Problem::new(text, fix).advising(advice));
+        }
+    }
+    found
+}
+
+/// What an exposed port means; `instances` tell whose it is.
+fn exposed(agent: &AgentStatus, port: &ExposedPort, instances: &[Instance]) -> Problem {
+    let known = instances.iter().find(|i| i.node == agent.node && i.spec.id == port.instance);
+    let service = known.map_or_else(String::new, |i| format!(" of service {}", i.spec.service));
+    let text = format!(
+        "{}: {}{service} answers at {} without the agent, so no rule protects it there",
+        agent.node, port.instance, port.address
+    );
+    let fix = "let it listen on 127.0.0.1, or close it: plaintext = \"strict\" in its host file";
+    Problem::new(text, fix).advising("; let it listen on 127.0.0.1")
+}
+
+/// Nodes that fell silent together are not taken for gone at once: that may be the servers' fault.
+fn suspects(nodes: &[Node]) -> Option<Problem> {
+    let silent = nodes.iter().filter(|node| node.liveness == Liveness::Suspect).count();
+    (silent > 0).then(|| {
+        let silent = count(silent, "node");
+        Problem::new(
+            format!("{silent} fell silent with many others and may live"),
+            "if they are gone: `mesh node accept-loss`, which else happens after ten minutes",
+        )
+        .advising(
+            ": called after all others, and taken for gone after ten minutes, or by \
+             `mesh node accept-loss`",
+        )
+    })
+}
+
+/// A server renews its certificate at half of its life, as agents do.
+fn own_certificate(server: &Asked, now: UnixMillis) -> Option<Problem> {
+    let end = server.status.as_ref()?.certificate_ends?;
+    let (name, when) = (&server.info.name, relative(end, now));
+    (end.since(now) < DAY_MILLIS / LEAF_LATE_PART).then(|| {
+        let text = format!("{name}: its own certificate ends {when}");
+        let fix = "`journalctl -u meshd` there says why it was not renewed";
+        Problem::new(text, fix).advising(", its log says why it was not renewed")
+    })
+}
+
+/// The life of a certificate, if the servers were not told otherwise.
+const DAY_MILLIS: u64 = 24 * 3_600_000;
+
+const NO_QUORUM: &str = "\
+`systemctl start meshd` on each server that does not answer; if a majority is lost for good: \
+`mesh server recover` on one that is left";
+const SEE_CA: &str = "do as it says; `mesh ca status` has every certificate of the CA";
+const SEE_TOKENS: &str = "do as it says; `mesh token list` has every token and its end";
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use mesh_core::api::{BackupDone, BackupInfo};
+    use mesh_core::revision::Revision;
+
+    use super::*;
+    use crate::commands::samples::{self, NOW};
+
+    #[test]
+    fn a_server_with_another_state_is_named() {
+        let at = |name: &str, revision: u64, hash: &str| {
+            let mut asked = samples::asked().remove(0);
+            asked.info.name = name.parse().unwrap();
+            let status = ServerStatus {
+                revision: Revision::new(1, revision),
+                state_hash: hash.to_owned(),
+                ..samples::status()
+            };
+            Asked { status: Some(status), ..asked }
+        };
+        type Case<'a> = (&'a str, &'a [(&'a str, u64, &'a str)], &'a [&'a str]);
+        let cases: &[Case<'_>] = &[
+            ("all alike", &[("a", 7, "x"), ("b", 7, "x"), ("c", 7, "x")], &[]),
+            ("one behind", &[("a", 7, "x"), ("b", 6, "y"), ("c", 7, "x")], &[]),
+            ("one differs", &[("a", 7, "x"), ("b", 7, "y"), ("c", 7, "x")], &["b"]),
+            ("nobody can tell", &[("a", 7, "x"), ("b", 7, "y")], &["a", "b"]),
+            ("one", &[("a", 7, "x")], &[]),
+        ];
+        for (name, servers, expected) in cases {
+            let servers: Vec<_> = servers.iter().map(|(n, r, h)| at(n, *r, h)).collect();
+            let found = differing(&servers);
+            let named: Vec<_> =
+                found.iter().filter_map(|one| one.found.split(':').next()).collect();
+            assert_eq!(named, *expected, "{name}");
+        }
+    }
+
+    /// Puts one thing wrong with a mesh that is well.
+    type Harm = fn(&mut Said);
+
+    /// Each kind of problem: a part of its line in `mesh status`, and one of its fix.
+    const KINDS: &[(Harm, &str, &str)] = &[
+        (|s| s.status.leader = None, "have no leader, so nothing can change: a", "server recover"),
+        (|s| hush(&mut s.servers[0]), "1 of 2 voting servers answer", "server recover"),
+        (|s| hush(&mut s.servers[0]), "ctl-1: no answer at 10.0.0.1:7300: no", "start meshd"),
+        (
+            |s| own(s).state_hash = "x".to_owned(),
+            "ctl-1: its state at revision 1.42 is not the others': take it out with `mesh server \
+             remove ctl-1`, join it anew by a token, and report it, for this must not be",
+            "mesh server remove ctl-1",
+        ),
+        (
+            |s| s.servers[1].info.health.as_mut().unwrap().same_state = Some(false),
+            "ctl-2: its state is not the leader's after the same entry: take it out with `mesh \
+             server remove ctl-2`, join it anew by a token, and report it, for this must not be",
+            "mesh server remove ctl-2",
+        ),
+        (
+            |s| s.servers[1].info.health.as_mut().unwrap().clock_off_ms = Some(-90_000),
+            "ctl-2: its clock is 1m behind, and it issues no certificates until that is mended: \
+             see `timedatectl` there",
+            "timedatectl",
+        ),
+        (|s| own(s).backups = Some(backups(Some("full"))), "to /b failed: full", "is there room"),
+        (|s| own(s).backups = Some(backups(None)), "expected every 1h", "journalctl -u meshd"),
+        (|s| s.agents[0].connected = false, "no connection, last seen", "mesh node remove web-7"),
+        (
+            |s| s.agents[0].wanted = Revision::new(1, 50),
+            "web-7: behind by 8 (has 1.42, wants 1.50)",
+            "mesh events",
+        ),
+        (|s| s.agents[0].error = Some("no".to_owned()), "its last config: no", "mesh rollback"),
+        (|s| leaves_end(s, NOW), "/svc/web expired", "journalctl -u mesh-agent"),
+        (
+            |s| leaves_end(s, NOW.plus(5 * 3_600_000)),
+            "/svc/web ends in 5h: it should have been renewed long ago, the agent's log says why \
+             it was not",
+            "journalctl -u mesh-agent",
+        ),
+        (
+            |s| s.agents[0].report.exposed = samples::agents().remove(0).report.exposed,
+            "without the agent, so no rule protects it there; let it listen on 127.0.0.1",
+            "plaintext = \"strict\"",
+        ),
+        (
+            |s| s.agents[0].report.warnings = vec!["a.toml: no".to_owned()],
+            "web-7: a.toml: no",
+            "docs/hosts.md",
+        ),
+        (|s| s.agents.clear(), "web-7: its agent has not connected", "enable --now mesh-agent"),
+        (
+            |s| s.nodes[0].liveness = Liveness::Suspect,
+            "1 node fell silent with many others and may live: called after all others, and taken \
+             for gone after ten minutes, or by `mesh node accept-loss`",
+            "mesh node accept-loss",
+        ),
+        (
+            |s| own(s).certificate_ends = Some(NOW.plus(5 * 3_600_000)),
+            "ctl-1: its own certificate ends in 5h, its log says why it was not renewed",
+            "journalctl -u meshd",
+        ),
+        (|s| s.ca = Some(samples::ca()), "the anchor of the CA ends", "mesh ca status"),
+        (
+            |s| s.status.warnings = vec!["the token t-1 ends".to_owned()],
+            "the token t-1 ends",
+            "mesh token list",
+        ),
+    ];
+
+    #[test]
+    fn each_kind_of_problem_leads_to_its_fix() {
+        for (harm, line, fix) in KINDS {
+            let mut said = samples::said();
+            said.agents.retain(|agent| agent.connected);
+            said.nodes.remove(0);
+            assert_eq!(all(&said, NOW), [], "it is well before");
+            harm(&mut said);
+            let found = all(&said, NOW);
+            let one = found.iter().find(|one| one.to_string().contains(line));
+            let one = one.unwrap_or_else(|| panic!("no {line:?} in {found:#?}"));
+            assert!(one.fix.contains(fix), "{one:?}");
+            assert!(!one.found.contains(fix), "said twice: {one:?}");
+            assert_eq!(serde_json::to_value(one).unwrap(), one.to_string(), "scripts read text");
+        }
+    }
+
+    fn hush(server: &mut Asked) {
+        (server.status, server.error) = (None, Some("no".to_owned()));
+    }
+
+    /// What the first server says of itself.
+    fn own(said: &mut Said) -> &mut ServerStatus {
+        said.servers[0].status.as_mut().unwrap()
+    }
+
+    fn leaves_end(said: &mut Said, end: UnixMillis) {
+        said.agents[0].report.leaves.values_mut().for_each(|leaf| *leaf = end);
+    }
+
+    /// Backups of which the last is long ago.
+    fn backups(error: Option<&str>) -> BackupInfo {
+        let last = BackupDone { at: UnixMillis(0), file: String::new(), bytes: 7, revision: None };
+        BackupInfo {
+            folder: "/b".to_owned(),
+            every_seconds: 3600,
+            keep: 7,
+            last: Some(last),
+            error: error.map(str::to_owned),
+        }
+    }
+}

@@ -1,0 +1,355 @@
+//! `mesh status`: is the mesh well?
+
+use mesh_core::api::{
+    AgentStatus, CaStatus, RotationInfo, ServerInfo, ServerStatus, ServiceSummary,
+};
+use mesh_core::catalog::{Instance, Node};
+use mesh_core::policy::AccessMode;
+use mesh_core::revision::Revision;
+use mesh_core::time::UnixMillis;
+use serde::Serialize;
+
+use super::problems::{self, Problem};
+use super::servers;
+use crate::commands::server::render::role;
+use crate::commands::service::render::out_of_service;
+use crate::error::count;
+use crate::output::{bad, good, plain, table};
+use crate::util::time::relative;
+
+/// Everything `mesh status` goes by.
+#[derive(Debug, Serialize)]
+pub(crate) struct Health {
+    /// Whether nothing is wrong.
+    pub(crate) ok: bool,
+    /// What is wrong, for people.
+    pub(crate) problems: Vec<Problem>,
+    /// What is worth knowing, and no fault.
+    pub(crate) notes: Vec<String>,
+    /// The server asked.
+    pub(crate) status: ServerStatus,
+    /// The control servers, each asked itself.
+    pub(crate) servers: Vec<Asked>,
+    /// The agents.
+    pub(crate) agents: Vec<AgentStatus>,
+    /// The CA, if the server knows of it.
+    pub(crate) ca: Option<CaStatus>,
+}
+
+/// A control server, and what it says of itself.
+#[derive(Debug, Serialize)]
+pub(crate) struct Asked {
+    /// What the server asked first says of it.
+    pub(crate) info: ServerInfo,
+    /// Its own state, if it answered.
+    pub(crate) status: Option<ServerStatus>,
+    /// Why it did not answer.
+    pub(crate) error: Option<String>,
+}
+
+impl Asked {
+    /// What `info`'s server answered.
+    pub(crate) fn new(info: ServerInfo, status: Result<ServerStatus, String>) -> Self {
+        match status {
+            Ok(status) => Self { info, status: Some(status), error: None },
+            Err(why) => Self { info, status: None, error: Some(why) },
+        }
+    }
+}
+
+/// What the servers said.
+#[derive(Debug)]
+pub(crate) struct Said {
+    /// The server asked.
+    pub(crate) status: ServerStatus,
+    /// The control servers, each asked itself.
+    pub(crate) servers: Vec<Asked>,
+    /// The agents.
+    pub(crate) agents: Vec<AgentStatus>,
+    /// The nodes.
+    pub(crate) nodes: Vec<Node>,
+    /// The instances of those nodes that have exposed ports.
+    pub(crate) instances: Vec<Instance>,
+    /// The services.
+    pub(crate) services: Vec<ServiceSummary>,
+    /// The CA, if the server knows of it.
+    pub(crate) ca: Option<CaStatus>,
+}
+
+/// Finds what is wrong. Pure: `now` tells which certificates have ended.
+pub(super) fn judge(said: Said, now: UnixMillis) -> Health {
+    let problems = problems::all(&said, now);
+    let Said { status, servers, agents, nodes, instances: _, services, ca } = said;
+    let mut notes = notes(&status);
+    notes.extend(ca.as_ref().and_then(|ca| ca.rotation.as_ref()).map(rotation));
+    notes.extend(servers::notes(&status, &servers));
+    notes.extend(nodes.iter().filter_map(drained));
+    notes.extend(services.iter().flat_map(out_of_service));
+    Health { ok: problems.is_empty(), problems, notes, status, servers, agents, ca }
+}
+
+fn drained(node: &Node) -> Option<String> {
+    let why = node.drained.as_ref()?;
+    let because = if why.is_empty() { String::new() } else { format!(" ({})", plain(why)) };
+    Some(format!("{} takes no new calls{because}: `mesh node undrain {0}`", node.name))
+}
+
+/// How far a rotation of the CA is, in a line.
+fn rotation(rotation: &RotationInfo) -> String {
+    let RotationInfo { number, phase, waiting, waiting_count, .. } = rotation;
+    let first: Vec<String> = waiting.iter().take(3).map(|one| one.node.to_string()).collect();
+    let waits = match waiting_count {
+        0 => String::new(),
+        many if *many > first.len() as u64 => format!(" and waits for {many} nodes"),
+        _ => format!(" and waits for {}", first.join(", ")),
+    };
+    format!("rotation {number} of the CA is {phase}{waits}: see `mesh ca status`")
+}
+
+fn notes(status: &ServerStatus) -> Vec<String> {
+    let mut notes = Vec::new();
+    match status.access {
+        AccessMode::Enforce => {}
+        AccessMode::Audit => {
+            notes.push(
+                "access audit: calls that no rule allows pass and are logged; `mesh access enforce` \
+                 denies them"
+                    .to_owned(),
+            );
+        }
+    }
+    notes
+}
+
+/// How far an agent is from what it should have; `None` if it has it.
+pub(super) fn behind(agent: &AgentStatus) -> Option<String> {
+    let (has, wants) = (agent.report.applied, agent.wanted);
+    if has >= wants {
+        return None;
+    }
+    Some(match (has, wants) {
+        (Revision::ZERO, _) => "has no config yet".to_owned(),
+        (has, wants) if has.epoch == wants.epoch => {
+            format!("behind by {}", wants.index - has.index)
+        }
+        (_, _) => "behind by a restore".to_owned(),
+    })
+}
+
+fn first_end(agent: &AgentStatus) -> Option<UnixMillis> {
+    agent.report.leaves.values().min().copied()
+}
+
+/// `health` as text.
+pub(super) fn status(health: &Health, now: UnixMillis) -> String {
+    let mut parts = vec![head(&health.status), servers(&health.servers)];
+    if health.agents.is_empty() {
+        parts.push("no agents yet: `mesh token create --node NAME --service SERVICE`".to_owned());
+    } else {
+        parts.push(agents(&health.agents, now));
+    }
+    let mut last: Vec<String> = health.notes.iter().map(|note| format!("- {note}")).collect();
+    last.extend(health.problems.iter().map(|problem| format!("{} {problem}", bad("×"))));
+    last.push(match health.problems.len() {
+        0 => format!("{} nothing is wrong", good("✓")),
+        many => count(many, "problem"),
+    });
+    parts.push(last.join("\n"));
+    parts.join("\n\n")
+}
+
+fn servers(all: &[Asked]) -> String {
+    let rows = all.iter().map(|server| {
+        let own = server.status.as_ref();
+        vec![
+            server.info.name.to_string(),
+            if own.is_some() { "live" } else { "no answer" }.to_owned(),
+            role(&server.info).to_owned(),
+            own.map_or_else(|| "-".to_owned(), |own| own.revision.to_string()),
+            server.info.api_address.clone(),
+            own.map_or_else(|| "-".to_owned(), |own| own.version.clone()),
+        ]
+    });
+    table(&["SERVER", "STATE", "ROLE", "REVISION", "API", "VERSION"], rows)
+}
+
+fn head(status: &ServerStatus) -> String {
+    let leader = status.leader.as_ref().map_or("none", |name| name.as_str());
+    format!(
+        "mesh      {} ({})\npolicy    v{}, access {}, revision {}\nleader    {leader}, term {} (asked {})\ncatalog   {}, {}, {}",
+        status.trust_domain,
+        status.datacenter,
+        status.policy_version,
+        status.access.as_str(),
+        status.revision,
+        status.term,
+        status.server,
+        number(status.nodes, "node"),
+        number(status.services, "service"),
+        number(status.instances, "instance"),
+    )
+}
+
+fn number(number: u64, thing: &str) -> String {
+    count(usize::try_from(number).unwrap_or(usize::MAX), thing)
+}
+
+fn agents(all: &[AgentStatus], now: UnixMillis) -> String {
+    let rows = all.iter().map(|agent| {
+        let exposed: Vec<String> =
+            agent.report.exposed.iter().map(|port| port.address.to_string()).collect();
+        vec![
+            agent.node.to_string(),
+            if agent.connected { "live" } else { "stale" }.to_owned(),
+            behind(agent).unwrap_or_else(|| "synced".to_owned()),
+            certificate(agent, now),
+            relative(agent.seen, now),
+            if exposed.is_empty() { "-".to_owned() } else { exposed.join(",") },
+            agent.version.clone(),
+        ]
+    });
+    let headers = ["AGENT", "STATE", "CONFIG", "CERTIFICATE", "SEEN", "EXPOSED", "VERSION"];
+    table(&headers, rows)
+}
+
+fn certificate(agent: &AgentStatus, now: UnixMillis) -> String {
+    match first_end(agent) {
+        None => "none".to_owned(),
+        Some(end) if end <= now => format!("expired {}", relative(end, now)),
+        Some(end) => format!("ends {}", relative(end, now)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use mesh_core::catalog::Liveness;
+
+    use super::*;
+    use crate::commands::samples::{self, NOW};
+
+    /// What is wrong, as it is told.
+    fn told(health: &Health) -> Vec<String> {
+        health.problems.iter().map(ToString::to_string).collect()
+    }
+
+    fn golden(health: &Health) -> String {
+        status(health, NOW)
+            .replace("\u{1b}[31m", "")
+            .replace("\u{1b}[32m", "")
+            .replace("\u{1b}[0m", "")
+    }
+
+    #[test]
+    fn a_sick_mesh_says_what_is_wrong_and_where() {
+        let health = judge(samples::said(), NOW);
+        let want = "\
+mesh      0123456789ab.mesh.internal (dc1)
+policy    v4, access enforce, revision 1.42
+leader    ctl-1, term 3 (asked ctl-2)
+catalog   2 nodes, 3 services, 1 instance
+
+SERVER  STATE  ROLE    REVISION  API            VERSION
+ctl-1   live   leader  1.42      10.0.0.1:7300  0.1.0
+ctl-2   live   voter   1.42      10.0.0.2:7300  0.1.0
+
+AGENT  STATE  CONFIG       CERTIFICATE     SEEN    EXPOSED        VERSION
+db-1   stale  behind by 4  expired 2h ago  3m ago  10.0.0.3:5432  0.1.0
+web-7  live   synced       ends in 11h     4s ago  -              0.1.0
+
+× db-1: no connection, last seen 3m ago; it serves what it had then
+× db-1: behind by 4 (has 1.38, wants 1.42)
+× db-1: the certificate of spiffe://0123456789ab.mesh.internal/ns/default/dc/dc1/svc/db expired 2h ago
+× db-1: db-1 of service db answers at 10.0.0.3:5432 without the agent, so no rule protects it there; let it listen on 127.0.0.1
+4 problems";
+        assert_eq!(golden(&health), want);
+        assert!(!health.ok);
+    }
+
+    #[test]
+    fn certificates_that_end_soon_are_problems_and_a_rotation_is_none() {
+        let mut said = Said { ca: Some(samples::ca()), ..samples::said() };
+        said.agents.retain(|agent| agent.connected);
+        said.nodes.remove(0);
+        let health = judge(said, NOW);
+        assert_eq!(told(&health), ["the anchor of the CA ends"]);
+        let want = "rotation 3 of the CA is staged and waits for web-7: see `mesh ca status`";
+        assert_eq!(health.notes, [want]);
+        let mut said = Said { agents: vec![], nodes: vec![], ..samples::said() };
+        let status = said.servers[0].status.as_mut().unwrap();
+        status.certificate_ends = Some(NOW.plus(5 * 3_600_000));
+        let problems = told(&judge(said, NOW));
+        assert_eq!(problems.len(), 1, "{problems:?}");
+        assert!(problems[0].contains("its own certificate ends in 5h"), "{problems:?}");
+        for (hours, found) in [(5, 1), (7, 0)] {
+            let mut said = samples::said();
+            said.agents.retain(|agent| agent.connected);
+            said.nodes.remove(0);
+            let end = NOW.plus(hours * 3_600_000);
+            said.agents[0].report.leaves.values_mut().for_each(|leaf| *leaf = end);
+            let problems = told(&judge(said, NOW));
+            let soon = problems.iter().filter(|text| text.contains("should have been renewed"));
+            assert_eq!(soon.count() > 0, found > 0, "{hours} h: {problems:?}");
+        }
+    }
+
+    #[test]
+    fn a_mesh_that_only_audits_says_how_to_end_that() {
+        let mut said = samples::said();
+        assert!(judge(samples::said(), NOW).notes.is_empty());
+        said.status.access = AccessMode::Audit;
+        let notes = judge(said, NOW).notes;
+        assert!(notes[0].contains("`mesh access enforce`"), "{notes:?}");
+    }
+
+    #[test]
+    fn a_well_mesh_is_ok() {
+        let mut said = samples::said();
+        said.agents.retain(|agent| agent.connected);
+        said.nodes.remove(0);
+        let health = judge(said, NOW);
+        assert!(health.ok, "{:?}", health.problems);
+        assert!(golden(&health).ends_with("\n\n✓ nothing is wrong"));
+    }
+
+    #[test]
+    fn suspect_and_drained_nodes_are_told_with_what_to_do() {
+        let mut said = samples::said();
+        said.agents.retain(|agent| agent.connected);
+        said.nodes.remove(0);
+        said.nodes[0].liveness = Liveness::Suspect;
+        said.nodes[0].drained = Some("a disk".to_owned());
+        let health = judge(said, NOW);
+        let problems = told(&health);
+        assert_eq!(problems.len(), 1, "{problems:?}");
+        assert!(problems[0].starts_with("1 node fell silent with many others"));
+        assert!(problems[0].contains("`mesh node accept-loss`"));
+        let note = "web-7 takes no new calls (a disk): `mesh node undrain web-7`";
+        assert!(health.notes.contains(&note.to_owned()), "{:?}", health.notes);
+    }
+
+    #[test]
+    fn silence_is_a_problem() {
+        let mut said = Said { agents: vec![], ..samples::said() };
+        said.status.leader = None;
+        let health = judge(said, NOW);
+        let problems = told(&health);
+        let found: Vec<&str> = problems.iter().filter_map(|text| text.split(':').next()).collect();
+        assert_eq!(found, ["the servers have no leader, so nothing can change", "db-1", "web-7"]);
+        let mut servers = samples::asked();
+        let first = servers.remove(0).info;
+        servers.insert(0, Asked::new(first, Err("refused".to_owned())));
+        let said = Said { servers, agents: vec![], nodes: vec![], ..samples::said() };
+        let health = judge(said, NOW);
+        let want = [
+            "1 of 2 voting servers answer, expected a majority: nothing can change, traffic goes on",
+            "ctl-1: no answer at 10.0.0.1:7300: refused",
+        ];
+        assert_eq!(told(&health), want);
+        assert!(golden(&health).contains("ctl-1   no answer  leader  -"));
+        let mut restored = samples::agents().remove(1);
+        restored.wanted = Revision::new(2, 1);
+        assert_eq!(behind(&restored).as_deref(), Some("behind by a restore"));
+    }
+}

@@ -1,0 +1,114 @@
+//! Runs `mesh status`.
+
+use std::path::Path;
+use std::time::Duration;
+
+use mesh_agent::status::Status;
+use mesh_core::api::{AgentStatus, ServerInfo};
+use mesh_core::catalog::Instance;
+use mesh_net::client::{Client, ReadOptions};
+use mesh_net::clock::now;
+
+use super::adoption;
+use super::args::StatusArgs;
+use super::render::{self, Asked, Health, Said};
+use crate::agent_socket::{self, Request};
+use crate::context::{Context, Credentials};
+use crate::error::CliError;
+use crate::output::note;
+use crate::util::time::coarse;
+
+/// The time of one server to say how it is.
+pub(crate) const STATUS_ANSWER: Duration = Duration::from_secs(3);
+
+/// `mesh status`.
+pub(crate) async fn run(context: &Context, args: StatusArgs) -> Result<(), CliError> {
+    match args.adoption {
+        true => adoption(context, args.since).await,
+        false => status(context, &args.agent.socket).await,
+    }
+}
+
+/// Whether the mesh is well; what is wrong makes exit code 1.
+async fn status(context: &Context, socket: &Path) -> Result<(), CliError> {
+    let health = match health(context).await {
+        Ok(health) => health,
+        Err(why) => {
+            tell_stale(socket).await;
+            return Err(why);
+        }
+    };
+    context.output.show(&health, || render::status(&health, now()))?;
+    if health.ok { Ok(()) } else { Err(CliError::No) }
+}
+
+/// Says what this host goes on with, if no server confirms it and its agent is at `socket`.
+async fn tell_stale(socket: &Path) {
+    // an error is no news: most hosts that ask have no agent
+    let Ok(agent) = agent_socket::ask::<Status>(socket, &Request::Status).await else { return };
+    if let Some(since) = agent.stale_since {
+        let (node, revision, since) = (agent.node, agent.revision, coarse(now().since(since)));
+        note(&format!(
+            "this host, {node}, is stale for {since}: no server confirms revision {revision}, with which it serves on"
+        ));
+    }
+}
+
+/// How much of what was called is on the mesh; calls in plain that may still come make exit code 1.
+async fn adoption(context: &Context, since: Duration) -> Result<(), CliError> {
+    let client = context.client()?;
+    let read = context.read();
+    let edges = client.edges(since, None, false).await?.value;
+    let services = client.services(read).await?.value;
+    let nodes = client.nodes(read).await?.value;
+    let agents = client.agents(ReadOptions::default()).await?.value;
+    let instances = exposed_instances(&client, &agents, read).await;
+    let adoption = adoption::adopted(&edges, &services, &nodes, (&agents, &instances));
+    context.output.show(&adoption, || adoption::adoption(&adoption))?;
+    if adoption.is_done() { Ok(()) } else { Err(CliError::No) }
+}
+
+/// The instances of the nodes that have exposed ports.
+async fn exposed_instances(
+    client: &Client, agents: &[AgentStatus], read: ReadOptions,
+) -> Vec<Instance> {
+    let mut instances = Vec::new();
+    for agent in agents.iter().filter(|agent| !agent.report.exposed.is_empty()) {
+        // A node may be gone by now; what it exposed is said without its service then.
+        let node = client.node(&agent.node, read).await;
+        instances.extend(node.map(|answer| answer.value.instances).unwrap_or_default());
+    }
+    instances
+}
+
+/// What the servers say of the mesh, judged.
+async fn health(context: &Context) -> Result<Health, CliError> {
+    let credentials = context.credentials()?;
+    let client = credentials.client(context.addresses())?;
+    let status = client.status().await?.value;
+    // Without a leader only stale reads are answered, and that is when status matters.
+    let (read, heard) = match status.leader {
+        Some(_) => (context.read(), ReadOptions::default()),
+        None => (ReadOptions::stale(), ReadOptions::stale()),
+    };
+    let servers = each(&credentials, client.servers(read).await?.value).await?;
+    let agents = client.agents(heard).await?.value;
+    let nodes = client.nodes(read).await?.value;
+    let instances = exposed_instances(&client, &agents, read).await;
+    let services = client.services(read).await?.value;
+    // A release that is older has no such route; the rest is worth showing all the same.
+    let ca = client.ca(heard).await.ok().map(|answer| answer.value);
+    let said = Said { status, servers, agents, nodes, instances, services, ca };
+    Ok(render::judge(said, now()))
+}
+
+/// Asks every server itself, all at once: what one says of the others may be old.
+async fn each(with: &Credentials, servers: Vec<ServerInfo>) -> Result<Vec<Asked>, CliError> {
+    let asked = servers.into_iter().map(async |info| {
+        let own = with.client(vec![info.api_address.clone()])?.with_timeout(STATUS_ANSWER);
+        let status = own.status().await;
+        let status = status.map(|answer| answer.value).map_err(|why| why.to_string());
+        Ok::<_, CliError>(Asked::new(info, status))
+    });
+    futures_util::future::try_join_all(asked).await
+}

@@ -1,0 +1,180 @@
+//! Problems of control servers: diverged state, clock skew and failed backups.
+
+use mesh_core::api::{BackupInfo, ServerStatus};
+use mesh_core::limits::CLOCK_OFF_MS_MAX;
+use mesh_core::name::ServerName;
+use mesh_core::time::UnixMillis;
+
+use super::problems::Problem;
+use super::render::Asked;
+use crate::output::plain;
+use crate::util::time::{coarse, relative};
+
+/// What is wrong with servers beyond their silence.
+pub(super) fn problems(servers: &[Asked], now: UnixMillis) -> Vec<Problem> {
+    let apart = servers.iter().filter(|one| {
+        one.info.health.as_ref().is_some_and(|health| health.same_state == Some(false))
+    });
+    let apart = apart.map(|one| parted(&one.info.name, "is not the leader's after the same entry"));
+    let backups = servers.iter().filter_map(|one| {
+        let backups = one.status.as_ref()?.backups.as_ref()?;
+        backup_problem(&one.info.name, backups, now)
+    });
+    apart.chain(backups).chain(servers.iter().filter_map(clock)).collect()
+}
+
+/// A server with another state than it should have, in `how`: it cannot be repaired, only replaced.
+pub(super) fn parted(name: &ServerName, how: &str) -> Problem {
+    let fix = format!(
+        "take it out with `mesh server remove {name}`, join it anew by a token, and report it, for \
+         this must not be"
+    );
+    let advice = format!(": {fix}");
+    Problem::new(format!("{name}: its state {how}"), fix).advising(advice)
+}
+
+/// A clock that is off by more than the mesh bears.
+fn clock(server: &Asked) -> Option<Problem> {
+    let off = server.info.health.as_ref()?.clock_off_ms?;
+    (off.unsigned_abs() > CLOCK_OFF_MS_MAX).then(|| {
+        let (by, how) = (coarse(off.unsigned_abs()), if off > 0 { "ahead" } else { "behind" });
+        let text = format!(
+            "{}: its clock is {by} {how}, and it issues no certificates until that is mended",
+            server.info.name
+        );
+        let fix = "mend the time service there: `timedatectl` shows it";
+        Problem::new(text, fix).advising(": see `timedatectl` there")
+    })
+}
+
+fn backup_problem(server: &ServerName, backups: &BackupInfo, now: UnixMillis) -> Option<Problem> {
+    let what = format!("{server}: its last scheduled backup to {}", plain(&backups.folder));
+    if let Some(error) = &backups.error {
+        let fix = "is there room, and may meshd write there? It is tried again by itself";
+        return Some(Problem::new(format!("{what} failed: {}", plain(error)), fix));
+    }
+    let last = backups.last.as_ref()?;
+    let overdue = now.since(last.at) > 2 * backups.every_seconds * 1000 + GRACE_MS;
+    overdue.then(|| {
+        let (made, every) = (relative(last.at, now), coarse(backups.every_seconds * 1000));
+        let text = format!("{what} was made {made}, expected every {every}");
+        Problem::new(text, "`journalctl -u meshd` there says what holds it up")
+    })
+}
+
+/// What is worth knowing of servers, and no fault.
+pub(super) fn notes(status: &ServerStatus, servers: &[Asked]) -> Vec<String> {
+    let mut notes = Vec::new();
+    for one in servers.iter().filter(|one| !one.info.voter) {
+        notes.push(format!("{} follows, and votes once it kept up", one.info.name));
+    }
+    let least = servers.iter().map(|one| one.info.feature_level).min().unwrap_or_default();
+    let most = servers.iter().map(|one| one.info.feature_level).max().unwrap_or_default();
+    if most > least {
+        let behind = servers.iter().filter(|one| one.info.feature_level < most);
+        let behind: Vec<&str> = behind.map(|one| one.info.name.as_str()).collect();
+        notes.push(format!(
+            "feature level {} is in force, some servers speak {most}: upgrade {}, or lift \
+             `feature_level` in meshd.toml there",
+            status.feature_level,
+            behind.join(", ")
+        ));
+    }
+    notes
+}
+
+/// A backup takes its time, and is tried again when it failed.
+const GRACE_MS: u64 = 300_000;
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use mesh_core::api::{BackupDone, ServerHealth};
+
+    use super::*;
+    use crate::commands::samples::{self, NOW, server_with_health};
+
+    /// What is wrong, as it is told.
+    fn told(servers: &[Asked]) -> Vec<String> {
+        problems(servers, NOW).iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn backups_that_fail_or_are_late_are_problems() {
+        let done = |ago: u64| BackupDone {
+            at: UnixMillis(NOW.0 - ago * 1000),
+            file: "/b/mesh.snap".to_owned(),
+            bytes: 7,
+            revision: None,
+        };
+        let info = |last, error: Option<&str>| BackupInfo {
+            folder: "/b".to_owned(),
+            every_seconds: 3600,
+            keep: 7,
+            last,
+            error: error.map(str::to_owned),
+        };
+        let cases = [
+            (info(None, None), None),
+            (info(Some(done(3700)), None), None),
+            (info(Some(done(7600)), None), Some("to /b was made 2h ago, expected every 1h")),
+            (info(Some(done(10)), Some("no room")), Some("to /b failed: no room")),
+        ];
+        for (backups, want) in cases {
+            let mut asked = samples::asked();
+            asked[0].status.as_mut().unwrap().backups = Some(backups);
+            let found = told(&asked);
+            match want {
+                None => assert_eq!(found, Vec::<String>::new()),
+                Some(text) => assert!(
+                    found.len() == 1 && found[0].starts_with("ctl-1: ") && found[0].ends_with(text),
+                    "{found:?}"
+                ),
+            }
+        }
+    }
+
+    #[test]
+    fn a_clock_that_is_off_is_a_problem_beyond_thirty_seconds() {
+        let cases = [
+            (None, None),
+            (Some(30_000), None),
+            (Some(30_001), Some("30s ahead")),
+            (Some(-90_000), Some("1m behind")),
+        ];
+        for (clock_off_ms, want) in cases {
+            let mut asked = samples::asked();
+            asked[1].info.health.as_mut().unwrap().clock_off_ms = clock_off_ms;
+            let found = told(&asked);
+            let named = |text: &str| found[0].starts_with(&format!("ctl-2: its clock is {text},"));
+            assert_eq!(found.len(), usize::from(want.is_some()), "{found:?}");
+            assert!(want.is_none_or(named), "{found:?}");
+        }
+    }
+
+    #[test]
+    fn parted_states_learners_and_older_releases_are_named() {
+        let mut asked = samples::asked();
+        assert_eq!(told(&asked), Vec::<String>::new());
+        assert_eq!(notes(&samples::status(), &asked), Vec::<String>::new());
+        asked[0].info.feature_level = 2;
+        asked[1].info = server_with_health(Some(ServerHealth {
+            well: true,
+            for_ms: 0,
+            silent_ms: 0,
+            behind: 0,
+            same_state: Some(false),
+            clock_off_ms: None,
+        }));
+        asked[1].info.voter = false;
+        let found = told(&asked);
+        assert!(found.len() == 1 && found[0].contains("mesh server remove ctl-2"), "{found:?}");
+        let want = [
+            "ctl-2 follows, and votes once it kept up",
+            "feature level 1 is in force, some servers speak 2: upgrade ctl-2, or lift \
+             `feature_level` in meshd.toml there",
+        ];
+        assert_eq!(notes(&samples::status(), &asked), want);
+    }
+}

@@ -1,0 +1,38 @@
+//! `mesh token rescue`.
+
+use super::args::TokenRescueArgs;
+use super::run;
+use crate::commands::server::setup::{
+    Planned, make_parent, refused, settings_flag, write_cli_settings,
+};
+use crate::context::Context;
+use crate::error::CliError;
+
+/// Makes an admin token by the key of this host's server.
+pub(super) async fn run(context: &Context, args: TokenRescueArgs) -> Result<(), CliError> {
+    run::seconds("ttl", args.ttl)?;
+    let planned = Planned::new(&args.server)?;
+    make_parent(&args.out)?;
+    let made = meshd::rescue::admin_token(&planned.config, args.ttl).await;
+    let made = made.map_err(|why| refused(&why))?;
+    run::keep(&args.out, &made)?;
+    // `mesh init` wrote them on the first server alone. A token that goes elsewhere is not for them.
+    let settings = match args.out.parent() == args.server.config.parent() {
+        true => write_cli_settings(&args.out, &planned.config.api_address)?,
+        false => None,
+    };
+    let (id, expires_at) = (&made.id, made.expires_at);
+    let value = serde_json::json!({
+        "id": id,
+        "expires_at": expires_at,
+        "file": args.out,
+        "settings": settings,
+    });
+    context.output.show(&value, || {
+        let next = settings.as_deref().map(|path| {
+            format!("\n{} is new\nnext: mesh status{}", path.display(), settings_flag(Some(path)))
+        });
+        let (file, next) = (args.out.display(), next.unwrap_or_default());
+        format!("admin token {id} is in {file} until {expires_at}{next}")
+    })
+}

@@ -1,0 +1,258 @@
+//! What is looked at, and what keys make of that. Pure.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+
+use mesh_core::api::FlowsAnswer;
+use mesh_core::flow::{FlowKey, Traffic};
+
+use super::keys::Key;
+use crate::util::traffic::request;
+
+/// Characters of a filter.
+const FILTER_MAX: usize = 64;
+
+/// By what calls are summed up.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum View {
+    /// The service called.
+    #[default]
+    Services,
+    /// Who calls it.
+    Edges,
+    /// And what for.
+    Routes,
+}
+
+/// What rows are sorted by.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Sort {
+    #[default]
+    Rate,
+    Failed,
+    Refused,
+    P99,
+    Name,
+}
+
+/// See the module.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Model {
+    pub(super) view: View,
+    pub(super) sort: Sort,
+    pub(super) is_reversed: bool,
+    /// Only rows with this in their names.
+    pub(super) filter: String,
+    /// The filter is being typed.
+    pub(super) is_typing: bool,
+    /// No news are shown.
+    pub(super) is_held: bool,
+    /// The row that is chosen.
+    pub(super) at: usize,
+    /// What was opened: only what it is of.
+    pub(super) opened: Vec<Opened>,
+}
+
+/// A row that was opened, and where it was.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Opened {
+    pub(super) names: Vec<String>,
+    view: View,
+    at: usize,
+}
+
+/// One line of sums.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Row {
+    /// The service called; then who calls; then what for.
+    pub(super) names: Vec<String>,
+    pub(super) traffic: Traffic,
+}
+
+/// What is next after a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Next {
+    Draw,
+    Quit,
+}
+
+impl View {
+    const ALL: [Self; 3] = [Self::Services, Self::Edges, Self::Routes];
+
+    /// Its name, as it is shown.
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            Self::Services => "services",
+            Self::Edges => "edges",
+            Self::Routes => "routes",
+        }
+    }
+
+    fn next(self) -> Self {
+        match self {
+            Self::Services => Self::Edges,
+            Self::Edges => Self::Routes,
+            Self::Routes => Self::Services,
+        }
+    }
+
+    fn names(self, flow: &FlowKey) -> Vec<String> {
+        let all = [flow.dst.clone(), flow.src.clone(), request(flow)];
+        let count = match self {
+            Self::Services => 1,
+            Self::Edges => 2,
+            Self::Routes => 3,
+        };
+        all.into_iter().take(count).collect()
+    }
+}
+
+impl Sort {
+    /// Its name, as it is shown.
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            Self::Rate => "rate",
+            Self::Failed => "failed",
+            Self::Refused => "refused",
+            Self::P99 => "p99",
+            Self::Name => "name",
+        }
+    }
+
+    fn next(self) -> Self {
+        match self {
+            Self::Rate => Self::Failed,
+            Self::Failed => Self::Refused,
+            Self::Refused => Self::P99,
+            Self::P99 => Self::Name,
+            Self::Name => Self::Rate,
+        }
+    }
+
+    /// The larger first; names in their order.
+    fn compare(self, a: &Row, b: &Row) -> Ordering {
+        let key = |row: &Row| {
+            let Traffic { calls, failed, denied, limited, latency, .. } = &row.traffic;
+            match self {
+                Self::Rate => *calls,
+                Self::Failed => *failed,
+                Self::Refused => denied + limited,
+                Self::P99 => latency.percentile(99).unwrap_or(0),
+                Self::Name => 0,
+            }
+        };
+        key(b).cmp(&key(a)).then_with(|| a.names.cmp(&b.names))
+    }
+}
+
+impl Model {
+    /// The rows to show, in order.
+    pub(super) fn rows(&self, answer: &FlowsAnswer) -> Vec<Row> {
+        let within = self.opened.last().map_or(&[][..], |opened| &opened.names);
+        let mut all: BTreeMap<Vec<String>, Traffic> = BTreeMap::new();
+        for one in &answer.flows {
+            let names = self.view.names(&one.flow);
+            if View::Routes.names(&one.flow).starts_with(within) {
+                all.entry(names).or_default().count(&one.flow, &one.sums);
+            }
+        }
+        let mut rows: Vec<Row> =
+            all.into_iter().map(|(names, traffic)| Row { names, traffic }).collect();
+        rows.retain(|row| row.names.iter().any(|name| name.contains(&self.filter)));
+        rows.sort_by(|a, b| self.sort.compare(a, b));
+        if self.is_reversed {
+            rows.reverse();
+        }
+        rows
+    }
+
+    /// Chooses another row if there are fewer now.
+    pub(super) fn keep_within(&mut self, rows: usize) {
+        self.at = self.at.min(rows.saturating_sub(1));
+    }
+
+    /// Does what `key` says while `rows` are shown.
+    pub(super) fn press(&mut self, key: Key, rows: &[Row]) -> Next {
+        if key == Key::Interrupt {
+            return Next::Quit;
+        }
+        if self.is_typing {
+            self.type_filter(key);
+            return Next::Draw;
+        }
+        match key {
+            Key::Char('q') => return Next::Quit,
+            Key::Up | Key::Char('k') => self.at = self.at.saturating_sub(1),
+            Key::Down | Key::Char('j') => self.at += 1,
+            Key::PageUp => self.at = self.at.saturating_sub(PAGE),
+            Key::PageDown => self.at += PAGE,
+            Key::Home => self.at = 0,
+            Key::End => self.at = rows.len(),
+            Key::Enter | Key::Right => self.open(rows),
+            Key::Escape | Key::Left | Key::Backspace => self.close(),
+            Key::Tab => self.look_at(self.view.next()),
+            Key::Char(digit @ '1'..='3') => {
+                let view = View::ALL.get(digit as usize - '1' as usize);
+                self.look_at(view.copied().unwrap_or_default());
+            }
+            Key::Char('/') => self.is_typing = true,
+            Key::Char('s') => self.sort = self.sort.next(),
+            Key::Char('r') => self.is_reversed = !self.is_reversed,
+            Key::Char(' ') => self.is_held = !self.is_held,
+            Key::Char(_) | Key::Interrupt => {}
+        }
+        Next::Draw
+    }
+
+    fn type_filter(&mut self, key: Key) {
+        match key {
+            Key::Char(c) if self.filter.len() < FILTER_MAX => self.filter.push(c),
+            Key::Backspace => {
+                self.filter.pop();
+            }
+            Key::Enter => self.is_typing = false,
+            Key::Escape => {
+                self.is_typing = false;
+                self.filter.clear();
+            }
+            Key::Char(_)
+            | Key::Tab
+            | Key::Up
+            | Key::Down
+            | Key::Left
+            | Key::Right
+            | Key::PageUp
+            | Key::PageDown
+            | Key::Home
+            | Key::End
+            | Key::Interrupt => {}
+        }
+    }
+
+    /// Shows what the chosen row is made of.
+    fn open(&mut self, rows: &[Row]) {
+        let Some(row) = rows.get(self.at) else { return };
+        if self.view != View::Routes {
+            let (names, view, at) = (row.names.clone(), self.view, self.at);
+            self.opened.push(Opened { names, view, at });
+            (self.view, self.at) = (self.view.next(), 0);
+            self.filter.clear();
+        }
+    }
+
+    /// Goes back to where the last row was opened; or takes the filter away.
+    fn close(&mut self) {
+        match self.opened.pop() {
+            Some(Opened { view, at, .. }) => (self.view, self.at) = (view, at),
+            None => self.filter.clear(),
+        }
+    }
+
+    fn look_at(&mut self, view: View) {
+        self.opened.clear();
+        (self.view, self.at) = (view, 0);
+    }
+}
+
+/// Rows that a page key passes.
+const PAGE: usize = 10;

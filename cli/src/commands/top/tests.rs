@@ -1,0 +1,123 @@
+//! Keys pressed on a small mesh, and what is on the screen then.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+use mesh_core::api::{FlowSums, FlowsAnswer, Window};
+use mesh_core::flow::{Class, FlowKey, Latency, Sums, Verdict, Wire};
+use mesh_core::time::UnixMillis;
+
+use super::keys::{Key, decode};
+use super::model::{Model, Next};
+use super::render::{self, Line, Style};
+use super::*;
+
+fn answer() -> FlowsAnswer {
+    let flow = |src: &str, dst: &str, path: &str, verdict, class, calls: u64| {
+        let mut took = [0; Latency::BUCKETS];
+        took[Latency::bucket(1_200)] = u32::try_from(calls).unwrap();
+        let flags = if verdict == Verdict::Denied { "denied" } else { "" };
+        FlowSums {
+            flow: FlowKey {
+                src: src.to_owned(),
+                dst: dst.to_owned(),
+                method: "GET".to_owned(),
+                template: path.to_owned(),
+                verdict,
+                rule: String::new(),
+                class,
+                flags: flags.to_owned(),
+                wire: Wire::Mtls,
+            },
+            sums: Sums { calls, latency: Latency::of(&took), ..Sums::default() },
+        }
+    };
+    let (allowed, denied) = (Verdict::Allowed, Verdict::Denied);
+    let window = Window { from: UnixMillis(0), to: UnixMillis(60_000), ..Window::default() };
+    let flows = vec![
+        flow("web", "orders", "/v2/list", allowed, Class::Success, 3_000),
+        flow("web", "orders", "/v2/items/*", allowed, Class::Server, 60),
+        flow("batch", "orders", "/v2/list", denied, Class::Client, 300),
+        flow("orders", "payments", "/pay", allowed, Class::Success, 600),
+    ];
+    FlowsAnswer { window, flows }
+}
+
+/// The screen after `keys`.
+fn after(keys: &str, size: (usize, usize)) -> (Model, Vec<Line>) {
+    let (answer, mut model) = (answer(), Model::default());
+    for key in decode(keys.as_bytes()) {
+        let rows = model.rows(&answer);
+        model.keep_within(rows.len());
+        assert_eq!(model.press(key, &rows), Next::Draw, "{key:?}");
+    }
+    let rows = model.rows(&answer);
+    model.keep_within(rows.len());
+    let lines = render::draw(&model, &rows, &answer.window, size);
+    (model, lines)
+}
+
+fn texts(lines: &[Line]) -> Vec<&str> {
+    lines.iter().map(|(_, text)| text.trim_end()).filter(|text| !text.is_empty()).collect()
+}
+
+#[test]
+fn services_fill_a_screen_of_any_size() {
+    let (_, lines) = after("", (80, 24));
+    let want = [
+        "mesh top: services, the last 1m  66.0/s  failed 1.5 %  by rate",
+        "  SERVICE                               RATE   FAILED  REFUSED      P50      P99",
+        "> orders                              56.0/s    1.8 %    8.9 %   1.3 ms   1.5 ms",
+        "  payments                            10.0/s        -        -   1.3 ms   1.5 ms",
+        "enter open  esc back  1-3 view  / filter  s sort  r reverse  space hold  q quit",
+    ];
+    assert_eq!(texts(&lines), want);
+    for (width, height) in [(80, 24), (200, 60), (30, 5), (1, 1), (10, 2)] {
+        let (_, lines) = after("", (width, height));
+        assert_eq!(lines.len(), height, "{width}x{height}");
+        assert!(lines.iter().all(|(_, text)| text.chars().count() == width), "{lines:?}");
+    }
+}
+
+#[test]
+fn rows_open_to_what_they_are_made_of_and_close_again() {
+    let (_, lines) = after("\r", (80, 24));
+    assert_eq!(
+        lines[0].1.trim_end(),
+        "mesh top: edges of orders, the last 1m  56.0/s  failed 1.8 %  by rate"
+    );
+    assert!(lines[2].1.starts_with("> web "), "{lines:?}");
+    let (_, lines) = after("\r\r", (80, 24));
+    assert!(lines[0].1.starts_with("mesh top: routes of orders by web, "), "{lines:?}");
+    assert!(lines[2].1.starts_with("> GET /v2/list "), "{lines:?}");
+    assert_eq!(lines[3].0, Style::Bad, "it fails");
+    let (model, _) = after("\u{1b}[B\r\u{1b}", (80, 24));
+    assert_eq!((model.at, model.opened.len()), (1, 0), "back where it was");
+    let (_, lines) = after("3", (80, 24));
+    assert_eq!(texts(&lines).len(), 3 + 4);
+}
+
+#[test]
+fn rows_are_sorted_and_filtered() {
+    let (_, lines) = after("2sss", (80, 24));
+    assert!(lines[0].1.contains("by p99"), "{lines:?}");
+    let (_, lines) = after("2ss", (80, 24));
+    assert!(lines[2].1.starts_with("> orders      batch"), "the most refused: {lines:?}");
+    let (_, lines) = after("r", (80, 24));
+    assert!(lines[2].1.starts_with("> payments"), "{lines:?}");
+    let (model, lines) = after("/pq", (80, 24));
+    assert!(model.is_typing && lines[0].1.contains("/pq_"), "{lines:?}");
+    assert!(lines[2].1.starts_with("  no name has that"), "{lines:?}");
+    let (_, lines) = after("/pay\r", (80, 24));
+    assert_eq!(texts(&lines).len(), 3 + 1, "{lines:?}");
+    let (model, _) = after(" ", (80, 24));
+    assert!(model.is_held);
+}
+
+#[test]
+fn what_is_old_says_so_and_some_keys_end_it() {
+    let (_, lines) = after("", (80, 24));
+    let lines = render::with_error(lines, Some("cannot reach any server"));
+    assert_eq!(lines[22].1.trim_end(), "this is old: cannot reach any server");
+    for key in [Key::Char('q'), Key::Interrupt] {
+        assert_eq!(Model::default().press(key, &[]), Next::Quit);
+    }
+}

@@ -1,0 +1,152 @@
+//! `mesh wait`.
+
+use std::time::Duration;
+
+use clap::Args;
+use mesh_core::api::AgentStatus;
+use mesh_core::name::ServerName;
+use mesh_core::revision::Revision;
+use mesh_net::client::{Client, ReadOptions};
+use tokio::time::{Instant, sleep};
+
+use crate::context::Context;
+use crate::error::{CliError, count};
+use crate::output::note;
+use crate::util::time::parse_duration;
+
+pub(super) const STATUS_POLL: Duration = Duration::from_millis(250);
+const NAMES_SHOWN: usize = 8;
+
+/// `mesh wait`.
+#[derive(Clone, Debug, Args)]
+pub struct WaitArgs {
+    /// The revision, as printed by a write; without, the newest one
+    #[arg(long, env = "MESH_WAIT_REVISION", value_name = "EPOCH.INDEX")]
+    pub revision: Option<Revision>,
+    /// Longest wait
+    #[arg(long = "for", env = "MESH_WAIT_FOR", default_value = "60s", value_parser = parse_duration)]
+    pub limit: Duration,
+}
+
+/// Waits until every connected agent has a revision.
+pub(crate) async fn run(context: &Context, args: WaitArgs) -> Result<(), CliError> {
+    let client = context.client()?;
+    let wanted = match args.revision {
+        Some(revision) => revision,
+        None => client.status().await?.value.revision,
+    };
+    let until = Instant::now() + args.limit;
+    let mut said = String::new();
+    loop {
+        let waiting = laggards(&client, wanted).await?;
+        let text = waiting.text(wanted);
+        if let Waiting::Agents { connected, names } = &waiting
+            && names.is_empty()
+        {
+            let value = serde_json::json!({ "revision": wanted, "agents": connected });
+            return context.output.show(&value, || text);
+        }
+        if Instant::now() >= until {
+            return Err(CliError::Refused(format!("{text}, after {:?}", args.limit)));
+        }
+        if said != text {
+            note(&text);
+            said = text;
+        }
+        sleep(STATUS_POLL).await;
+    }
+}
+
+/// Who is not there yet.
+enum Waiting {
+    /// The server asked, at this revision itself.
+    Server { name: ServerName, at: Revision },
+    /// These of so many connected agents; none is left when the waiting is over.
+    Agents { connected: usize, names: Vec<String> },
+}
+
+impl Waiting {
+    fn text(&self, wanted: Revision) -> String {
+        let (connected, names) = match self {
+            Self::Server { name, at } => {
+                return format!("server {name} is at revision {at}, not yet at {wanted}");
+            }
+            Self::Agents { connected: 0, .. } => {
+                return format!("the servers have revision {wanted}; no agent is connected");
+            }
+            Self::Agents { connected, names } => (count(*connected, "connected agent"), names),
+        };
+        if names.is_empty() {
+            return format!("{connected} at revision {wanted} or past it");
+        }
+        let shown: Vec<&str> = names.iter().map(String::as_str).take(NAMES_SHOWN).collect();
+        let more = if names.len() > NAMES_SHOWN { ", ..." } else { "" };
+        let (still, shown) = (names.len(), shown.join(", "));
+        format!("{still} of {connected} not at revision {wanted}: {shown}{more}")
+    }
+}
+
+async fn laggards(client: &Client, wanted: Revision) -> Result<Waiting, CliError> {
+    let status = client.status().await?.value;
+    if status.revision < wanted {
+        return Ok(Waiting::Server { name: status.server, at: status.revision });
+    }
+    let agents = client.agents(ReadOptions::default()).await?.value;
+    let connected = agents.iter().filter(|agent| agent.connected);
+    let names = connected.clone().filter(|agent| lags(agent, wanted));
+    let names = names.map(|agent| agent.node.to_string()).collect();
+    Ok(Waiting::Agents { connected: connected.count(), names })
+}
+
+/// Goes by what the agent acknowledged, which it does also for revisions that change nothing for it.
+/// What it is said to want may be a second old, and know nothing of `wanted` yet.
+fn lags(agent: &AgentStatus, wanted: Revision) -> bool {
+    agent.report.applied < wanted
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use super::*;
+
+    #[test]
+    fn who_is_waited_for_is_named() {
+        let agents = |connected, names: &[&str]| Waiting::Agents {
+            connected,
+            names: names.iter().map(|name| (*name).to_owned()).collect(),
+        };
+        let behind = Waiting::Server { name: "ctl-1".parse().unwrap(), at: revision(7) };
+        let cases = [
+            (behind, "server ctl-1 is at revision 1.7, not yet at 1.9"),
+            (agents(0, &[]), "the servers have revision 1.9; no agent is connected"),
+            (agents(2, &[]), "2 connected agents at revision 1.9 or past it"),
+            (agents(1, &["web-1"]), "1 of 1 connected agent not at revision 1.9: web-1"),
+        ];
+        for (waiting, want) in cases {
+            assert_eq!(waiting.text(revision(9)), want);
+        }
+    }
+
+    /// The leader hears of a follower's agents once a second.
+    #[test]
+    fn an_agent_is_waited_for_though_its_report_is_of_before_the_change() {
+        let agent = |applied| AgentStatus {
+            node: "web-1".parse().unwrap(),
+            connected: true,
+            server: None,
+            generation: 1,
+            version: String::new(),
+            seen: mesh_core::time::UnixMillis(0),
+            report: mesh_core::stream::Heartbeat1 { applied, ..Default::default() },
+            error: None,
+            wanted: revision(5),
+        };
+        assert!(lags(&agent(revision(8)), revision(9)));
+        assert!(!lags(&agent(revision(9)), revision(9)));
+    }
+
+    fn revision(index: u64) -> Revision {
+        format!("1.{index}").parse().unwrap()
+    }
+}

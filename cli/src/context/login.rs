@@ -1,0 +1,149 @@
+//! [`Login`]: the certificate that `mesh login` got, in a file of its owner's.
+
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use mesh_core::api::LeafAnswer;
+use mesh_core::identity::SpiffeId;
+use mesh_core::time::UnixMillis;
+use mesh_net::files;
+use mesh_net::telemetry::Chain;
+use mesh_net::tls::{Svid, SvidSource};
+use serde::{Deserialize, Serialize};
+
+use crate::error::CliError;
+use crate::util::time::relative;
+
+/// Bytes of the file that holds it.
+const LOGIN_BYTES_MAX: u64 = 256 << 10;
+
+/// What the file holds.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Login {
+    /// Whom the certificate names.
+    pub(crate) id: SpiffeId,
+    /// When it ends.
+    pub(crate) expires_at: UnixMillis,
+    /// The certificate and its intermediate, as PEM.
+    chain_pem: String,
+    /// The CA certificates of the mesh, as PEM.
+    pub(crate) roots_pem: String,
+    /// Its private key (PKCS#8, DER), as hex.
+    key: String,
+}
+
+impl Login {
+    /// The certificate in `answer` with its key.
+    pub(crate) fn new(answer: LeafAnswer, key: &[u8]) -> Self {
+        let LeafAnswer { id, chain_pem, roots_pem, expires_at } = answer;
+        Self { id, expires_at, chain_pem, roots_pem, key: hex::encode(key) }
+    }
+
+    /// Reads `path`; none if there is no such file.
+    ///
+    /// # Errors
+    /// [`CliError::Usage`] if others may read it, it is not understood, or ended by `now`.
+    pub(crate) fn read(path: &Path, now: UnixMillis) -> Result<Option<Self>, CliError> {
+        let wrong =
+            |why: String| CliError::Usage(format!("{}: {why}\n  hint: {HINT}", path.display()));
+        let mode = match path.metadata() {
+            Err(why) if why.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+            found => found.map_err(|why| wrong(why.to_string()))?.permissions().mode(),
+        };
+        if mode & 0o077 != 0 {
+            return Err(wrong(format!(
+                "its mode is {:o}, expected 600: it holds a key",
+                mode & 0o777
+            )));
+        }
+        let bytes = files::read_bounded(path, LOGIN_BYTES_MAX);
+        let bytes = bytes.map_err(|why| wrong(Chain(&why).to_string()))?;
+        let login: Self = serde_json::from_slice(&bytes)
+            // the error of the parser may quote the key
+            .map_err(|_| wrong("it is not what `mesh login` writes".to_owned()))?;
+        if login.expires_at <= now {
+            let ended = relative(login.expires_at, now);
+            return Err(wrong(format!("the certificate of {} ended {ended}", login.id)));
+        }
+        Ok(Some(login))
+    }
+
+    /// Writes it to `path` (0600), and makes the directory above (0700).
+    ///
+    /// # Errors
+    /// [`CliError::File`].
+    pub(crate) fn write(&self, path: &Path) -> Result<(), CliError> {
+        if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
+            let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+            made.map_err(|why| CliError::file("create", dir, why))?;
+        }
+        let text =
+            serde_json::to_vec_pretty(self).map_err(|why| CliError::file("write", path, why))?;
+        files::write_atomic(path, &text).map_err(|why| CliError::file("write", path, Chain(&why)))
+    }
+
+    /// What to show to servers.
+    ///
+    /// # Errors
+    /// [`CliError::Usage`] if certificate and key do not fit.
+    pub(crate) fn identity(&self) -> Result<Arc<SvidSource>, CliError> {
+        let wrong = |why: String| CliError::Usage(format!("the login: {why}\n  hint: {HINT}"));
+        let key = hex::decode(&self.key).map_err(|_| wrong("its key is no hex".to_owned()))?;
+        let svid = Svid::from_pem(&self.chain_pem, &key);
+        Ok(SvidSource::new(svid.map_err(|why| wrong(Chain(&why).to_string()))?))
+    }
+}
+
+/// Where the file lies unless `--login-file` says otherwise; none for who has no home.
+pub(super) fn default_path() -> Option<PathBuf> {
+    let dir = |name| std::env::var_os(name).filter(|dir| !dir.is_empty()).map(PathBuf::from);
+    let config = dir("XDG_CONFIG_HOME").or_else(|| Some(dir("HOME")?.join(".config")))?;
+    Some(config.join("mesh/login.json"))
+}
+
+const HINT: &str = "log in again by `mesh login --token-file FILE`, or forget it by `mesh logout`";
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use super::*;
+
+    fn login() -> Login {
+        let answer = LeafAnswer {
+            id: "spiffe://td/operator/alice".parse().unwrap(),
+            chain_pem: "chain".to_owned(),
+            roots_pem: "roots".to_owned(),
+            expires_at: UnixMillis(10_000),
+        };
+        Login::new(answer, &[1, 2, 3])
+    }
+
+    #[test]
+    fn a_login_is_its_owners_and_good_until_it_ends() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("mesh/login.json");
+        assert!(Login::read(&path, UnixMillis(0)).unwrap().is_none());
+        login().write(&path).unwrap();
+        let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
+        assert_eq!((mode(&path), mode(path.parent().unwrap())), (0o600, 0o700));
+        let found = Login::read(&path, UnixMillis(9_999)).unwrap().unwrap();
+        assert_eq!((found.id.to_string(), found.key), (login().id.to_string(), login().key));
+        let why = |now| Login::read(&path, UnixMillis(now)).err().unwrap().to_string();
+        assert!(why(10_000).contains("spiffe://td/operator/alice ended"), "{}", why(10_000));
+        assert!(why(10_000).contains("mesh logout"));
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).unwrap();
+        assert!(why(0).contains("its mode is 640, expected 600"), "{}", why(0));
+    }
+
+    #[test]
+    fn what_is_wrong_in_the_file_is_not_quoted() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("login.json");
+        files::write_atomic(&path, b"{\"key\": \"hunter2\", \"x\": 1}").unwrap();
+        let why = Login::read(&path, UnixMillis(0)).err().unwrap().to_string();
+        assert!(why.contains("not what `mesh login` writes") && !why.contains("hunter2"), "{why}");
+    }
+}

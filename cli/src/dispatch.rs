@@ -1,0 +1,71 @@
+//! Maps a parsed command to the function that runs it.
+
+use clap::CommandFactory;
+
+use crate::args::{Cli, Command};
+use crate::commands::{
+    access, adopt, agent, apply, audit, ca, completions, confirm, debug, delete, denied, dev, diff,
+    doctor, edges, events, get, init, intercept, join, lint, log, login, logins, logout, man,
+    members, net, node, proxy, revoke, rollback, server, service, show, slow, snapshot, stat,
+    status, tap, token, top, version, wait, why,
+};
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::line;
+
+/// Carries out `command`.
+///
+/// # Errors
+/// [`CliError`] if it could not be done, or its answer is no.
+pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
+    match command {
+        Command::Init(args) => init::run(context, *args).await,
+        Command::Join(args) => join::run(context, args),
+        Command::Server(command) => server::run(context, command).await,
+        Command::Login(args) => login::run(context, args).await,
+        Command::Logout => logout::run(context),
+        Command::Logins => logins::run(context).await,
+        Command::Token(command) => token::run(context, command).await,
+        Command::Tokens => token::run::list(context).await,
+        Command::Service(command) => service::run(context, command).await,
+        Command::Proxy(command) => proxy::run(context, command).await,
+        Command::Agent(command) => agent::run(context, command).await,
+        Command::Services => service::run::services(context).await,
+        Command::Intercept(args) => intercept::run(context, args).await,
+        Command::Net(args) => net::run(args).await,
+        Command::Node(command) => node::run(context, command).await,
+        Command::Nodes => node::run::list(context).await,
+        Command::Members => members::run(context).await,
+        Command::Revoke(args) => revoke::run(context, args).await,
+        Command::Apply(args) => apply::run(context, args).await,
+        Command::Confirm(args) => confirm::run(context, args).await,
+        Command::Log(args) => log::run(context, args).await,
+        Command::Show { number } => show::run(context, number).await,
+        Command::Diff(args) => diff::run(context, args.from, args.to).await,
+        Command::Rollback(args) => rollback::run(context, args).await,
+        Command::Lint { paths } => lint::run(context, &paths),
+        Command::Get(args) => get::run(context, args).await,
+        Command::Delete(args) => delete::run(context, args).await,
+        Command::Access(args) => access::run(context, args).await,
+        Command::Why(args) => why::run(context, args).await,
+        Command::Edges(args) => edges::run(context, args).await,
+        Command::Stat(args) => stat::run(context, args).await,
+        Command::Denied(args) => denied::run(context, args).await,
+        Command::Top(args) => top::run(context, args).await,
+        Command::Status(args) => status::run(context, args).await,
+        Command::Wait(args) => wait::run(context, args).await,
+        Command::Tap(args) => tap::run(context, args).await,
+        Command::Slow(args) => slow::run(context, args).await,
+        Command::Events(args) => events::run(context, args).await,
+        Command::Debug(args) => debug::run(context, args).await,
+        Command::Doctor(args) => doctor::run(context, args).await,
+        Command::Adopt(args) => adopt::run(context, args).await,
+        Command::Audit(command) => audit::run(context, command).await,
+        Command::Ca(command) => ca::run(context, command).await,
+        Command::Snapshot(command) => snapshot::run(context, command).await,
+        Command::Dev(args) => dev::run(args).await,
+        Command::Completions { shell } => line(&completions::completions(shell, Cli::command())),
+        Command::Man { dir } => man::run(&dir, Cli::command()),
+        Command::Version => version::run(context),
+    }
+}

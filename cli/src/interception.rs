@@ -1,0 +1,265 @@
+//! What this host's packet filter does for the mesh: from the files that say so to the one table of
+//! nftables that is ours, and back without a trace.
+//!
+//! [`Wanted`] is what the files ask for; `nft` puts it in force; `trial` takes it back unless it is
+//! confirmed; `probe` looks whether the host still reaches its neighbours; `units` and `names` tell
+//! systemd; `count` tells the agent who calls around it.
+
+pub(crate) mod agent;
+pub(crate) mod args;
+pub(crate) mod count;
+pub(crate) mod names;
+pub(crate) mod nft;
+pub(crate) mod probe;
+mod tool;
+pub(crate) mod trial;
+pub(crate) mod units;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::path::Path;
+
+use mesh_core::hostfile::{self, InstanceFile};
+use mesh_core::intercept::{self, AGENT_USER, Door, Ports, Settings, Table};
+use mesh_core::limits::POLICY_FILE_BYTES_MAX;
+use mesh_core::name::ServiceName;
+
+use crate::error::CliError;
+use agent::AgentFacts;
+use args::Places;
+
+/// What the files of this host ask for.
+#[derive(Clone, Debug)]
+pub(crate) struct Wanted {
+    /// The rules.
+    pub(crate) table: Table,
+    /// What `agent.toml` says of the agent.
+    pub(crate) agent: AgentFacts,
+    /// The addresses that stand for services though no instance is there.
+    pub(crate) dials: BTreeMap<SocketAddr, ServiceName>,
+}
+
+/// What host files say of the packet filter.
+#[derive(Debug, Default)]
+struct HostFiles {
+    /// The ports whose instances say how calls around the agent are taken. Of two at one port the
+    /// stricter mode counts.
+    doors: BTreeMap<u16, Door>,
+    dials: BTreeMap<SocketAddr, ServiceName>,
+}
+
+impl Wanted {
+    /// Reads `intercept.toml`, `agent.toml` and the host files. The first two may be missing.
+    ///
+    /// # Errors
+    /// [`CliError`] if one cannot be read or is wrong, or names a user who does not exist.
+    pub(crate) async fn read(places: &Places) -> Result<Self, CliError> {
+        let path = places.etc.join("intercept.toml");
+        let text = read_text(&path)?.unwrap_or_default();
+        let settings =
+            intercept::parse(&path.display().to_string(), &text).map_err(CliError::Files)?;
+        let agent = AgentFacts::read(&places.etc)?;
+        let HostFiles { doors, dials } = HostFiles::read(&agent.services_dir)?;
+        let table = table(settings, &agent, doors).await?;
+        Ok(Self { table, agent, dials })
+    }
+
+    /// Whether connections are taken at all.
+    pub(crate) fn takes(&self) -> bool {
+        self.table.takes()
+    }
+}
+
+async fn table(
+    settings: Settings, agent: &AgentFacts, doors: BTreeMap<u16, Door>,
+) -> Result<Table, CliError> {
+    let mut users = BTreeSet::new();
+    for name in &settings.users {
+        users.insert(uid_of(name).await?);
+    }
+    let takes = settings.names || !users.is_empty() || !settings.units.is_empty();
+    let own = match (&settings.agent, takes) {
+        (Some(name), _) => uid_of(name).await?,
+        (None, true) => uid_of(AGENT_USER).await.map_err(|why| {
+            let hint = "say in intercept.toml whom the agent runs as: agent = \"root\"";
+            CliError::Refused(format!("{why}, and its connections must be spared\n  hint: {hint}"))
+        })?,
+        // nothing is taken, so nobody need be spared
+        (None, false) => 0,
+    };
+    if takes && users.contains(&own) {
+        let text = "users names the agent's own user, whose connections would come back for ever";
+        return Err(CliError::Refused(text.to_owned()));
+    }
+    let agent_ports = match agent.taking {
+        Some(ports) => ports,
+        None if takes => {
+            let hint = "set intercept = \"127.0.0.1:15001\" there, and restart the agent";
+            let text = format!("agent.toml turns interception off\n  hint: {hint}");
+            return Err(CliError::Refused(text));
+        }
+        None => Ports::USUAL,
+    };
+    Ok(Table {
+        agent: own,
+        agent_ports,
+        own: agent.ports.clone(),
+        open: agent.own.clone(),
+        users,
+        units: settings.units.into_iter().collect(),
+        reach: settings.reach,
+        names: settings.names,
+        doors,
+        except_from: settings.except_from,
+    })
+}
+
+impl HostFiles {
+    fn read(services_dir: &Path) -> Result<Self, CliError> {
+        let wrong = |why| CliError::file("read", services_dir, why);
+        let mut all = Self::default();
+        let entries = match std::fs::read_dir(services_dir) {
+            Ok(entries) => entries,
+            Err(why) if why.kind() == std::io::ErrorKind::NotFound => return Ok(all),
+            Err(why) => return Err(wrong(why)),
+        };
+        for entry in entries {
+            let path = entry.map_err(wrong)?.path();
+            let name = path.file_name().unwrap_or_default().as_encoded_bytes();
+            if name.starts_with(b".") || !name.ends_with(b".toml") {
+                continue;
+            }
+            let Some(text) = read_text(&path)? else { continue };
+            let found = hostfile::parse(&path.display().to_string(), &text);
+            found.map_err(CliError::Files)?.into_iter().for_each(|instance| all.add(instance));
+        }
+        Ok(all)
+    }
+
+    fn add(&mut self, instance: InstanceFile) {
+        for upstream in instance.upstreams {
+            if let Some(at) = upstream.at {
+                self.dials.entry(at).or_insert(upstream.service);
+            }
+        }
+        let Some(mode) = instance.plaintext else { return };
+        let door = Door { service: instance.service, mode };
+        let held = self.doors.entry(instance.port).or_insert_with(|| door.clone());
+        if held.mode < door.mode {
+            *held = door;
+        }
+    }
+}
+
+/// The text of a file of settings; `None` if there is none.
+fn read_text(path: &Path) -> Result<Option<String>, CliError> {
+    let bytes = match mesh_net::files::read_bounded(path, POLICY_FILE_BYTES_MAX as u64) {
+        Ok(bytes) => bytes,
+        Err(why) if why.is_not_found() => return Ok(None),
+        Err(why) => {
+            return Err(CliError::Refused(mesh_net::telemetry::Chain(&why).to_string()));
+        }
+    };
+    let text = String::from_utf8(bytes);
+    text.map(Some).map_err(|_| CliError::file("read", path, "it is not UTF-8"))
+}
+
+/// The number of the user `name`.
+pub(crate) async fn uid_of(name: &str) -> Result<u32, CliError> {
+    if let Ok(uid) = name.parse() {
+        return Ok(uid);
+    }
+    let ran = tool::run("id", &["-u", "--", name], None).await?;
+    let uid = ran.out.trim().parse().ok().filter(|_| ran.good);
+    uid.ok_or_else(|| CliError::Refused(format!("user {name:?} does not exist on this host")))
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
+
+    use mesh_core::intercept::{Plaintext, Reach, ports_from};
+
+    use super::*;
+
+    /// A table that does nothing.
+    pub(crate) fn table() -> Table {
+        Table {
+            agent: 0,
+            agent_ports: Ports::USUAL,
+            own: BTreeSet::new(),
+            open: BTreeSet::new(),
+            users: BTreeSet::new(),
+            units: BTreeSet::new(),
+            reach: Reach::default(),
+            names: false,
+            doors: BTreeMap::new(),
+            except_from: Vec::new(),
+        }
+    }
+
+    async fn read(files: &[(&str, &str)]) -> Result<Wanted, CliError> {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("services.d")).unwrap();
+        for (name, text) in files {
+            std::fs::write(dir.path().join(name), text).unwrap();
+        }
+        let places = Places { etc: dir.path().to_owned(), state: dir.path().join("state") };
+        Wanted::read(&places).await
+    }
+
+    #[tokio::test]
+    async fn the_files_of_a_host_become_one_table() {
+        let host = "[instance.a]\nservice = \"a\"\nport = 80\nplaintext = \"audit\"\n\
+                    [instance.b]\nservice = \"b\"\nport = 80\naddress = \"10.0.0.7\"\nplaintext = \"strict\"\n\
+                    [instance.c]\nservice = \"c\"\nport = 81\n";
+        let files = [
+            ("intercept.toml", "users = [\"1000\"]\nagent = \"root\"\n"),
+            ("agent.toml", "intercept = \"127.0.0.1:16001\"\n"),
+            ("services.d/host.toml", host),
+            ("services.d/.hidden.toml", "no TOML"),
+        ];
+        let Wanted { table, .. } = read(&files).await.unwrap();
+        assert_eq!((table.agent, Some(table.agent_ports)), (0, ports_from(16001)));
+        assert_eq!(table.users, BTreeSet::from([1000]));
+        let door = Door { service: "b".parse().unwrap(), mode: Plaintext::Strict };
+        assert_eq!(table.doors, BTreeMap::from([(80, door)]), "the stricter one counts");
+        assert!(read(&[]).await.unwrap().table.is_empty(), "no files ask for nothing");
+    }
+
+    /// Its agent talks to a server's port 9300 on another host; here that port is a service's.
+    #[tokio::test]
+    async fn a_port_that_a_server_has_elsewhere_is_closed_here_like_any_other() {
+        let strict = "[instance.a]\nservice = \"a\"\nport = 9300\nplaintext = \"strict\"\n";
+        let agent = "servers = [\"ctl-1:9300\"]\n";
+        let mut files = vec![("services.d/a.toml", strict), ("agent.toml", agent)];
+        let closes = |wanted: Wanted| wanted.table.script().contains("tcp dport { 9300 } reject");
+        assert!(closes(read(&files).await.unwrap()), "a strict service is open to all");
+        files.push(("meshd.toml", "api = \"0.0.0.0:9300\"\n"));
+        assert!(!closes(read(&files).await.unwrap()), "the control server here is cut off");
+    }
+
+    #[tokio::test]
+    async fn what_cannot_work_is_refused_before_anything_is_done() {
+        let cases: [(&[(&str, &str)], &str); 5] = [
+            (&[("intercept.toml", "user = 1")], "intercept.toml:1:1: unknown key"),
+            (
+                &[("intercept.toml", "users = [\"no-such-user-here\"]")],
+                "does not exist on this host",
+            ),
+            (&[("intercept.toml", "users = [\"0\"]\nagent = \"root\"")], "the agent's own user"),
+            (
+                &[
+                    ("intercept.toml", "users = [\"1000\"]\nagent = \"root\""),
+                    ("agent.toml", "intercept = \"\""),
+                ],
+                "agent.toml turns interception off",
+            ),
+            (&[("services.d/a.toml", "[service.a]\n")], "belong in policy"),
+        ];
+        for (files, want) in cases {
+            let error = read(files).await.unwrap_err().to_string();
+            assert!(error.contains(want), "{files:?}: {error}");
+        }
+    }
+}

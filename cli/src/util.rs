@@ -1,0 +1,12 @@
+//! Helpers that several commands share.
+
+pub(crate) mod diff;
+pub(crate) mod files;
+pub(crate) mod host_name;
+pub(crate) mod input;
+pub(crate) mod numbers;
+pub(crate) mod parse;
+pub(crate) mod prompt;
+pub(crate) mod subprocess;
+pub(crate) mod time;
+pub(crate) mod traffic;

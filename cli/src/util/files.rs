@@ -1,0 +1,409 @@
+//! Finds and reads the TOML files that a command line names.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{ErrorKind, Read};
+use std::path::{Path, PathBuf};
+
+use mesh_core::hostfile;
+use mesh_core::limits::{
+    DIAGNOSTICS_MAX, POLICY_APPLY_BYTES_MAX, POLICY_FILE_BYTES_MAX, POLICY_FILES_MAX,
+};
+use mesh_core::policy::text::{self, Diagnostic};
+use mesh_core::policy::{PolicyFile, lint};
+
+use super::input::{is_stdin, read_stdin};
+use crate::error::CliError;
+
+const DEPTH_MAX: usize = 16;
+
+/// One file, read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Found {
+    /// Its name in the mesh: relative to the argument that led to it.
+    pub(crate) name: String,
+    /// Where it was found, for messages.
+    pub(crate) path: PathBuf,
+    /// What is in it.
+    pub(crate) bytes: Vec<u8>,
+}
+
+/// Reads every file that `paths` name: files, directories with all `*.toml` below, and `-`.
+///
+/// Hidden files and directories are left out, and links to directories are not followed.
+///
+/// # Errors
+/// [`CliError`] if something cannot be read, is too much, or two files have one name.
+pub(crate) fn collect(paths: &[PathBuf]) -> Result<Vec<Found>, CliError> {
+    let mut found = BTreeMap::new();
+    for path in paths {
+        if is_stdin(path) {
+            for file in split(read_stdin(POLICY_FILE_BYTES_MAX as u64)?) {
+                add(&mut found, file)?;
+            }
+            continue;
+        }
+        let meta = std::fs::metadata(path).map_err(|why| CliError::file("read", path, why))?;
+        if meta.is_dir() {
+            walk(&mut found, path, "", 0)?;
+        } else {
+            let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+            add(&mut found, read(path, name)?)?;
+        }
+    }
+    if found.is_empty() {
+        let given: Vec<String> = paths.iter().map(|path| path.display().to_string()).collect();
+        return Err(CliError::Refused(format!("no *.toml file in {}", given.join(", "))));
+    }
+    let bytes: usize = found.values().map(|one| one.bytes.len()).sum();
+    if bytes > POLICY_APPLY_BYTES_MAX {
+        let max = POLICY_APPLY_BYTES_MAX;
+        return Err(CliError::Refused(format!("{bytes} bytes of files, expected at most {max}")));
+    }
+    Ok(found.into_values().collect())
+}
+
+/// The settings file of a daemon; empty if there is none.
+///
+/// # Errors
+/// [`CliError`] if it cannot be read.
+pub(crate) fn settings_there(path: &Path) -> Result<String, CliError> {
+    match std::fs::read_to_string(path) {
+        Err(why) if why.kind() == ErrorKind::NotFound => Ok(String::new()),
+        read => read.map_err(|why| CliError::file("read", path, why)),
+    }
+}
+
+/// Whether a settings file says nothing, as the one that packages bring: all of it is comments.
+pub(crate) fn sets_nothing(text: &str) -> bool {
+    text.lines().map(str::trim_start).all(|line| line.is_empty() || line.starts_with('#'))
+}
+
+/// The line at which the file `name` begins in a text of several, as `mesh adopt` prints them.
+pub(crate) fn begins(name: &str) -> String {
+    format!("{MARK}{name} <==")
+}
+
+/// The files of standard input: one, but for a text that begins with a line of [`begins`].
+fn split(bytes: Vec<u8>) -> Vec<Found> {
+    let path = |name: &str| PathBuf::from(format!("({name})"));
+    let text = match String::from_utf8(bytes) {
+        Ok(text) if text.starts_with(MARK) => text,
+        // What is no text is told by who parses it.
+        Ok(text) => {
+            return vec![Found {
+                name: STDIN_NAME.into(),
+                path: path("standard input"),
+                bytes: text.into(),
+            }];
+        }
+        Err(other) => {
+            let bytes = other.into_bytes();
+            return vec![Found { name: STDIN_NAME.into(), path: path("standard input"), bytes }];
+        }
+    };
+    let mut files: Vec<Found> = Vec::new();
+    for line in text.split_inclusive('\n') {
+        let begun = line.trim_end().strip_prefix(MARK).and_then(|line| line.strip_suffix(" <=="));
+        if let Some(name) = begun {
+            let (name, path) = (name.to_owned(), path(name));
+            files.push(Found { name, path, bytes: Vec::new() });
+        } else if let Some(file) = files.last_mut() {
+            file.bytes.extend_from_slice(line.as_bytes());
+        }
+    }
+    files
+}
+
+fn walk(
+    found: &mut BTreeMap<String, Found>, dir: &Path, prefix: &str, depth: usize,
+) -> Result<(), CliError> {
+    if depth > DEPTH_MAX {
+        return Err(CliError::file("read", dir, format!("more than {DEPTH_MAX} levels deep")));
+    }
+    let wrong = |why| CliError::file("read", dir, why);
+    let entries = std::fs::read_dir(dir).map_err(wrong)?;
+    for entry in entries {
+        let entry = entry.map_err(wrong)?;
+        let (path, kind) = (entry.path(), entry.file_type().map_err(wrong)?);
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.starts_with('.') {
+            continue;
+        }
+        let whole = format!("{prefix}{name}");
+        if kind.is_dir() {
+            walk(found, &path, &format!("{whole}/"), depth + 1)?;
+        } else if name.ends_with(".toml") && path.is_file() {
+            add(found, read(&path, whole)?)?;
+        }
+    }
+    Ok(())
+}
+
+/// Reads one byte more than a file may have at most: the parser says what is wrong then.
+fn read(path: &Path, name: String) -> Result<Found, CliError> {
+    let mut bytes = Vec::new();
+    let file = File::open(path).map_err(|why| CliError::file("read", path, why))?;
+    let mut file = file.take(POLICY_FILE_BYTES_MAX as u64 + 1);
+    file.read_to_end(&mut bytes).map_err(|why| CliError::file("read", path, why))?;
+    Ok(Found { name, path: path.to_owned(), bytes })
+}
+
+fn add(found: &mut BTreeMap<String, Found>, file: Found) -> Result<(), CliError> {
+    if found.len() >= POLICY_FILES_MAX {
+        return Err(CliError::Refused(format!("more than {POLICY_FILES_MAX} files")));
+    }
+    if let Some(other) = found.get(&file.name) {
+        let (one, two) = (other.path.display(), file.path.display());
+        return Err(CliError::Refused(format!(
+            "{one} and {two} would both be {:?} in the mesh\n  hint: give the directory above both",
+            file.name
+        )));
+    }
+    found.insert(file.name.clone(), file);
+    Ok(())
+}
+
+/// What files hold, once checked.
+#[derive(Debug, Default)]
+pub(crate) struct Checked {
+    /// Policy files, parsed.
+    pub(crate) policy: Vec<PolicyFile>,
+    /// How many host files.
+    pub(crate) host_files: usize,
+    /// How many instances in them.
+    pub(crate) instances: usize,
+    /// What is wrong, in the order of files and lines.
+    pub(crate) wrong: Vec<Diagnostic>,
+    /// What is right, but perhaps not meant.
+    pub(crate) warnings: Vec<String>,
+}
+
+/// Checks policy files, each alone: whether they fit together is for the servers to say, who know
+/// the others that are in force. Nothing is sent anywhere.
+pub(crate) fn check_policy(files: &[Found]) -> Checked {
+    let mut checked = Checked::default();
+    files.iter().for_each(|file| parse_policy(file, &mut checked));
+    checked
+}
+
+/// `text`, in which lines begin with the place of something in `files`, by their names in the mesh:
+/// the same with the paths as they were found.
+pub(crate) fn by_paths(text: &str, files: &[Found]) -> String {
+    let placed = |line: &str, file: &Found| {
+        let place = line.strip_prefix(file.name.as_str())?.strip_prefix(':')?;
+        let is_place = place.starts_with(|c: char| c.is_ascii_digit());
+        is_place.then(|| format!("{}:{place}", file.path.display()))
+    };
+    let lines = text.lines().map(|line| {
+        let found = files.iter().find_map(|file| placed(line, file));
+        found.unwrap_or_else(|| line.to_owned())
+    });
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+/// Checks policy and host files, each alone and then together; what a file declares first says
+/// which it is.
+pub(crate) fn check_any(files: &[Found]) -> Checked {
+    let mut checked = Checked::default();
+    for file in files {
+        if !is_host_file(&file.bytes) {
+            parse_policy(file, &mut checked);
+            continue;
+        }
+        checked.host_files += 1;
+        match hostfile::parse_bytes(&file.path.display().to_string(), &file.bytes) {
+            Ok(instances) => checked.instances += instances.len(),
+            Err(wrong) => checked.wrong.extend(wrong),
+        }
+    }
+    together(files, &mut checked);
+    let objects = || checked.policy.iter().flat_map(|file| &file.objects);
+    let warnings = lint(objects(), objects()).take(DIAGNOSTICS_MAX);
+    checked.warnings = warnings.map(|warning| by_paths(&warning, files)).collect();
+    checked
+}
+
+fn parse_policy(file: &Found, checked: &mut Checked) {
+    match text::parse_bytes(&file.name, &file.bytes) {
+        Ok(parsed) => checked.policy.push(parsed),
+        Err(wrong) => checked.wrong.extend(wrong.into_iter().map(|one| at_path(one, file))),
+    }
+}
+
+/// Checks that need all files; only once each is good, or every reference would seem wrong.
+fn together(files: &[Found], checked: &mut Checked) {
+    if !checked.wrong.is_empty() {
+        return;
+    }
+    for one in text::check_proposed(&checked.policy) {
+        let file = files.iter().find(|file| file.name == one.file);
+        checked.wrong.push(match file {
+            Some(file) => at_path(one, file),
+            None => one,
+        });
+    }
+}
+
+/// The same with the path as it was found, so that editors and people can go there.
+fn at_path(mut one: Diagnostic, file: &Found) -> Diagnostic {
+    one.file = file.path.display().to_string();
+    one
+}
+
+/// Whether the first table of a text is an instance. Works on broken TOML too.
+fn is_host_file(bytes: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(bytes);
+    let header = text.lines().map(str::trim_start).find(|line| line.starts_with('['));
+    let name = header.map(|line| line.trim_start_matches('[').trim_start());
+    name.is_some_and(|name| name.starts_with("instance"))
+}
+
+/// A comment, so that the whole is TOML too.
+const MARK: &str = "# ==> ";
+/// The name of the file that comes by standard input.
+pub(crate) const STDIN_NAME: &str = "stdin.toml";
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use std::fs;
+
+    use super::*;
+
+    fn tree(files: &[(&str, &str)]) -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        for (name, text) in files {
+            let path = dir.path().join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+        dir
+    }
+
+    #[test]
+    fn directories_give_names_relative_to_the_argument() {
+        let dir = tree(&[
+            ("a.toml", ""),
+            ("sub/b.toml", ""),
+            ("notes.md", ""),
+            (".git/c.toml", ""),
+            (".d.toml", ""),
+        ]);
+        let names = |paths: &[PathBuf]| -> Vec<String> {
+            collect(paths).unwrap().into_iter().map(|file| file.name).collect()
+        };
+        assert_eq!(names(&[dir.path().to_owned()]), ["a.toml", "sub/b.toml"]);
+        assert_eq!(names(&[dir.path().join("sub/b.toml")]), ["b.toml"]);
+    }
+
+    #[test]
+    fn missing_empty_and_doubled_files_are_refused() {
+        let dir = tree(&[("one/a.toml", ""), ("two/a.toml", ""), ("none/x.md", "")]);
+        let at = |name: &str| dir.path().join(name);
+        let wrong = |paths: &[PathBuf]| collect(paths).unwrap_err().to_string();
+        assert!(wrong(&[at("gone.toml")]).contains("No such file"));
+        assert!(wrong(&[at("none")]).starts_with("no *.toml file in "));
+        let doubled = wrong(&[at("one"), at("two")]);
+        assert!(doubled.contains("would both be \"a.toml\""), "{doubled}");
+    }
+
+    #[test]
+    fn errors_carry_the_path_line_and_column() {
+        let dir = tree(&[("p/orders.toml", "[service.orders]\nprotocl = \"http\"\n")]);
+        let checked = check_policy(&collect(&[dir.path().join("p")]).unwrap());
+        let text = checked.wrong[0].to_string();
+        let start = format!("{}:2:1: ", dir.path().join("p/orders.toml").display());
+        assert!(text.starts_with(&start), "{text}");
+        let error = CliError::Files(checked.wrong);
+        assert_eq!(error.exit() as u8, 1);
+        let text = error.text().unwrap();
+        assert!(text.ends_with("error: 1 error in 1 file; nothing was changed"), "{text}");
+    }
+
+    #[test]
+    fn a_file_too_large_is_told_like_other_errors() {
+        let dir = tree(&[("big.toml", &"#".repeat(2 << 20))]);
+        let checked = check_policy(&collect(&[dir.path().join("big.toml")]).unwrap());
+        let text = checked.wrong[0].to_string();
+        assert!(text.contains("big.toml:1:1: file has more than 1048576 bytes"), "{text}");
+    }
+
+    #[test]
+    fn one_file_may_speak_of_others_that_are_in_force() {
+        let rule = "[[allow.orders]]\nfrom = [\"web\"]\nhttp = [{ methods = [\"GET\"] }]\n";
+        let dir = tree(&[("rules.toml", rule)]);
+        let files = collect(&[dir.path().to_owned()]).unwrap();
+        assert_eq!(check_policy(&files).wrong, []);
+        assert_eq!(check_any(&files).wrong.len(), 1, "lint knows what it is given");
+    }
+
+    #[test]
+    fn places_are_told_by_path() {
+        let file = |name: &str, path: &str| {
+            let (name, path) = (name.to_owned(), PathBuf::from(path));
+            Found { name, path, bytes: Vec::new() }
+        };
+        let files = [file("a.toml", "p/a.toml"), file("sub/a.toml", "p/sub/a.toml")];
+        for (text, want) in [
+            ("a.toml:3:1: no\n    a.toml:3\n    ^", "p/a.toml:3:1: no\n    a.toml:3\n    ^"),
+            ("sub/a.toml:3: no\na.toml:4: no", "p/sub/a.toml:3: no\np/a.toml:4: no"),
+            ("b.toml:3:1: no", "b.toml:3:1: no"),
+            ("a.toml: no", "a.toml: no"),
+            ("", ""),
+        ] {
+            assert_eq!(by_paths(text, &files), want);
+        }
+    }
+
+    #[test]
+    fn a_text_of_several_files_is_taken_apart() {
+        let two = format!("{}\na = 1\n{}\n\nb = 2", begins("host.toml"), begins("policy.toml"));
+        let names = |text: &str| -> Vec<(String, String)> {
+            let text = text.as_bytes().to_vec();
+            let files = split(text).into_iter();
+            files.map(|file| (file.name, String::from_utf8(file.bytes).unwrap())).collect()
+        };
+        let pair = |name: &str, text: &str| (name.to_owned(), text.to_owned());
+        assert_eq!(names(&two), [pair("host.toml", "a = 1\n"), pair("policy.toml", "\nb = 2")]);
+        for one in ["", "a = 1\n# ==> x <==\n"] {
+            assert_eq!(names(one), [pair(STDIN_NAME, one)]);
+        }
+        assert_eq!(split(vec![0xff])[0].bytes, [0xff]);
+    }
+
+    #[test]
+    fn the_first_table_says_what_a_file_is() {
+        let cases = [
+            ("# x\n[instance.web]\n", true),
+            ("[[instance.web.check]]\n", true),
+            ("[ instance . web ]\n", true),
+            ("[service.web]\n[instance.web]\n", false),
+            ("[[allow.web]]", false),
+            ("", false),
+        ];
+        for (text, want) in cases {
+            assert_eq!(is_host_file(text.as_bytes()), want, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn lint_reads_both_kinds() {
+        let dir = tree(&[
+            ("web.toml", "[instance.web]\nservice = \"web\"\nport = 80\n"),
+            (
+                "policy.toml",
+                "[service.web]\nprotocol = \"http\"\n\
+                 balance = { by = \"maglev\", key = { header = \"x-real-ip\" } }\n",
+            ),
+        ]);
+        let checked = check_any(&collect(&[dir.path().to_owned()]).unwrap());
+        assert!(checked.wrong.is_empty(), "{:?}", checked.wrong);
+        let place =
+            format!("{}:1: service.web looks at ", dir.path().join("policy.toml").display());
+        let is_warned = checked.warnings.len() == 1 && checked.warnings[0].starts_with(&place);
+        assert!(is_warned, "{:?}", checked.warnings);
+        assert_eq!((checked.policy.len(), checked.host_files, checked.instances), (1, 1, 1));
+    }
+}

@@ -1,0 +1,22 @@
+//! The host name, which is the default node and server name.
+
+use std::io::Read;
+
+use crate::error::CliError;
+
+/// The host's name, as the kernel has it.
+pub(crate) fn raw_host_name() -> String {
+    let text = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    text.trim().to_owned()
+}
+
+/// The host's name, as the default of a name.
+pub(crate) fn host_name<T: std::str::FromStr<Err: std::fmt::Display>>(
+    flag: &str,
+) -> Result<T, CliError> {
+    let whole = raw_host_name();
+    let short = whole.split('.').next().unwrap_or_default().to_lowercase();
+    short.parse().map_err(|why| {
+        CliError::Usage(format!("the host's name is no name: {why}\n  hint: give one by {flag}"))
+    })
+}

@@ -1,0 +1,38 @@
+//! Reads a file argument, where `-` means standard input.
+
+use std::io::Read;
+use std::path::Path;
+
+use mesh_core::limits::POLICY_APPLY_BYTES_MAX;
+use mesh_net::files;
+
+use crate::error::CliError;
+
+/// Whether `path` is `-`.
+pub(crate) fn is_stdin(path: &Path) -> bool {
+    path.as_os_str() == "-"
+}
+
+/// All of standard input, at most `max` bytes.
+pub(crate) fn read_stdin(max: u64) -> Result<Vec<u8>, CliError> {
+    let path = Path::new("standard input");
+    let mut bytes = Vec::new();
+    let mut input = std::io::stdin().lock().take(max.saturating_add(1));
+    input.read_to_end(&mut bytes).map_err(|why| CliError::file("read", path, why))?;
+    if bytes.len() as u64 > max {
+        return Err(CliError::file("read", path, format!("more than {max} bytes")));
+    }
+    Ok(bytes)
+}
+
+/// A text file, or standard input for `-`.
+pub(crate) fn read_text(path: &Path) -> Result<String, CliError> {
+    let max = POLICY_APPLY_BYTES_MAX as u64;
+    let bytes = if is_stdin(path) {
+        read_stdin(max)?
+    } else {
+        files::read_bounded(path, max)
+            .map_err(|why| CliError::Refused(mesh_net::telemetry::Chain(&why).to_string()))?
+    };
+    String::from_utf8(bytes).map_err(|_| CliError::file("read", path, "it is not UTF-8"))
+}

@@ -1,0 +1,22 @@
+//! The confirmation prompt for destructive commands.
+
+use std::io::{BufRead, IsTerminal, Write};
+
+use crate::error::CliError;
+
+/// Asks, and goes on if the answer is yes; `no` says what was not done.
+pub(crate) fn confirm(text: &str, no: &str) -> Result<(), CliError> {
+    let mut input = std::io::stdin().lock();
+    if !input.is_terminal() {
+        let hint = "give --yes to go on without a question";
+        return Err(CliError::Usage(format!("{text}\n  hint: {hint}")));
+    }
+    let mut err = std::io::stderr().lock();
+    let asked = write!(err, "{text}\nType yes to go on: ").and_then(|()| err.flush());
+    let mut answer = String::new();
+    let read = asked.and_then(|()| input.read_line(&mut answer));
+    match read {
+        Ok(_) if answer.trim() == "yes" => Ok(()),
+        Ok(_) | Err(_) => Err(CliError::Refused(no.to_owned())),
+    }
+}
