@@ -11,7 +11,6 @@ pub(crate) mod count;
 pub(crate) mod names;
 pub(crate) mod nft;
 pub(crate) mod probe;
-mod tool;
 pub(crate) mod trial;
 pub(crate) mod units;
 
@@ -25,6 +24,7 @@ use mesh_core::limits::POLICY_FILE_BYTES_MAX;
 use mesh_core::name::ServiceName;
 
 use crate::error::CliError;
+use crate::util::subprocess;
 use agent::AgentFacts;
 use args::Places;
 
@@ -169,7 +169,7 @@ pub(crate) async fn uid_of(name: &str) -> Result<u32, CliError> {
     if let Ok(uid) = name.parse() {
         return Ok(uid);
     }
-    let ran = tool::run("id", &["-u", "--", name], None).await?;
+    let ran = subprocess::run("id", &["-u", "--", name], None).await?;
     let uid = ran.out.trim().parse().ok().filter(|_| ran.good);
     uid.ok_or_else(|| CliError::Refused(format!("user {name:?} does not exist on this host")))
 }

@@ -5,9 +5,9 @@
 use std::path::Path;
 
 use super::agent::AgentFacts;
-use super::tool;
 use super::trial::has_systemd;
 use crate::error::CliError;
+use crate::util::subprocess;
 
 const INTERFACE: &str = "mesh0";
 /// The address that IANA keeps for interfaces that need one and do nothing with it (RFC 7600): without
@@ -78,7 +78,7 @@ async fn ip(words: &[&str]) -> Result<(), CliError> {
 }
 
 async fn checked(program: &str, words: &[&str]) -> Result<(), CliError> {
-    let ran = tool::run(program, words, None).await?;
+    let ran = subprocess::run(program, words, None).await?;
     if ran.good {
         return Ok(());
     }

@@ -4,10 +4,10 @@ use mesh_core::intercept::{TABLE, Table};
 use mesh_core::unit::UnitPath;
 use serde::{Deserialize, Serialize};
 
-use super::tool::{self, Ran};
 use super::units;
 use crate::error::CliError;
 use crate::output::note;
+use crate::util::subprocess::{self, CommandOutput};
 
 /// Lists our table as the kernel has it, without what changes by itself; empty if there is none.
 ///
@@ -15,7 +15,7 @@ use crate::output::note;
 /// [`CliError::Refused`] if nftables may not be asked.
 pub(crate) async fn listing() -> Result<String, CliError> {
     let words = [&LIST[..], &TABLE.split(' ').collect::<Vec<_>>()].concat();
-    let ran = tool::run("nft", &words, None).await?;
+    let ran = subprocess::run("nft", &words, None).await?;
     match ran.good {
         true => Ok(ran.out),
         false if ran.err.contains("No such file or directory") => Ok(String::new()),
@@ -33,7 +33,7 @@ pub(crate) async fn rehearse(script: &str) -> Result<String, CliError> {
         return Ok(String::new());
     }
     let list = format!("nft -f - && nft {} {TABLE}", LIST.join(" "));
-    let ran = tool::run("unshare", &["--net", "sh", "-c", &list], Some(script)).await?;
+    let ran = subprocess::run("unshare", &["--net", "sh", "-c", &list], Some(script)).await?;
     if ran.good { Ok(ran.out) } else { Err(script_refused(&ran, script)) }
 }
 
@@ -42,13 +42,13 @@ pub(crate) async fn rehearse(script: &str) -> Result<String, CliError> {
 /// # Errors
 /// [`CliError::Refused`]; then nothing has changed.
 pub(crate) async fn load(script: &str) -> Result<(), CliError> {
-    let put = async |text: String| tool::run("nft", &["-f", "-"], Some(&text)).await;
+    let put = async |text: String| subprocess::run("nft", &["-f", "-"], Some(&text)).await;
     load_by(put, script, units::running).await
 }
 
 /// The same, with `put` for nftables and `running` for what says which units of a script run.
 async fn load_by(
-    put: impl AsyncFn(String) -> Result<Ran, CliError>, script: &str,
+    put: impl AsyncFn(String) -> Result<CommandOutput, CliError>, script: &str,
     running: impl Fn(&str) -> Vec<(UnitPath, String)>,
 ) -> Result<(), CliError> {
     let joins: String = running(script).into_iter().map(|(_, join)| join).collect();
@@ -86,7 +86,7 @@ pub(crate) async fn remove() -> Result<(), CliError> {
 
 /// Like [`refused`], and names the requirements of `units`: nft reports a kernel without them only as
 /// "Operation not supported" or "No such file or directory".
-fn script_refused(ran: &Ran, script: &str) -> CliError {
+fn script_refused(ran: &CommandOutput, script: &str) -> CliError {
     if !script.contains("socket cgroupv2") || ran.err.contains("not permitted") {
         return refused(ran);
     }
@@ -97,7 +97,7 @@ fn script_refused(ran: &Ran, script: &str) -> CliError {
     ))
 }
 
-fn refused(ran: &Ran) -> CliError {
+fn refused(ran: &CommandOutput) -> CliError {
     let hint = match ran.err.contains("not permitted") {
         true => "\n  hint: run this as root",
         false => "",
@@ -131,7 +131,7 @@ pub(crate) async fn callers(table: Option<&Table>) -> Result<Vec<Called>, CliErr
     let mut all = Vec::new();
     for set in ["callers4", "callers6"] {
         let words = ["-j", "list", "set", "inet", "mesh", set];
-        let ran = tool::run("nft", &words, None).await?;
+        let ran = subprocess::run("nft", &words, None).await?;
         match ran.good {
             true => all.extend(read_callers(&ran.out, table)),
             false if ran.err.contains("No such file or directory") => {}
@@ -231,7 +231,7 @@ mod tests {
             if good {
                 in_force.borrow_mut().push(text);
             }
-            Ok::<_, CliError>(Ran { good, out: String::new(), err: String::new() })
+            Ok::<_, CliError>(CommandOutput { good, out: String::new(), err: String::new() })
         };
         load_by(&put, "rules\n", running).await.unwrap();
         assert_eq!(in_force.take(), ["rules\n", "join web\n"]);
@@ -247,7 +247,9 @@ mod tests {
             (by_unit, "Operation not permitted", false),
             ("meta skuid 4242 redirect to :15001", "Operation not supported", false),
         ] {
-            let put = async |_| Ok(Ran { good: false, out: String::new(), err: err.to_owned() });
+            let put = async |_| {
+                Ok(CommandOutput { good: false, out: String::new(), err: err.to_owned() })
+            };
             let error = load_by(put, script, |_| Vec::new()).await.unwrap_err().to_string();
             assert!(error.contains(err), "{error}");
             assert_eq!(error.contains("Linux 5.13"), has_hint, "{error}");

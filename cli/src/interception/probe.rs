@@ -10,7 +10,8 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::{Wanted, tool};
+use super::Wanted;
+use crate::util::subprocess;
 
 /// For a neighbour to answer ...
 const PROBE: Duration = Duration::from_secs(5);
@@ -47,7 +48,7 @@ pub(crate) async fn look(wanted: &Wanted, more: &[SocketAddr]) -> Vec<Seen> {
     let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
     let gateway = async {
         let gateway = gateway(&routes)?.to_string();
-        let ran = tool::run("ping", &["-n", "-c", "1", "-W", "2", &gateway], None).await;
+        let ran = subprocess::run("ping", &["-n", "-c", "1", "-W", "2", &gateway], None).await;
         let good = ran.is_ok_and(|ran| ran.good);
         Some(Seen { who: format!("gateway {gateway}"), good, asked: false })
     };
@@ -93,7 +94,7 @@ async fn reached_by(uid: u32, address: SocketAddr) -> Seen {
     let reached = async {
         let program = std::env::current_exe().ok()?;
         let words = ["net", "knock", &address];
-        tool::run_as(Some(uid), program.to_str()?, &words, None).await.ok()
+        subprocess::run_as(Some(uid), program.to_str()?, &words, None).await.ok()
     };
     let good = reached.await.is_some_and(|ran| ran.good);
     Seen { who: format!("{address}, as user {uid}"), good, asked: true }

@@ -12,8 +12,9 @@ use mesh_core::limits::POLICY_FILE_BYTES_MAX;
 use mesh_net::files::write_atomic;
 use mesh_net::telemetry::Chain;
 
-use super::{nft, tool, units};
+use super::{nft, units};
 use crate::error::CliError;
+use crate::util::subprocess;
 
 /// For the process that takes them back to stand.
 const GUARD_START: Duration = Duration::from_secs(10);
@@ -142,11 +143,11 @@ impl State {
         let unit = format!("--unit=mesh-intercept-{trial}");
         let ran = if has_systemd() {
             let words = [&["--quiet", "--collect", &unit, "--"][..], &guard[..]].concat();
-            tool::run("systemd-run", &words, None).await?
+            subprocess::run("systemd-run", &words, None).await?
         } else {
             // its outputs would keep whoever reads ours waiting
             let quiet = "exec setsid --fork \"$@\" </dev/null >/dev/null 2>&1";
-            tool::run("sh", &[&["-c", quiet, "sh"][..], &guard[..]].concat(), None).await?
+            subprocess::run("sh", &[&["-c", quiet, "sh"][..], &guard[..]].concat(), None).await?
         };
         let stands = async {
             while !read(&self.dir.join(GUARD)).is_ok_and(|held| held.as_deref() == Some(trial)) {

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use mesh_core::intercept::{join, units_of};
 use mesh_core::unit::UnitPath;
 
-use super::tool;
 use crate::error::CliError;
+use crate::util::subprocess;
 
 /// Where nftables looks for cgroups.
 const CGROUPS: &str = "/sys/fs/cgroup";
@@ -37,7 +37,7 @@ pub(crate) async fn starts(unit: &UnitPath) -> Result<(), CliError> {
     let Some((_, join)) = joins.first() else {
         return Err(CliError::Refused(format!("{unit} has no cgroup below {CGROUPS}")));
     };
-    let ran = tool::run("nft", &["-f", "-"], Some(join)).await?;
+    let ran = subprocess::run("nft", &["-f", "-"], Some(join)).await?;
     if ran.good {
         return Ok(());
     }
@@ -85,7 +85,7 @@ pub(crate) async fn hook(script: &str) -> Result<bool, CliError> {
         changed = true;
     }
     if changed {
-        tool::run("systemctl", &["daemon-reload"], None).await?;
+        subprocess::run("systemctl", &["daemon-reload"], None).await?;
     }
     Ok(changed)
 }

@@ -1,56 +1,116 @@
-//! Asks programs of this host, such as systemctl: for a bounded time, and no more than a bounded text.
+//! Runs programs such as systemctl and nft, in the C locale and with a timeout.
+//!
+//! Every function is cancel safe: dropping its future kills the program.
 
+use std::ffi::OsString;
 use std::io;
 use std::process::Stdio;
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-/// How long a program of this host may take.
-const ANSWER: Duration = Duration::from_secs(10);
-/// Bytes of what it says that are read.
-const SAID_BYTES_MAX: u64 = 1 << 20;
+use crate::error::CliError;
 
-/// What a program said.
+/// How long a program may run.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// How many bytes [`query`] reads from each output stream.
+const QUERY_BYTES_MAX: u64 = 1 << 20;
+
+/// The result of a program that has exited.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Said {
-    /// Whether it ended with 0.
+pub(crate) struct CommandOutput {
+    /// Whether the exit code was 0.
     pub(crate) good: bool,
-    /// Its standard output.
+    /// Standard output.
     pub(crate) out: String,
-    /// Its standard error.
+    /// Standard error.
     pub(crate) err: String,
 }
 
-/// Runs `program` to its end, in the C locale. Cancel safe: it is killed then.
+/// Runs a program from the user's `PATH`, for callers that can do without it.
 ///
 /// # Errors
-/// If it cannot be started (`NotFound`: it is not installed), or takes over [`ANSWER`].
-pub(crate) async fn run(program: &str, words: &[&str]) -> io::Result<Said> {
-    let mut child = Command::new(program)
-        .args(words)
+/// If it cannot be started (`NotFound` if it is not installed), or exceeds [`TIMEOUT`].
+pub(crate) async fn query(program: &str, words: &[&str]) -> io::Result<CommandOutput> {
+    capture(Command::new(program).args(words), None, QUERY_BYTES_MAX).await
+}
+
+/// Runs a required program with `input` on its standard input. The output is not truncated,
+/// because callers compare whole nftables listings.
+///
+/// # Errors
+/// [`CliError::Refused`] if it is not installed, or exceeds [`TIMEOUT`].
+pub(crate) async fn run(
+    program: &str, words: &[&str], input: Option<&str>,
+) -> Result<CommandOutput, CliError> {
+    run_as(None, program, words, input).await
+}
+
+/// Like [`run`], but as the user `uid`. Switching users requires root.
+///
+/// # Errors
+/// As [`run`], and if that user may not execute the program.
+pub(crate) async fn run_as(
+    uid: Option<u32>, program: &str, words: &[&str], input: Option<&str>,
+) -> Result<CommandOutput, CliError> {
+    let failed = |why: io::Error| {
+        let hint = match why.kind() {
+            io::ErrorKind::NotFound => format!("\n  hint: install the package that has {program}"),
+            _ => String::new(),
+        };
+        CliError::Refused(format!("cannot run {program}: {why}{hint}"))
+    };
+    let mut command = Command::new(program);
+    if let Some(uid) = uid {
+        command.uid(uid);
+    }
+    capture(command.args(words).env("PATH", path()), input, u64::MAX).await.map_err(failed)
+}
+
+async fn capture(
+    command: &mut Command, input: Option<&str>, bytes_max: u64,
+) -> io::Result<CommandOutput> {
+    let mut child = command
         .env("LC_ALL", "C")
-        .stdin(Stdio::null())
+        .stdin(if input.is_some() { Stdio::piped() } else { Stdio::null() })
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()?;
-    let (out, err) = (child.stdout.take(), child.stderr.take());
-    let ended = async {
-        let (out, err) = tokio::try_join!(text(out), text(err))?;
-        Ok(Said { good: child.wait().await?.success(), out, err })
+    let (stdin, out, err) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+    let write_input = async {
+        if let (Some(mut stdin), Some(input)) = (stdin, input) {
+            match stdin.write_all(input.as_bytes()).await {
+                // A program that stops reading early reports the reason itself.
+                Err(why) if why.kind() != io::ErrorKind::BrokenPipe => return Err(why),
+                Ok(()) | Err(_) => {}
+            }
+        }
+        Ok(())
     };
-    timeout(ANSWER, ended).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    let finished = async {
+        let ((), out, err) =
+            tokio::try_join!(write_input, read_text(out, bytes_max), read_text(err, bytes_max))?;
+        Ok(CommandOutput { good: child.wait().await?.success(), out, err })
+    };
+    timeout(TIMEOUT, finished).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
-async fn text(from: Option<impl AsyncRead + Unpin>) -> io::Result<String> {
+async fn read_text(from: Option<impl AsyncRead + Unpin>, bytes_max: u64) -> io::Result<String> {
     let mut bytes = Vec::new();
     if let Some(from) = from {
-        from.take(SAID_BYTES_MAX).read_to_end(&mut bytes).await?;
+        from.take(bytes_max).read_to_end(&mut bytes).await?;
     }
     Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Where programs are looked for: root's tools are not on everybody's path.
+fn path() -> OsString {
+    let mut path = std::env::var_os("PATH").unwrap_or_default();
+    path.push(":/usr/sbin:/sbin:/usr/bin:/bin");
+    path
 }
 
 #[cfg(test)]
@@ -60,12 +120,23 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    async fn input_and_both_outputs_are_carried() {
+        let ran = run("sh", &["-c", "cat; echo b >&2; exit 3"], Some("a")).await.unwrap();
+        assert_eq!(ran, CommandOutput { good: false, out: "a".into(), err: "b\n".into() });
+        // more than a pipe holds, to a program that reads none of it
+        let ran = run("true", &[], Some(&"x".repeat(1 << 20))).await.unwrap();
+        assert!(ran.good);
+        let missing = run("no-such-program-here", &[], None).await.unwrap_err();
+        assert!(missing.to_string().contains("hint: install"), "{missing}");
+    }
+
+    #[tokio::test]
     async fn both_outputs_and_the_end_are_told() {
-        let said = run("sh", &["-c", "echo a; echo b >&2; exit 3"]).await.unwrap();
-        assert_eq!(said, Said { good: false, out: "a\n".into(), err: "b\n".into() });
-        let long = run("sh", &["-c", "head -c 9000000 /dev/zero"]).await.unwrap();
-        assert_eq!(long.out.len() as u64, SAID_BYTES_MAX);
-        let missing = run("no-such-program-here", &[]).await.unwrap_err();
+        let said = query("sh", &["-c", "echo a; echo b >&2; exit 3"]).await.unwrap();
+        assert_eq!(said, CommandOutput { good: false, out: "a\n".into(), err: "b\n".into() });
+        let long = query("sh", &["-c", "head -c 9000000 /dev/zero"]).await.unwrap();
+        assert_eq!(long.out.len() as u64, QUERY_BYTES_MAX);
+        let missing = query("no-such-program-here", &[]).await.unwrap_err();
         assert_eq!(missing.kind(), io::ErrorKind::NotFound);
     }
 }

@@ -49,7 +49,7 @@ pub(super) async fn adopt(context: &Context, args: ServiceAdoptArgs) -> Result<(
         if let Some(former) = &former {
             take_away(former)?;
         }
-        let reloaded = subprocess::run("systemctl", &["daemon-reload"]).await;
+        let reloaded = subprocess::query("systemctl", &["daemon-reload"]).await;
         if !reloaded.is_ok_and(|said| said.good) {
             note("systemd has not read it yet: systemctl daemon-reload");
         }
@@ -164,7 +164,7 @@ async fn cgroup(unit: &str) -> Result<String, CliError> {
 }
 
 async fn systemctl(words: &[&str]) -> Result<String, CliError> {
-    match subprocess::run("systemctl", words).await {
+    match subprocess::query("systemctl", words).await {
         Ok(said) if said.good => Ok(said.out),
         Ok(said) => Err(CliError::Refused(format!("systemctl: {}", said.err.trim()))),
         Err(why) => Err(CliError::Unavailable(format!("systemd cannot be asked: {why}"))),

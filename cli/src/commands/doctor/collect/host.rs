@@ -9,7 +9,7 @@ use mesh_net::telemetry::Chain;
 use super::connect;
 use crate::commands::doctor::facts::{Host, Interception, Look};
 use crate::interception::trial::{CONFIRMED_DIR, confirmed};
-use crate::util::subprocess::run;
+use crate::util::subprocess::query;
 
 /// Clock and kernel.
 pub(crate) async fn host() -> Host {
@@ -22,7 +22,7 @@ pub(crate) async fn host() -> Host {
 }
 
 async fn clock_kept() -> Look<bool> {
-    let asked = run("timedatectl", &["show", "--property=NTPSynchronized", "--value"]).await;
+    let asked = query("timedatectl", &["show", "--property=NTPSynchronized", "--value"]).await;
     match asked {
         Ok(said) if said.good => Ok(said.out.trim() == "yes"),
         Ok(said) => Err(format!("timedatectl does not say: {}", first_line(&said.err))),
@@ -37,7 +37,7 @@ fn number(path: &str) -> Look<u64> {
 
 /// The rules that redirect connections; `None` if there are none.
 pub(crate) async fn interception() -> Option<Look<Interception>> {
-    let said = match run("nft", &["list", "table", "inet", "mesh"]).await {
+    let said = match query("nft", &["list", "table", "inet", "mesh"]).await {
         Ok(said) => said,
         // Without nft nobody has made such a table.
         Err(why) if why.kind() == io::ErrorKind::NotFound => return None,
