@@ -4,7 +4,6 @@
 //! [`terminal`] owns the terminal and restores it on exit.
 
 pub(crate) mod args;
-mod keys;
 mod model;
 mod render;
 mod run;

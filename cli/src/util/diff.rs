@@ -1,7 +1,11 @@
-//! How two texts differ, line by line. Pure.
+//! Line-by-line diffs.
 
-/// Pairs of lines that are compared to tell two texts apart: 16 MiB of memory.
-const CELLS_MAX: usize = 4 << 20;
+use std::time::{Duration, Instant};
+
+use similar::{Algorithm, ChangeTag, capture_diff_slices_deadline};
+
+/// How long to search for a short diff.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A line of either text, or of both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,57 +18,20 @@ pub(crate) enum Line<'a> {
     New(&'a str),
 }
 
-/// The lines of both texts, in order, with as many as possible in common. Where the texts are so
-/// large that this would take too long, all between their common beginning and end counts as
-/// changed.
+/// Returns every line of both texts, in order. After [`SEARCH_TIMEOUT`] the result is still
+/// correct, but may mark more lines as changed than necessary.
 pub(crate) fn diff<'a>(old: &'a str, new: &'a str) -> Vec<Line<'a>> {
     let (old, new): (Vec<&str>, Vec<&str>) = (old.lines().collect(), new.lines().collect());
-    let head = old.iter().zip(&new).take_while(|(a, b)| a == b).count();
-    let (old_rest, new_rest) = (&old[head..], &new[head..]);
-    let tail = old_rest.iter().rev().zip(new_rest.iter().rev()).take_while(|(a, b)| a == b).count();
-    let (old_mid, end) = old_rest.split_at(old_rest.len() - tail);
-    let new_mid = &new_rest[..new_rest.len() - tail];
-    let same = |lines: &[&'a str]| lines.iter().map(|line| Line::Same(line)).collect::<Vec<_>>();
-    [same(&old[..head]), middle(old_mid, new_mid), same(end)].concat()
-}
-
-fn middle<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<Line<'a>> {
-    let gone = |lines: &[&'a str]| lines.iter().map(|line| Line::Gone(line)).collect::<Vec<_>>();
-    let came = |lines: &[&'a str]| lines.iter().map(|line| Line::New(line)).collect::<Vec<_>>();
-    if old.len().saturating_mul(new.len()) > CELLS_MAX {
-        return [gone(old), came(new)].concat();
-    }
-    let common = common(old, new);
-    let (mut out, mut a, mut b) = (Vec::new(), 0, 0);
-    while a < old.len() && b < new.len() {
-        if old[a] == new[b] {
-            out.push(Line::Same(old[a]));
-            (a, b) = (a + 1, b + 1);
-        } else if common[a + 1][b] >= common[a][b + 1] {
-            out.push(Line::Gone(old[a]));
-            a += 1;
-        } else {
-            out.push(Line::New(new[b]));
-            b += 1;
-        }
-    }
-    out.extend(gone(&old[a..]));
-    out.extend(came(&new[b..]));
-    out
-}
-
-/// How many lines `old[a..]` and `new[b..]` have in common at most, in order, by `a` and `b`.
-fn common(old: &[&str], new: &[&str]) -> Vec<Vec<u32>> {
-    let mut counts = vec![vec![0; new.len() + 1]; old.len() + 1];
-    for a in (0..old.len()).rev() {
-        for b in (0..new.len()).rev() {
-            counts[a][b] = match old[a] == new[b] {
-                true => counts[a + 1][b + 1] + 1,
-                false => counts[a + 1][b].max(counts[a][b + 1]),
-            };
-        }
-    }
-    counts
+    let deadline = Instant::now() + SEARCH_TIMEOUT;
+    let ops = capture_diff_slices_deadline(Algorithm::Myers, &old, &new, Some(deadline));
+    let changes = ops.iter().flat_map(|op| op.iter_changes(&old, &new));
+    changes
+        .map(|change| match change.tag() {
+            ChangeTag::Equal => Line::Same(change.value()),
+            ChangeTag::Delete => Line::Gone(change.value()),
+            ChangeTag::Insert => Line::New(change.value()),
+        })
+        .collect()
 }
 
 #[cfg(test)]

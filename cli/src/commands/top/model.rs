@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use mesh_core::api::FlowsAnswer;
 use mesh_core::flow::{FlowKey, Traffic};
+use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
-use super::keys::Key;
 use crate::util::traffic::request;
 
 /// Characters of a filter.
@@ -172,60 +172,63 @@ impl Model {
     }
 
     /// Does what `key` says while `rows` are shown.
-    pub(super) fn press(&mut self, key: Key, rows: &[Row]) -> Next {
-        if key == Key::Interrupt {
-            return Next::Quit;
+    pub(super) fn press(&mut self, key: KeyEvent, rows: &[Row]) -> Next {
+        match (key.modifiers, key.code) {
+            (KeyModifiers::CONTROL, KeyCode::Char('c' | 'd')) => Next::Quit,
+            // Some terminals send these for Backspace and Enter.
+            (KeyModifiers::CONTROL, KeyCode::Char('h')) => self.apply_key(KeyCode::Backspace, rows),
+            (KeyModifiers::CONTROL, KeyCode::Char('j')) => self.apply_key(KeyCode::Enter, rows),
+            (modifiers, _) if modifiers.contains(KeyModifiers::CONTROL) => Next::Draw,
+            // Escape and a character that arrive in one read look like Alt with that character.
+            (KeyModifiers::ALT, code @ KeyCode::Char(_)) => {
+                self.apply_key(KeyCode::Esc, rows);
+                self.apply_key(code, rows)
+            }
+            (_, code) => self.apply_key(code, rows),
         }
+    }
+
+    fn apply_key(&mut self, key: KeyCode, rows: &[Row]) -> Next {
         if self.is_typing {
             self.type_filter(key);
             return Next::Draw;
         }
         match key {
-            Key::Char('q') => return Next::Quit,
-            Key::Up | Key::Char('k') => self.at = self.at.saturating_sub(1),
-            Key::Down | Key::Char('j') => self.at += 1,
-            Key::PageUp => self.at = self.at.saturating_sub(PAGE),
-            Key::PageDown => self.at += PAGE,
-            Key::Home => self.at = 0,
-            Key::End => self.at = rows.len(),
-            Key::Enter | Key::Right => self.open(rows),
-            Key::Escape | Key::Left | Key::Backspace => self.close(),
-            Key::Tab => self.look_at(self.view.next()),
-            Key::Char(digit @ '1'..='3') => {
+            KeyCode::Char('q') => return Next::Quit,
+            KeyCode::Up | KeyCode::Char('k') => self.at = self.at.saturating_sub(1),
+            KeyCode::Down | KeyCode::Char('j') => self.at += 1,
+            KeyCode::PageUp => self.at = self.at.saturating_sub(PAGE),
+            KeyCode::PageDown => self.at += PAGE,
+            KeyCode::Home => self.at = 0,
+            KeyCode::End => self.at = rows.len(),
+            KeyCode::Enter | KeyCode::Right => self.open(rows),
+            KeyCode::Esc | KeyCode::Left | KeyCode::Backspace => self.close(),
+            KeyCode::Tab => self.look_at(self.view.next()),
+            KeyCode::Char(digit @ '1'..='3') => {
                 let view = View::ALL.get(digit as usize - '1' as usize);
                 self.look_at(view.copied().unwrap_or_default());
             }
-            Key::Char('/') => self.is_typing = true,
-            Key::Char('s') => self.sort = self.sort.next(),
-            Key::Char('r') => self.is_reversed = !self.is_reversed,
-            Key::Char(' ') => self.is_held = !self.is_held,
-            Key::Char(_) | Key::Interrupt => {}
+            KeyCode::Char('/') => self.is_typing = true,
+            KeyCode::Char('s') => self.sort = self.sort.next(),
+            KeyCode::Char('r') => self.is_reversed = !self.is_reversed,
+            KeyCode::Char(' ') => self.is_held = !self.is_held,
+            _ => {}
         }
         Next::Draw
     }
 
-    fn type_filter(&mut self, key: Key) {
+    fn type_filter(&mut self, key: KeyCode) {
         match key {
-            Key::Char(c) if self.filter.len() < FILTER_MAX => self.filter.push(c),
-            Key::Backspace => {
+            KeyCode::Char(c) if self.filter.len() < FILTER_MAX => self.filter.push(c),
+            KeyCode::Backspace => {
                 self.filter.pop();
             }
-            Key::Enter => self.is_typing = false,
-            Key::Escape => {
+            KeyCode::Enter => self.is_typing = false,
+            KeyCode::Esc => {
                 self.is_typing = false;
                 self.filter.clear();
             }
-            Key::Char(_)
-            | Key::Tab
-            | Key::Up
-            | Key::Down
-            | Key::Left
-            | Key::Right
-            | Key::PageUp
-            | Key::PageDown
-            | Key::Home
-            | Key::End
-            | Key::Interrupt => {}
+            _ => {}
         }
     }
 

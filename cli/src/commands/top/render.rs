@@ -1,70 +1,110 @@
-//! How it looks: lines of text for a terminal of any size. Pure.
+//! Draws the screen of `mesh top` at any terminal size.
 
 use mesh_core::api::Window;
 use mesh_core::flow::Traffic;
+use ratatui::Frame;
+use ratatui::layout::{Constraint, Layout, Rect};
+use ratatui::style::Style;
+use ratatui::text::Line;
+use ratatui::widgets::{self, Clear, HighlightSpacing, Table, TableState};
 
 use super::model::{Model, Row, View};
 use crate::output::plain;
 use crate::util::numbers::{percent, percentile, rate};
 use crate::util::time::coarse;
 
-/// What a line is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Style {
-    Plain,
-    /// Where one is.
-    Title,
-    /// The names of columns, and of keys.
-    Head,
-    /// The row that is chosen.
-    Chosen,
-    /// Some of it fails.
-    Bad,
+/// The width of a column of numbers.
+const NUMBER_WIDTH: u16 = 9;
+const NUMBER_HEADERS: [&str; 5] = ["RATE", "FAILED", "REFUSED", "P50", "P99"];
+/// Marks the selected row.
+const SELECTED: &str = "> ";
+
+/// Everything that one frame shows.
+pub(super) struct Screen<'a> {
+    pub(super) model: &'a Model,
+    pub(super) rows: &'a [Row],
+    pub(super) window: &'a Window,
+    /// Why the last refresh failed, if it did.
+    pub(super) error: Option<&'a str>,
+    pub(super) has_colors: bool,
 }
 
-/// One line, as wide as the terminal.
-pub(super) type Line = (Style, String);
+impl Screen<'_> {
+    /// Draws the title, the table and the key legend.
+    pub(super) fn draw(&self, frame: &mut Frame<'_>) {
+        let Self { model, rows, .. } = *self;
+        let heights = [Constraint::Length(1), Constraint::Fill(1), Constraint::Length(1)];
+        let [top, body, bottom] = Layout::vertical(heights).areas(frame.area());
+        let title = title(model, rows, self.window.known_ms());
+        frame.render_widget(Line::styled(plain(&title), Style::new().bold()), top);
+        self.draw_table(frame, body);
+        if let (true, Some(first_row)) = (rows.is_empty(), body.rows().nth(1)) {
+            let text =
+                if model.filter.is_empty() { "  nothing was called" } else { "  no name has that" };
+            frame.render_widget(text, first_row);
+        }
+        if let (Some(error), Some(last_row)) = (self.error, body.rows().next_back()) {
+            let text = plain(&format!("this is old: {error}"));
+            frame.render_widget(Clear, last_row);
+            frame.render_widget(Line::styled(text, self.alert_style()), last_row);
+        }
+        frame.render_widget(Line::styled(foot(model), Style::new().underlined()), bottom);
+    }
 
-/// The whole screen: columns and rows as `size` says.
-pub(super) fn draw(
-    model: &Model, rows: &[Row], window: &Window, (width, height): (usize, usize),
-) -> Vec<Line> {
-    let ms = window.known_ms();
-    let mut lines = vec![(Style::Title, title(model, rows, ms)), (Style::Head, head(model, width))];
-    let room = height.saturating_sub(lines.len() + 1);
-    let first = (model.at + 1).saturating_sub(room);
-    for (number, row) in rows.iter().enumerate().skip(first).take(room) {
-        let style = match number == model.at {
-            true => Style::Chosen,
-            false if row.traffic.failed * 100 > row.traffic.calls => Style::Bad,
-            false => Style::Plain,
+    fn draw_table(&self, frame: &mut Frame<'_>, area: Rect) {
+        let all: &[&str] = match self.model.view {
+            View::Services => &["SERVICE"],
+            View::Edges => &["SERVICE", "FROM"],
+            View::Routes => &["SERVICE", "FROM", "FOR"],
         };
-        let mark = if style == Style::Chosen { '>' } else { ' ' };
-        let names = row.names.get(opened(model).len()..).unwrap_or_default();
-        lines.push((style, line(mark, names, &numbers(&row.traffic, ms), width)));
+        let hidden = opened(self.model).len();
+        let headers = all.get(hidden..).unwrap_or_default();
+        let widths = name_widths(headers.len(), area.width);
+        let header = table_row(headers, &widths, NUMBER_HEADERS.map(str::to_owned));
+        let rows = self.rows.iter().enumerate().map(|(index, row)| {
+            let style = match index == self.model.at {
+                true => Style::new().reversed(),
+                false if row.traffic.failed * 100 > row.traffic.calls => self.alert_style(),
+                false => Style::new(),
+            };
+            let names = row.names.get(hidden..).unwrap_or_default();
+            table_row(names, &widths, numbers(&row.traffic, self.window.known_ms())).style(style)
+        });
+        let columns = widths.iter().copied().chain(NUMBER_HEADERS.map(|_| NUMBER_WIDTH));
+        let table = Table::new(rows, columns)
+            .header(header.style(Style::new().underlined()))
+            .column_spacing(0)
+            .highlight_symbol(SELECTED)
+            .highlight_spacing(HighlightSpacing::Always);
+        let mut state = TableState::new().with_selected(self.model.at);
+        frame.render_stateful_widget(table, area, &mut state);
     }
-    if rows.is_empty() && room > 0 {
-        let text =
-            if model.filter.is_empty() { "  nothing was called" } else { "  no name has that" };
-        lines.push((Style::Plain, text.to_owned()));
+
+    fn alert_style(&self) -> Style {
+        if self.has_colors { Style::new().red() } else { Style::new().bold() }
     }
-    lines.resize(height.saturating_sub(1), (Style::Plain, String::new()));
-    lines.push((Style::Head, foot(model)));
-    lines.truncate(height);
-    for (_, text) in &mut lines {
-        *text = fitted(text, width);
-    }
-    lines
 }
 
-/// The same with `error` above the last line.
-pub(super) fn with_error(mut lines: Vec<Line>, error: Option<&str>) -> Vec<Line> {
-    let above = lines.len().checked_sub(2).and_then(|at| lines.get_mut(at));
-    if let (Some(error), Some((style, text))) = (error, above) {
-        (*style, *text) =
-            (Style::Bad, fitted(&format!("this is old: {error}"), text.chars().count()));
-    }
-    lines
+/// Divides the space left of the numbers among `count` names. The last name gets the most.
+fn name_widths(count: usize, screen_width: u16) -> Vec<u16> {
+    let space = screen_width.saturating_sub(NUMBER_WIDTH * NUMBER_HEADERS.len() as u16);
+    let share = space / (count as u16 + 1) + 1;
+    let mut left = space.saturating_sub(SELECTED.len() as u16);
+    let width = |column| {
+        let width = if column == count { left } else { share.min(left) };
+        left -= width;
+        width
+    };
+    (1..=count).map(width).collect()
+}
+
+fn table_row(
+    names: &[impl AsRef<str>], widths: &[u16], numbers: [String; 5],
+) -> widgets::Row<'static> {
+    let names = names.iter().zip(widths).map(|(name, width)| {
+        Line::from(shortened(&plain(name.as_ref()), usize::from(width.saturating_sub(1))))
+    });
+    widgets::Row::new(names.chain(numbers.map(|number| Line::from(number).right_aligned())))
 }
 
 fn title(model: &Model, rows: &[Row], ms: u64) -> String {
@@ -92,17 +132,6 @@ fn opened(model: &Model) -> &[String] {
     model.opened.last().map_or(&[], |opened| &opened.names)
 }
 
-fn head(model: &Model, width: usize) -> String {
-    let names: &[&str] = match model.view {
-        View::Services => &["SERVICE"],
-        View::Edges => &["SERVICE", "FROM"],
-        View::Routes => &["SERVICE", "FROM", "FOR"],
-    };
-    let names = names.iter().skip(opened(model).len());
-    let names: Vec<String> = names.map(|name| (*name).to_owned()).collect();
-    line(' ', &names, &["RATE", "FAILED", "REFUSED", "P50", "P99"].map(str::to_owned), width)
-}
-
 fn numbers(traffic: &Traffic, ms: u64) -> [String; 5] {
     let Traffic { calls, failed, denied, limited, latency, .. } = traffic;
     [
@@ -112,20 +141,6 @@ fn numbers(traffic: &Traffic, ms: u64) -> [String; 5] {
         percentile(latency, 50),
         percentile(latency, 99),
     ]
-}
-
-/// Names to the left, in columns, the last of which has what is left; numbers to the right.
-fn line(mark: char, names: &[String], numbers: &[String; 5], width: usize) -> String {
-    let numbers: String = numbers.iter().map(|number| format!("{number:>NUMBER$}")).collect();
-    let room = width.saturating_sub(numbers.chars().count());
-    let mut text = format!("{mark} ");
-    for (at, name) in names.iter().enumerate() {
-        let left = room.saturating_sub(text.chars().count());
-        let part =
-            if at + 1 == names.len() { left } else { (room / (names.len() + 1) + 1).min(left) };
-        text.push_str(&fitted(&shortened(&plain(name), part.saturating_sub(1)), part));
-    }
-    text + &numbers
 }
 
 fn foot(model: &Model) -> String {
@@ -143,12 +158,3 @@ fn shortened(text: &str, width: usize) -> String {
     }
     text.chars().take(width.saturating_sub(1)).chain(['~']).take(width).collect()
 }
-
-/// `text` in exactly `width` characters.
-fn fitted(text: &str, width: usize) -> String {
-    let cut: String = text.chars().take(width).collect();
-    format!("{cut:<width$}")
-}
-
-/// Characters of a column of numbers.
-const NUMBER: usize = 9;

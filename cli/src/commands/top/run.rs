@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use mesh_core::api::FlowsAnswer;
 use mesh_net::client::{Client, ClientError};
+use ratatui::crossterm::event::Event;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 use super::args::TopArgs;
 use super::model::{Model, Next};
-use super::render;
-use super::terminal::Terminal;
+use super::render::Screen;
+use super::terminal::{self, Terminal};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::Format;
@@ -49,25 +50,26 @@ async fn event_loop(client: &Client, args: TopArgs) -> Result<(), CliError> {
         client.flows(args.since, args.service.as_ref(), false).await
     };
     let answer = ask(Duration::ZERO).await?.value;
-    let terminal = Terminal::enter().map_err(CliError::Output)?;
-    let mut keys = terminal.keys().map_err(CliError::Output)?;
     let mut ended = signal(SignalKind::terminate()).map_err(CliError::Output)?;
     let mut hung_up = signal(SignalKind::hangup()).map_err(CliError::Output)?;
-    let mut resized = signal(SignalKind::window_change()).map_err(CliError::Output)?;
+    let mut terminal = Terminal::enter().map_err(CliError::Output)?;
+    let mut events = terminal::events().map_err(CliError::Output)?;
+    let has_colors = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     let every = args.every.max(EVERY_LEAST);
     let (mut model, mut seen) = (Model::default(), Seen { answer, error: None });
     let mut asking = Box::pin(ask(every));
     loop {
         let rows = model.rows(&seen.answer);
         model.keep_within(rows.len());
-        let lines = render::draw(&model, &rows, &seen.answer.window, terminal.size());
-        let lines = render::with_error(lines, seen.error.as_deref());
-        terminal.draw(&lines).map_err(CliError::Output)?;
+        let (window, error) = (&seen.answer.window, seen.error.as_deref());
+        let screen = Screen { model: &model, rows: &rows, window, error, has_colors };
+        terminal.draw(|frame| screen.draw(frame)).map_err(CliError::Output)?;
         // All branches are cancel safe, or pinned.
         tokio::select! {
-            key = keys.recv() => match key.map(|key| model.press(key, &rows)) {
-                Some(Next::Draw) => {}
-                Some(Next::Quit) | None => return Ok(()),
+            event = events.recv() => match event {
+                Some(Event::Key(key)) if model.press(key, &rows) == Next::Quit => return Ok(()),
+                Some(_) => {}
+                None => return Ok(()),
             },
             answer = &mut asking => {
                 asking = Box::pin(ask(every));
@@ -81,7 +83,6 @@ async fn event_loop(client: &Client, args: TopArgs) -> Result<(), CliError> {
             }
             _ = ended.recv() => return Ok(()),
             _ = hung_up.recv() => return Ok(()),
-            _ = resized.recv() => {}
         }
     }
 }

@@ -4,11 +4,13 @@
 use mesh_core::api::{FlowSums, FlowsAnswer, Window};
 use mesh_core::flow::{Class, FlowKey, Latency, Sums, Verdict, Wire};
 use mesh_core::time::UnixMillis;
+use ratatui::Terminal;
+use ratatui::backend::TestBackend;
+use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
+use ratatui::style::Color;
 
-use super::keys::{Key, decode};
 use super::model::{Model, Next};
-use super::render::{self, Line, Style};
-use super::*;
+use super::render::Screen;
 
 fn answer() -> FlowsAnswer {
     let flow = |src: &str, dst: &str, path: &str, verdict, class, calls: u64| {
@@ -41,17 +43,39 @@ fn answer() -> FlowsAnswer {
     FlowsAnswer { window, flows }
 }
 
+/// The color and text of one line of the screen.
+type Line = (Color, String);
+
+fn draw(model: &Model, error: Option<&str>, (width, height): (u16, u16)) -> Vec<Line> {
+    let answer = answer();
+    let rows = model.rows(&answer);
+    let screen = Screen { model, rows: &rows, window: &answer.window, error, has_colors: true };
+    let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
+    let frame = terminal.draw(|frame| screen.draw(frame)).unwrap();
+    let lines = frame.buffer.content.chunks(usize::from(width));
+    lines.map(|cells| (cells[0].fg, cells.iter().map(|cell| cell.symbol()).collect())).collect()
+}
+
+fn key(typed: char) -> KeyEvent {
+    match typed {
+        '\r' => KeyCode::Enter.into(),
+        '\u{1b}' => KeyCode::Esc.into(),
+        '↓' => KeyCode::Down.into(),
+        other => KeyCode::Char(other).into(),
+    }
+}
+
 /// The screen after `keys`.
-fn after(keys: &str, size: (usize, usize)) -> (Model, Vec<Line>) {
+fn after(keys: &str, size: (u16, u16)) -> (Model, Vec<Line>) {
     let (answer, mut model) = (answer(), Model::default());
-    for key in decode(keys.as_bytes()) {
+    for key in keys.chars().map(key) {
         let rows = model.rows(&answer);
         model.keep_within(rows.len());
         assert_eq!(model.press(key, &rows), Next::Draw, "{key:?}");
     }
     let rows = model.rows(&answer);
     model.keep_within(rows.len());
-    let lines = render::draw(&model, &rows, &answer.window, size);
+    let lines = draw(&model, None, size);
     (model, lines)
 }
 
@@ -70,11 +94,25 @@ fn services_fill_a_screen_of_any_size() {
         "enter open  esc back  1-3 view  / filter  s sort  r reverse  space hold  q quit",
     ];
     assert_eq!(texts(&lines), want);
-    for (width, height) in [(80, 24), (200, 60), (30, 5), (1, 1), (10, 2)] {
-        let (_, lines) = after("", (width, height));
-        assert_eq!(lines.len(), height, "{width}x{height}");
-        assert!(lines.iter().all(|(_, text)| text.chars().count() == width), "{lines:?}");
+    for size in [(200, 60), (30, 5), (10, 2), (1, 1)] {
+        for keys in ["", "3", "/none"] {
+            let (_, lines) = after(keys, size);
+            assert!(!texts(&lines).is_empty(), "{keys:?} at {size:?}");
+        }
     }
+}
+
+#[test]
+fn selected_row_scrolls_into_view() {
+    let (_, lines) = after("3↓↓↓", (100, 5));
+    assert!(lines[3].1.starts_with("> ") && lines[3].1.contains("/v2/items/*"), "{lines:?}");
+}
+
+#[test]
+fn alt_with_a_character_acts_as_escape_then_the_character() {
+    let (mut model, _) = after("/pay", (80, 24));
+    model.press(KeyEvent::new(KeyCode::Char('r'), KeyModifiers::ALT), &[]);
+    assert!(model.filter.is_empty() && model.is_reversed, "{model:?}");
 }
 
 #[test]
@@ -88,8 +126,8 @@ fn rows_open_to_what_they_are_made_of_and_close_again() {
     let (_, lines) = after("\r\r", (80, 24));
     assert!(lines[0].1.starts_with("mesh top: routes of orders by web, "), "{lines:?}");
     assert!(lines[2].1.starts_with("> GET /v2/list "), "{lines:?}");
-    assert_eq!(lines[3].0, Style::Bad, "it fails");
-    let (model, _) = after("\u{1b}[B\r\u{1b}", (80, 24));
+    assert_eq!(lines[3].0, Color::Red, "it fails");
+    let (model, _) = after("↓\r\u{1b}", (80, 24));
     assert_eq!((model.at, model.opened.len()), (1, 0), "back where it was");
     let (_, lines) = after("3", (80, 24));
     assert_eq!(texts(&lines).len(), 3 + 4);
@@ -114,10 +152,9 @@ fn rows_are_sorted_and_filtered() {
 
 #[test]
 fn what_is_old_says_so_and_some_keys_end_it() {
-    let (_, lines) = after("", (80, 24));
-    let lines = render::with_error(lines, Some("cannot reach any server"));
+    let lines = draw(&Model::default(), Some("cannot reach any server"), (80, 24));
     assert_eq!(lines[22].1.trim_end(), "this is old: cannot reach any server");
-    for key in [Key::Char('q'), Key::Interrupt] {
+    for key in [key('q'), KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL)] {
         assert_eq!(Model::default().press(key, &[]), Next::Quit);
     }
 }
