@@ -19,10 +19,10 @@ use crate::error::CliError;
 const DEADLINE: Duration = Duration::from_secs(15);
 const ANSWER_BYTES_MAX: u64 = 16 << 20;
 
-/// Where the agent of this host listens.
+/// The location of the local agent's socket.
 #[derive(Clone, Debug, Args)]
 pub struct SocketArgs {
-    /// The agent's socket
+    /// Unix socket of the local agent
     #[arg(long, env = "MESH_AGENT_SOCKET", default_value = "/run/mesh/agent.sock")]
     pub socket: PathBuf,
 }

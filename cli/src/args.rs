@@ -3,6 +3,10 @@
 //! Every flag has an environment variable, `MESH_<COMMAND>_<FLAG>`, and every command has an
 //! example. Tests walk the tree to check both.
 
+mod help;
+#[cfg(test)]
+mod reference;
+
 use std::ffi::OsString;
 use std::path::PathBuf;
 
@@ -13,164 +17,208 @@ use crate::util::parse::parse_version;
 
 pub use crate::compat::args::*;
 
-/// Operates a service mesh of virtual and physical machines
+/// Operate a service mesh of virtual and physical machines
 #[derive(Debug, Parser)]
 #[command(name = "mesh", version, propagate_version = true, arg_required_else_help = true)]
 #[command(after_help = "\
-Exit codes: 0 done or yes, 1 no or refused, 2 wrong usage, 3 no server or agent reachable.\n\
-Every flag has an environment variable; --help of a command names them.")]
+Run `mesh COMMAND --help` for a command's flags and their environment variables.
+
+Exit codes: 0 success, 1 negative result or rejected request, 2 usage error, 3 no server or agent \
+reachable.
+
+Examples:
+  mesh dev  # try a complete mesh on this machine
+  mesh status
+  mesh why web orders")]
 pub struct Cli {
-    /// What holds for every command.
+    /// The flags that every command accepts.
     #[command(flatten)]
     pub global: GlobalArgs,
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// What to do.
+/// The top-level commands. `help::GROUPS` assigns each to a heading of `mesh --help`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Make a new mesh: its first server, its CA and its first admin token
+    /// Create a mesh: its first server, CA and admin token
     Init(Box<InitArgs>),
-    /// Set this host up as a node: write the agent's settings and token
+    /// Configure this host's agent to join a mesh
     Join(JoinArgs),
-    /// Get a short-lived certificate for a token, to show instead of it
+    /// Exchange a token for a short-lived login certificate
     Login(LoginArgs),
-    /// Forget the certificate that lies here
+    /// Delete the saved login certificate
+    #[command(after_help = "\
+The certificate stays valid until it expires. If it may have been copied, use `mesh revoke`.
+
+Examples:
+  mesh logout")]
     Logout,
-    /// List the certificates of operators that count
+    /// List active logins
+    #[command(after_help = "\
+Examples:
+  mesh logins")]
     Logins,
-    /// Control servers: list, join, remove, transfer
+    /// List, add, remove and recover control servers
     #[command(subcommand, visible_alias = "servers")]
     Server(ServerCommand),
-    /// Tokens: create, list, delete
+    /// Create, renew, list and delete API and join tokens
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Services of this host: add, list, remove
+    /// Register, inspect and drain service instances
     #[command(subcommand)]
     Service(ServiceCommand),
-    /// The proxy of a host, right now: status, routes, endpoints
+    /// Show a host's live proxy state, routes and endpoints
     #[command(subcommand)]
     Proxy(ProxyCommand),
-    /// The agent of this host: reload
+    /// Hot-restart the local agent or export a certificate
     #[command(subcommand)]
     Agent(AgentCommand),
-    /// Applications with fixed addresses: plan, apply, confirm, verify, explain, callers, undo
+    /// Manage transparent proxying with nftables on this host
     Intercept(InterceptArgs),
-    /// What mesh-net.service does: the packet filter's rules, and the mesh's names
+    /// Set up nftables and DNS; run by the systemd units
     Net(NetArgs),
-    /// Nodes: list, show, policy, remove
+    /// List, drain and remove nodes, and set what they may host
     #[command(subcommand)]
     Node(NodeCommand),
-    /// List the tokens
+    /// List tokens (same as `mesh token list`)
+    #[command(after_help = "\
+Examples:
+  mesh tokens")]
     Tokens,
-    /// List the nodes
+    /// List nodes (same as `mesh node list`)
+    #[command(after_help = "\
+Examples:
+  mesh nodes")]
     Nodes,
-    /// List the services of the mesh
+    /// List all services in the mesh and their health
+    #[command(after_help = "\
+Examples:
+  mesh services
+  mesh services -o json")]
     Services,
-    /// List servers and nodes, and whether they live
+    /// List servers and nodes (`mesh server list` and `mesh node list`)
+    #[command(after_help = "\
+Examples:
+  mesh members")]
     Members,
-    /// Put policy files in force
+    /// Apply policy files
     Apply(ApplyArgs),
-    /// Keep the version that was applied by --confirm, or take it back
+    /// Confirm or revert a change that was made with --confirm
     Confirm(ConfirmArgs),
-    /// List the versions of policy: who, when, what and why
+    /// List policy versions with author, time and message
     Log(LogArgs),
-    /// Print the files of a version of policy
+    /// Print the files of a policy version
+    #[command(after_help = "\
+Examples:
+  mesh show v12")]
     Show {
-        /// The version, such as 12 or v12
+        /// Policy version, such as 12 or v12
         #[arg(value_parser = parse_version, value_name = "VERSION")]
         number: u64,
     },
-    /// Say how two versions of policy differ
+    /// Show the differences between two policy versions
     Diff(DiffArgs),
-    /// Put the files of an earlier version in force, as a new one
+    /// Restore an earlier policy version as a new version
     Rollback(RollbackArgs),
-    /// Check policy and host files without a server
+    /// Validate policy and service files without a server
+    #[command(after_help = "\
+Examples:
+  mesh lint policy/
+  mesh lint /etc/mesh/services.d")]
     Lint {
-        /// Files or directories, - for standard input
+        /// Files or directories, or - for standard input
         #[arg(required = true, value_name = "PATH")]
         paths: Vec<PathBuf>,
     },
-    /// List the objects of policy, or print one
+    /// List policy objects, or print one
     Get(GetArgs),
-    /// Take objects or files of policy out of force
+    /// Delete policy objects or files
     Delete(DeleteArgs),
-    /// Say what happens to calls that no rule allows, or change it
+    /// Show or set the default access mode: enforce or audit
     Access(AccessArgs),
-    /// Say whether a call would pass, and why
+    /// Explain whether a request would be allowed, and its route
     Why(WhyArgs),
-    /// Say who calls whom lately: how much, how well, and whether by mTLS
+    /// Show traffic between services: rate, errors, latency, mTLS
     Edges(EdgesArgs),
-    /// Say how a service fared: rates, failures and times, with their course
+    /// Show a service's request rate, errors and latency over time
     Stat(StatArgs),
-    /// Say which calls were refused lately, and by which rule
+    /// List recently denied requests and the rule that denied them
     Denied(DeniedArgs),
-    /// Watch what is called: services, who calls them, and what for
+    /// Watch live traffic by service, caller and route
     Top(TopArgs),
-    /// Say whether the mesh is well: agents, certificates, servers, exposed ports
+    /// Check the health of servers, agents and certificates
     Status(StatusArgs),
-    /// Wait until the agents have a revision
+    /// Wait until all connected agents have applied a revision
     Wait(WaitArgs),
-    /// Show calls of a service as they end
+    /// Stream a service's requests as they complete
     Tap(TapArgs),
-    /// Say which calls were slow lately, and where their time went
+    /// List recent slow requests and where the time was spent
     Slow(SlowArgs),
-    /// Say what happened in the mesh
+    /// List recent events in the mesh
     Events(EventsArgs),
-    /// Collect what helps to find a fault into one archive
+    /// Collect diagnostics into a support archive
     Debug(DebugArgs),
-    /// Look at this host and the mesh from end to end, and say what to do
+    /// Diagnose this host and the mesh, and suggest fixes
     Doctor(DoctorArgs),
-    /// Watch who talks with whom on this host, and propose files for the mesh
+    /// Propose service and policy files from observed connections
     Adopt(AdoptArgs),
-    /// Refuse an identity, a key or a certificate from now on
+    /// Revoke an identity, key or certificate
     Revoke(RevokeArgs),
-    /// The audit log, who changed what: list, verify
+    /// List and verify the audit log
     #[command(subcommand)]
     Audit(AuditCommand),
-    /// The CA: status, rotate, csr, import
+    /// Inspect and rotate the certificate authority
     #[command(subcommand)]
     Ca(CaCommand),
-    /// Backups of the whole state: save, restore, inspect
+    /// Back up and restore the cluster state
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
-    /// Run a whole mesh in this process, on loopback
+    /// Run a complete demo mesh in one process, on loopback
     Dev(DevArgs),
-    /// Print completions for a shell
+    /// Print a shell completion script
+    #[command(after_help = "\
+Examples:
+  mesh completions bash > ~/.local/share/bash-completion/completions/mesh")]
     Completions {
-        /// The shell
+        /// Shell to generate completions for
         shell: clap_complete::Shell,
     },
-    /// Write manual pages
+    /// Write man pages and sample settings files
+    #[command(after_help = "\
+Examples:
+  mesh man ./man")]
     Man {
-        /// The directory to write to
+        /// Output directory
         dir: PathBuf,
     },
     /// Print the version
+    #[command(after_help = "\
+Examples:
+  mesh version -o json")]
     Version,
 }
 
-/// Reads a command line.
+/// Parses a command line.
 ///
 /// # Errors
-/// The exit code: 2 for wrong usage, which is said on standard error; 0 after help or version.
+/// The exit code: 2 after printing a usage error, or 0 after printing the help or the version.
 pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Cli, u8> {
     let read = || {
-        let matches = Cli::command().try_get_matches_from(words)?;
+        let matches = help::format(Cli::command()).try_get_matches_from(words)?;
         let mut cli = Cli::from_arg_matches(&matches)?;
         prefer_flag(&matches, &mut cli.global);
         Ok(cli)
     };
     read().map_err(|shown: clap::Error| {
-        // If help cannot be printed there is nobody to tell.
+        // A failure to print cannot be reported anywhere.
         let _ = shown.print();
         u8::try_from(shown.exit_code()).unwrap_or(2)
     })
 }
 
-/// A token named by a flag counts more than one that lies in the environment in the other form.
+/// `--token` overrides `MESH_TOKEN_FILE`, and `--token-file` overrides `MESH_TOKEN`.
 fn prefer_flag(matches: &ArgMatches, global: &mut GlobalArgs) {
     let by_flag = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
     match (by_flag("token"), by_flag("token_file")) {

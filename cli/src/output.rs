@@ -8,13 +8,13 @@ use serde::Serialize;
 
 use crate::error::CliError;
 
-/// How answers are printed.
+/// The output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Format {
-    /// For people.
+    /// Human-readable text
     #[default]
     Table,
-    /// For programs: the API's own answer.
+    /// JSON, as returned by the API
     Json,
 }
 

@@ -1,6 +1,7 @@
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use super::*;
 use crate::commands::{completions, man};
@@ -10,11 +11,11 @@ fn parsed(words: &str) -> Result<Cli, clap::Error> {
 }
 
 #[test]
-fn the_command_line_is_sound() {
-    Cli::command().debug_assert();
+fn command_tree_passes_clap_assertions() {
+    help::format(Cli::command()).debug_assert();
 }
 
-/// Every flag's path and environment variable.
+/// Collects the path and environment variable of every flag.
 fn flags(command: &clap::Command, path: &str, all: &mut BTreeMap<String, String>) {
     for arg in command.get_arguments().filter(|arg| !arg.is_positional()) {
         let id = arg.get_id().as_str();
@@ -38,13 +39,13 @@ fn every_flag_has_its_own_environment_variable() {
     let mut owners: BTreeMap<&str, &str> = BTreeMap::new();
     for (flag, env) in &all {
         assert!(env.starts_with("MESH_"), "{flag} has {env}");
-        // Flags of one meaning share a variable.
+        // Flags with the same meaning share a variable.
         let shared = ["MESH_AGENT_SOCKET", "MESH_PROXY_TO"].contains(&env.as_str());
         if shared || env.starts_with("MESH_SERVER_") {
             continue;
         }
         let other = owners.insert(env, flag);
-        assert_eq!(other, None, "{env} is also {flag}'s");
+        assert_eq!(other, None, "{env} is also used by {flag}");
     }
     for (flag, env) in [
         (" --addr", "MESH_ADDR"),
@@ -60,7 +61,7 @@ fn every_flag_has_its_own_environment_variable() {
 }
 
 #[test]
-fn habits_are_understood() {
+fn valid_command_lines_parse() {
     let good = [
         "mesh services",
         "mesh services -o json --addr a:1,b:2",
@@ -147,7 +148,7 @@ fn habits_are_understood() {
 }
 
 #[test]
-fn wrong_usage_is_told_apart() {
+fn invalid_command_lines_exit_with_2() {
     let bad = [
         "mesh nonsense",
         "mesh stat",
@@ -194,25 +195,71 @@ fn wrong_usage_is_told_apart() {
     }
 }
 
-#[test]
-fn the_token_is_not_shown_by_help() {
-    let help = Cli::command().render_long_help().to_string();
-    assert!(help.contains("MESH_TOKEN]"), "{help}");
+/// Every command in the tree, with the words that select it.
+fn all_commands(command: &clap::Command, parent: &[String]) -> Vec<(Vec<String>, clap::Command)> {
+    let path = [parent, &[command.get_name().to_owned()]].concat();
+    let below = command.get_subcommands().flat_map(|child| all_commands(child, &path));
+    below.chain([(path.clone(), command.clone())]).collect()
+}
+
+fn help_screen(path: &[String], flag: &str) -> String {
+    let words = path.iter().map(String::as_str).chain([flag]);
+    help::format(Cli::command()).try_get_matches_from(words).unwrap_err().to_string()
 }
 
 #[test]
-fn pages_cover_the_commands() {
+fn every_command_has_an_example_and_every_example_parses() {
+    for (path, command) in all_commands(&Cli::command(), &[]) {
+        let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+        let examples = text.split_once("Examples:\n").unwrap_or_default().1.replace("\\\n", " ");
+        let examples: Vec<_> = examples.lines().flat_map(commands).collect();
+        assert!(examples.iter().any(|words| words.starts_with(&path)), "{path:?} has no example");
+        for words in examples.iter().filter(|words| words[0] == "mesh") {
+            let got = Cli::try_parse_from(words);
+            assert!(got.is_ok(), "{words:?}: {}", got.unwrap_err());
+        }
+    }
+}
+
+#[test]
+fn root_help_lists_every_command_once_except_the_shortcuts() {
+    let root = Cli::command();
+    let screen = help_screen(&["mesh".to_owned()], "-h");
+    let (listing, _) = screen.split_once("Global options:").unwrap();
+    let rows = listing.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+    let mut listed: Vec<_> = rows.chain(reference::SHORTCUTS.iter().copied()).collect();
+    let mut all: Vec<_> = root.get_subcommands().map(clap::Command::get_name).collect();
+    listed.sort_unstable();
+    all.sort_unstable();
+    assert_eq!(listed, all, "add new commands to help::GROUPS");
+    assert!(listing.lines().all(|line| line.len() <= 80), "a summary is too long:\n{listing}");
+}
+
+#[test]
+fn only_long_help_names_environment_variables_and_never_their_values() {
+    for (path, command) in all_commands(&Cli::command(), &[]) {
+        assert!(!help_screen(&path, "-h").contains("[env:"), "{path:?}");
+        let long = help_screen(&path, "--help");
+        let own = command.get_arguments().filter_map(|arg| arg.get_env()?.to_str());
+        for env in own.chain(["MESH_TOKEN"]) {
+            assert!(long.contains(&format!("{env}]")), "{env} is missing from:\n{long}");
+        }
+    }
+}
+
+#[test]
+fn completions_and_man_pages_cover_the_commands() {
     let bash = completions::completions(clap_complete::Shell::Bash, Cli::command());
     assert!(bash.contains("snapshot") && bash.contains("--if-version"));
     let dir = tempfile::tempdir().unwrap();
     man::run(dir.path(), Cli::command()).unwrap();
-    for page in ["mesh.1", "mesh-why.1", "mesh-token-create.1"] {
+    for page in ["mesh.1", "mesh-why.1", "mesh-token-create.1", "mesh-tokens.1"] {
         assert!(dir.path().join(page).is_file(), "{page}");
     }
 }
 
 #[test]
-fn pages_cover_the_daemons() {
+fn man_pages_cover_the_daemons() {
     let dir = tempfile::tempdir().unwrap();
     man::run(dir.path(), Cli::command()).unwrap();
     for (page, want) in [("meshd.8", "autopilot"), ("mesh-agent.8", "limits"), ("meshd-init.8", "")]
@@ -226,34 +273,55 @@ fn pages_cover_the_daemons() {
     }
 }
 
-/// Every command that the pages show can be given.
 #[test]
-fn what_the_pages_show_is_understood() {
-    let mut count = 0;
-    for (page, text) in pages_of_the_tree() {
-        let text = text.replace("\\\n", " ");
-        let lines = text.lines().filter_map(|line| line.strip_prefix("    "));
-        for command in lines.flat_map(commands).filter(|words| words[0] == "mesh") {
-            let got = Cli::try_parse_from(&command);
-            assert!(got.is_ok(), "{page}: {command:?}: {}", got.unwrap_err());
+fn commands_in_the_manual_parse() {
+    let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
+    let mut pages = vec![root.join("README.md"), root.join("CONTRIBUTING.md")];
+    find_pages(&root.join("docs"), &mut pages);
+    let (mut count, mut failures) = (0, Vec::new());
+    for page in pages {
+        let text = std::fs::read_to_string(&page).unwrap().replace("\\\n", " ");
+        for words in shell_lines(&text).flat_map(commands).filter(|words| words[0] == "mesh") {
             count += 1;
+            // `--help` and `--version` are errors with exit code 0.
+            if let Some(why) = Cli::try_parse_from(&words).err().filter(|why| why.exit_code() != 0)
+            {
+                failures.push(format!("{}: {words:?}: {why}", page.display()));
+            }
         }
     }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
     assert!(count > 30, "{count} commands");
 }
 
-fn pages_of_the_tree() -> Vec<(String, String)> {
-    let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-    let docs = std::fs::read_dir(format!("{root}/docs")).unwrap();
-    let mut paths: Vec<_> = docs.map(|entry| entry.unwrap().path()).collect();
-    paths.push(format!("{root}/README.md").into());
-    paths.push(format!("{root}/CONTRIBUTING.md").into());
-    paths.retain(|path| path.extension().is_some_and(|end| end == "md"));
-    let text = |path: &std::path::Path| std::fs::read_to_string(path).unwrap();
-    paths.iter().map(|path| (path.display().to_string(), text(path))).collect()
+/// Finds the hand-written Markdown pages below `dir`.
+fn find_pages(dir: &Path, pages: &mut Vec<PathBuf>) {
+    for path in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.is_dir() {
+            find_pages(&path, pages);
+        } else if path.extension().is_some_and(|end| end == "md") && !path.ends_with("cli.md") {
+            pages.push(path);
+        }
+    }
 }
 
-/// The commands of a line of shell, as words: quotes kept together, comments cut.
+/// The lines of shell blocks and indented blocks, and the `$ ` lines of other fenced blocks.
+fn shell_lines(page: &str) -> impl Iterator<Item = &str> {
+    let mut fence = None;
+    page.lines().filter_map(move |line| {
+        if let Some(language) = line.trim_start().strip_prefix("```") {
+            fence = if fence.is_none() { Some(language) } else { None };
+            return None;
+        }
+        match fence {
+            Some("sh" | "bash" | "shell") => Some(line),
+            Some(_) => line.trim_start().strip_prefix("$ "),
+            None => line.strip_prefix("    "),
+        }
+    })
+}
+
+/// Splits a shell line into commands and words, without comments, redirections and `sudo`.
 fn commands(line: &str) -> Vec<Vec<String>> {
     let mut all = vec![Vec::new()];
     let mut word = String::new();
@@ -266,7 +334,8 @@ fn commands(line: &str) -> Vec<Vec<String>> {
             _ => match std::mem::take(&mut word).as_str() {
                 "" => {}
                 "#" => break,
-                ";" | "|" | "&&" => all.push(Vec::new()),
+                ";" | "|" | "&&" | "||" | "&" | "sudo" => all.push(Vec::new()),
+                word if word.starts_with(['>', '<']) || word.starts_with("2>") => break,
                 word => all.last_mut().unwrap().push(word.to_owned()),
             },
         }

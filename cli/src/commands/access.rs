@@ -12,29 +12,30 @@ use crate::error::CliError;
 use crate::output::note;
 use crate::util::prompt::confirm;
 
-/// `mesh access`.
+/// The arguments of `mesh access`.
 #[derive(Clone, Copy, Debug, Args)]
 #[command(after_help = "\
-It holds for services that do not say `access` in their policy. Before a change it names those that \
-no allow rule opens, and asks.\n\
-Examples:\n  \
-mesh access\n  \
-mesh access enforce")]
+The mode applies to services whose policy does not set `access`. Before changing it, the command \
+lists the services that have no allow rule and asks for confirmation.
+
+Examples:
+  mesh access
+  mesh access enforce")]
 pub struct AccessArgs {
-    /// What happens from now on; without, says what does now
+    /// New mode; omit it to show the current one
     #[arg(value_enum)]
     pub mode: Option<Access>,
-    /// Do not ask
+    /// Skip the confirmation prompt
     #[arg(long, env = "MESH_ACCESS_YES", value_parser = FalseyValueParser::new())]
     pub yes: bool,
 }
 
-/// What happens to calls that no rule allows.
+/// What happens to requests that no rule allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Access {
-    /// They are denied
+    /// Deny requests that no rule allows
     Enforce,
-    /// They pass, and are logged
+    /// Allow and log requests that no rule allows
     Audit,
 }
 

@@ -18,40 +18,48 @@ use crate::util::time::{parse_duration, relative};
 /// How often it is looked whether another process has taken over.
 const RELOAD_LOOK: Duration = Duration::from_millis(50);
 
-/// `mesh agent`.
+/// The subcommands of `mesh agent`.
 #[derive(Debug, Subcommand)]
+#[command(after_help = "\
+Examples:
+  mesh agent reload")]
 pub enum AgentCommand {
-    /// Have another process take over, with the binary and the settings that are on disk now; no call
-    /// is lost
+    /// Hot-restart the agent with the binary and settings on disk, without dropping requests
+    #[command(after_help = "\
+Examples:
+  mesh agent reload")]
     Reload(AgentReloadArgs),
-    /// Write the certificate of a service of this host into files, for a program that speaks TLS by
-    /// itself
+    /// Export a local service's certificate, for a program that does its own TLS
+    #[command(after_help = "\
+Writes identity.pem (certificate and private key) and ca.pem (the mesh's root CAs). Needs root. \
+The agent renews certificates, so enable mesh-certificate@SERVICE.timer to export them every ten \
+minutes.
+
+Examples:
+  mesh agent certificate prometheus --out /var/lib/prometheus/mesh")]
     Certificate(AgentCertificateArgs),
 }
 
-/// `mesh agent certificate`.
+/// The arguments of `mesh agent certificate`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = "\
-Writes identity.pem, the certificate with its key, and ca.pem, by which others of the mesh are verified. The agent renews \
-certificates: mesh-certificate@SERVICE.timer runs this every ten minutes. Needs root.")]
 pub struct AgentCertificateArgs {
-    /// The service, such as prometheus
+    /// Service name, such as prometheus
     pub service: ServiceName,
-    /// Where to; the group of this folder may read them if its setgid bit is set
+    /// Output directory; if it has the setgid bit, its group can read the files
     #[arg(long, env = "MESH_AGENT_CERTIFICATE_OUT", value_name = "DIR")]
     pub out: PathBuf,
-    /// Where the agent listens.
+    /// The local agent's socket.
     #[command(flatten)]
     pub socket: SocketArgs,
 }
 
-/// `mesh agent reload`.
+/// The arguments of `mesh agent reload`.
 #[derive(Clone, Debug, Args)]
 pub struct AgentReloadArgs {
-    /// Longest wait for the other process
+    /// Maximum time to wait for the new process
     #[arg(long = "for", env = "MESH_AGENT_RELOAD_FOR", default_value = "90s", value_parser = parse_duration)]
     pub limit: Duration,
-    /// Where the agent listens.
+    /// The local agent's socket.
     #[command(flatten)]
     pub socket: SocketArgs,
 }

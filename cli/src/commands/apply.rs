@@ -15,28 +15,35 @@ use crate::util::files::{Found, by_paths, check_policy, collect};
 use crate::util::parse::parse_version;
 use crate::util::time::parse_duration;
 
-/// `mesh apply`.
+/// The arguments of `mesh apply`.
 #[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+Files are identified by their relative name. Applying a file replaces the earlier file of that \
+name.
+
+Examples:
+  mesh apply policy/ --dry-run
+  mesh apply policy/ -m 'canary for orders' --confirm 5m")]
 pub struct ApplyArgs {
-    /// Files or directories (all *.toml below), - for standard input
+    /// Files, directories (searched recursively for *.toml), or - for standard input
     #[arg(required_unless_present = "file", value_name = "PATH")]
     pub paths: Vec<PathBuf>,
-    /// The same by a flag
+    /// Same as PATH
     #[arg(long, short, env = "MESH_APPLY_FILE", value_name = "PATH")]
     pub file: Vec<PathBuf>,
-    /// Take files out of force that are not given
+    /// Delete applied files that are not among the given files
     #[arg(long, env = "MESH_APPLY_PRUNE", value_parser = FalseyValueParser::new())]
     pub prune: bool,
-    /// Refuse unless this is the version in force, such as 12 or v12
+    /// Fail unless this is the current version, such as 12 or v12
     #[arg(long, env = "MESH_APPLY_IF_VERSION", value_parser = parse_version, value_name = "VERSION")]
     pub if_version: Option<u64>,
-    /// Only say what would change
+    /// Show what would change without changing it
     #[arg(long, env = "MESH_APPLY_DRY_RUN", value_parser = FalseyValueParser::new())]
     pub dry_run: bool,
-    /// Take it back after this time, such as 5m, unless `mesh confirm` comes before
+    /// Revert after this long, such as 5m, unless `mesh confirm` is run first
     #[arg(long, env = "MESH_APPLY_CONFIRM", value_parser = parse_duration, value_name = "TIME")]
     pub confirm: Option<Duration>,
-    /// Why, for people
+    /// Description of the change, shown by `mesh log`
     #[arg(long, short, env = "MESH_APPLY_MESSAGE", default_value = "")]
     pub message: String,
 }

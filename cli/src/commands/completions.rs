@@ -2,7 +2,7 @@
 
 use clap_complete::Shell;
 
-/// The completions for `shell`.
+/// Generates the completion script for `shell`.
 pub(crate) fn completions(shell: Shell, mut root: clap::Command) -> String {
     let mut out = Vec::new();
     clap_complete::generate(shell, &mut root, "mesh", &mut out);

@@ -9,13 +9,18 @@ use crate::context::Context;
 use crate::error::CliError;
 use crate::util::parse::parse_version;
 
-/// `mesh confirm`.
+/// The arguments of `mesh confirm`.
 #[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mesh apply policy/ --confirm 5m
+  mesh confirm
+  mesh confirm --undo")]
 pub struct ConfirmArgs {
-    /// The version, such as 12 or v12; without, the one in force
+    /// Version to confirm, such as 12 or v12 [default: the current version]
     #[arg(value_parser = parse_version, value_name = "VERSION")]
     pub number: Option<u64>,
-    /// Take it back now rather than keep it
+    /// Revert the change now instead of keeping it
     #[arg(long, env = "MESH_CONFIRM_UNDO", value_parser = FalseyValueParser::new())]
     pub undo: bool,
 }

@@ -8,13 +8,17 @@ use crate::context::Context;
 use crate::error::CliError;
 use crate::util::parse::parse_version;
 
-/// `mesh delete`.
+/// The arguments of `mesh delete`.
 #[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mesh delete allow.orders/readers
+  mesh delete orders.toml --if-version v12")]
 pub struct DeleteArgs {
-    /// Objects by id, such as allow.orders/readers, or files by name
+    /// Object IDs, such as allow.orders/readers, or file names
     #[arg(required = true, value_name = "ID")]
     pub ids: Vec<String>,
-    /// Refuse unless this is the version in force, such as 12 or v12
+    /// Fail unless this is the current version, such as 12 or v12
     #[arg(long, env = "MESH_DELETE_IF_VERSION", value_parser = parse_version, value_name = "VERSION")]
     pub if_version: Option<u64>,
 }

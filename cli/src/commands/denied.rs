@@ -13,17 +13,18 @@ use crate::output::table;
 use crate::util::parse::parse_since_1h;
 use crate::util::traffic::{notes, request, span};
 
-/// `mesh denied`.
+/// The arguments of `mesh denied`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-Examples:\n  \
-mesh denied\n  \
-mesh denied orders --since 5m\n\n\
-`mesh why` says of any such call what decides it, and where that stands.")]
+Use `mesh why` to see the file and line of the rule that decides a request.
+
+Examples:
+  mesh denied
+  mesh denied orders --since 5m")]
 pub struct DeniedArgs {
-    /// Only calls of this service, and by it
+    /// Only requests to or from this service
     pub service: Option<ServiceName>,
-    /// How far back, 1h at most
+    /// Time window, at most 1h
     #[arg(long, env = "MESH_DENIED_SINCE", default_value = "1h", value_parser = parse_since_1h)]
     pub since: Duration,
 }

@@ -13,13 +13,17 @@ use crate::output::plain;
 use crate::util::diff::{Line, diff as lines_diff};
 use crate::util::parse::parse_version;
 
-/// `mesh diff`.
+/// The arguments of `mesh diff`.
 #[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mesh diff v12      # against the current version
+  mesh diff v12 v14")]
 pub struct DiffArgs {
-    /// The older version, such as 12 or v12
+    /// Old version, such as 12 or v12
     #[arg(value_parser = parse_version)]
     pub from: u64,
-    /// The newer one; without, the one in force
+    /// New version [default: the current version]
     #[arg(value_parser = parse_version)]
     pub to: Option<u64>,
 }

@@ -14,16 +14,16 @@ use crate::util::numbers::{percent, percentile, rate, wires};
 use crate::util::parse::parse_since_6h;
 use crate::util::traffic::{notes, span};
 
-/// `mesh edges`.
+/// The arguments of `mesh edges`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-Examples:\n  \
-mesh edges\n  \
-mesh edges orders --since 1h")]
+Examples:
+  mesh edges
+  mesh edges orders --since 1h")]
 pub struct EdgesArgs {
-    /// Only who calls this service, and whom it calls
+    /// Only traffic to or from this service
     pub service: Option<ServiceName>,
-    /// How far back, 6h at most
+    /// Time window, at most 6h
     #[arg(long, env = "MESH_EDGES_SINCE", default_value = "1m", value_parser = parse_since_6h)]
     pub since: Duration,
 }

@@ -8,19 +8,19 @@ use crate::context::Context;
 use crate::error::CliError;
 use crate::output::table;
 
-/// `mesh get`.
+/// The arguments of `mesh get`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-Examples:\n  \
-mesh get                        every object of policy\n  \
-mesh get allow.orders/readers   one object as TOML\n  \
-mesh get service.orders         the policy of a service as TOML\n  \
-mesh get service orders         a service of the catalog\n  \
-mesh get services|nodes|members|tokens|servers")]
+Examples:
+  mesh get                       # list all policy objects
+  mesh get allow.orders/readers  # print one object as TOML
+  mesh get service.orders        # print a service's policy as TOML
+  mesh get service orders        # same as `mesh service show orders`
+  mesh get nodes                 # or services, members, tokens, servers")]
 pub struct GetArgs {
-    /// An object's id, or a kind of thing
+    /// Policy object ID, or a resource type such as service or nodes
     pub id: Option<String>,
-    /// The name of a service or node
+    /// Service or node name, after `service` or `node`
     pub name: Option<String>,
 }
 

@@ -18,29 +18,31 @@ use crate::context::Context;
 use crate::error::CliError;
 use crate::util::time::parse_duration;
 
-/// `mesh init`.
+/// The arguments of `mesh init`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-Example, on the first server:\n  \
-mesh init --api-address ctl-1:7300 --raft-address ctl-1:7301\n  \
-systemctl enable --now meshd")]
+Run this once, on the first control server.
+
+Examples:
+  mesh init --api-address ctl-1:7300 --raft-address ctl-1:7301
+  systemctl enable --now meshd")]
 pub struct InitArgs {
-    /// What meshd goes by.
+    /// The meshd settings.
     #[command(flatten)]
     pub server: ServerSettings,
-    /// The namespace of all identities [default: random, such as 4be0643f1d98.mesh.internal]
+    /// SPIFFE trust domain of all identities [default: random, such as 4be0643f1d98.mesh.internal]
     #[arg(long, env = "MESH_INIT_TRUST_DOMAIN")]
     pub trust_domain: Option<TrustDomain>,
-    /// The datacenter
+    /// Datacenter name
     #[arg(long, env = "MESH_INIT_DATACENTER", default_value = "dc1")]
     pub datacenter: Datacenter,
-    /// What happens to calls that no rule allows
+    /// What happens to requests that no rule allows
     #[arg(long, env = "MESH_INIT_ACCESS", value_enum, default_value = "enforce")]
     pub access: Access,
-    /// Where the first admin token goes (0600); ca.pem and cli.toml go beside it
+    /// File for the first admin token (mode 0600); ca.pem and cli.toml are written next to it
     #[arg(long, env = "MESH_INIT_TOKEN_OUT", default_value = "/etc/mesh/admin.token")]
     pub token_out: PathBuf,
-    /// How long that token lasts, 365d at most
+    /// Lifetime of the admin token, at most 365d
     #[arg(long, env = "MESH_INIT_TOKEN_TTL", default_value = "90d", value_parser = parse_duration)]
     pub token_ttl: Duration,
 }

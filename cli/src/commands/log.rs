@@ -10,10 +10,13 @@ use crate::error::CliError;
 use crate::output::{plain, table};
 use crate::util::time::relative;
 
-/// `mesh log`.
+/// The arguments of `mesh log`.
 #[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mesh log -n 5")]
 pub struct LogArgs {
-    /// At most so many versions
+    /// Maximum number of versions to list
     #[arg(long, short = 'n', env = "MESH_LOG_LIMIT", default_value = "20")]
     pub limit: usize,
 }

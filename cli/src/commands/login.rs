@@ -18,18 +18,19 @@ use crate::util::time::{parse_duration, relative};
 /// The life of an operator's certificate.
 const LOGIN_SECONDS: std::ops::RangeInclusive<u64> = 60..=86_400;
 
-/// `mesh login`. The token comes by `--token-file`, `--token` or the settings.
+/// The arguments of `mesh login`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-The certificate may do what the token may, and ends with it; other commands show it from then on \
-unless a token is given to them.\n\
-Example:\n  \
-mesh login --token-file alice.token --ttl 8h")]
+The certificate has the token's permissions and becomes invalid with the token. Later commands \
+use it unless you pass them a token.
+
+Examples:
+  mesh login --token-file alice.token --ttl 8h")]
 pub struct LoginArgs {
-    /// Your name in the mesh, as the audit log shows it; without, that of your user here
+    /// Your name in the audit log [default: your user name]
     #[arg(long, env = "MESH_LOGIN_NAME")]
     pub name: Option<OperatorName>,
-    /// The certificate's life, at most 24h
+    /// Certificate lifetime, at most 24h
     #[arg(long, env = "MESH_LOGIN_TTL", default_value = "8h", value_parser = parse_duration)]
     pub ttl: Duration,
 }

@@ -5,14 +5,14 @@ use std::path::Path;
 use crate::error::CliError;
 use crate::output::note;
 
-/// Writes a manual page for every command into `dir`, those of the daemons and, as a start for one's
-/// own, a settings file of each with every key.
+/// Writes a man page for every command and daemon into `dir`, and a sample settings file for each
+/// daemon.
 pub(crate) fn run(dir: &Path, root: clap::Command) -> Result<(), CliError> {
-    std::fs::create_dir_all(dir).map_err(|why| CliError::file("make", dir, why))?;
+    std::fs::create_dir_all(dir).map_err(|why| CliError::file("create", dir, why))?;
     clap_mangen::generate_to(root, dir)
         .and_then(|()| daemons(dir))
-        .map_err(|why| CliError::file("write manual pages to", dir, why))?;
-    note(&format!("manual pages are in {}; read one by: man -l {0}/mesh.1", dir.display()));
+        .map_err(|why| CliError::file("write man pages to", dir, why))?;
+    note(&format!("wrote man pages to {}; read one with: man -l {0}/mesh.1", dir.display()));
     Ok(())
 }
 

@@ -11,26 +11,31 @@ use super::written;
 use crate::context::Context;
 use crate::error::CliError;
 
-/// `mesh revoke`.
+/// The arguments of `mesh revoke`.
 #[derive(Clone, Debug, Args)]
 #[command(group = ArgGroup::new("what").required(true).args(["identity", "node", "operator", "key", "serial"]))]
+#[command(after_help = "\
+Examples:
+  mesh revoke --node web-7 --reason 'disk stolen'
+  mesh revoke --operator alice
+  mesh revoke --serial 0f3a")]
 pub struct RevokeArgs {
-    /// Every certificate of this identity
+    /// Revoke every certificate of this identity
     #[arg(env = "MESH_REVOKE_IDENTITY", value_name = "SPIFFE-ID")]
     pub identity: Option<SpiffeId>,
-    /// This node, by the key that it enrolled with; it stays in the catalog
+    /// Revoke the key that this node enrolled with; the node stays in the catalog
     #[arg(long, env = "MESH_REVOKE_NODE")]
     pub node: Option<NodeName>,
-    /// This operator: every certificate by this name, also those to come
+    /// Revoke all current and future certificates of this operator
     #[arg(long, env = "MESH_REVOKE_OPERATOR")]
     pub operator: Option<OperatorName>,
-    /// Every certificate of this public key: its SHA-256 in hex
+    /// Revoke every certificate of this public key, given as its SHA-256 in hex
     #[arg(long, env = "MESH_REVOKE_KEY", value_name = "SHA-256")]
     pub key: Option<KeyHash>,
-    /// The certificate with this serial in hex
+    /// Revoke the certificate with this serial number, in hex
     #[arg(long, env = "MESH_REVOKE_SERIAL")]
     pub serial: Option<String>,
-    /// Why, for people
+    /// Reason, shown to other operators
     #[arg(long, env = "MESH_REVOKE_REASON", default_value = "")]
     pub reason: String,
 }

@@ -12,26 +12,26 @@ use crate::error::CliError;
 use crate::util::parse::parse_version;
 use crate::util::time::parse_duration;
 
-/// `mesh rollback`.
+/// The arguments of `mesh rollback`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-Example:\n  \
-mesh diff v14 v12\n  \
-mesh rollback v12 -m 'orders is unreachable' --confirm 5m")]
+Examples:
+  mesh diff v14 v12
+  mesh rollback v12 -m 'orders is unreachable' --confirm 5m")]
 pub struct RollbackArgs {
-    /// The version whose files come back, such as 12 or v12
+    /// Version to restore, such as 12 or v12
     #[arg(value_parser = parse_version, value_name = "VERSION")]
     pub number: u64,
-    /// Refuse unless this is the version in force, such as 14 or v14
+    /// Fail unless this is the current version, such as 14 or v14
     #[arg(long, env = "MESH_ROLLBACK_IF_VERSION", value_parser = parse_version, value_name = "VERSION")]
     pub if_version: Option<u64>,
-    /// Only say what would change
+    /// Show what would change without changing it
     #[arg(long, env = "MESH_ROLLBACK_DRY_RUN", value_parser = FalseyValueParser::new())]
     pub dry_run: bool,
-    /// Take it back after this time, such as 5m, unless `mesh confirm` comes before
+    /// Revert after this long, such as 5m, unless `mesh confirm` is run first
     #[arg(long, env = "MESH_ROLLBACK_CONFIRM", value_parser = parse_duration, value_name = "TIME")]
     pub confirm: Option<Duration>,
-    /// Why, for people
+    /// Description of the change, shown by `mesh log`
     #[arg(long, short, env = "MESH_ROLLBACK_MESSAGE", default_value = "")]
     pub message: String,
 }

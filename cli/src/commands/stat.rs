@@ -17,15 +17,15 @@ use crate::util::traffic::{notes, span};
 /// Bars in a line of them.
 const BARS: usize = 60;
 
-/// `mesh stat`.
+/// The arguments of `mesh stat`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-Example:\n  \
-mesh stat orders --since 6h")]
+Examples:
+  mesh stat orders --since 6h")]
 pub struct StatArgs {
-    /// The service
+    /// Service name
     pub service: ServiceName,
-    /// How far back, 6h at most
+    /// Time window, at most 6h
     #[arg(long, env = "MESH_STAT_SINCE", default_value = "1h", value_parser = parse_since_6h)]
     pub since: Duration,
 }

@@ -17,13 +17,17 @@ use crate::util::time::parse_duration;
 pub(super) const STATUS_POLL: Duration = Duration::from_millis(250);
 const NAMES_SHOWN: usize = 8;
 
-/// `mesh wait`.
+/// The arguments of `mesh wait`.
 #[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mesh wait
+  mesh wait --revision 1.42 --for 2m")]
 pub struct WaitArgs {
-    /// The revision, as printed by a write; without, the newest one
+    /// Revision to wait for, as printed by a write [default: the latest]
     #[arg(long, env = "MESH_WAIT_REVISION", value_name = "EPOCH.INDEX")]
     pub revision: Option<Revision>,
-    /// Longest wait
+    /// Maximum time to wait
     #[arg(long = "for", env = "MESH_WAIT_FOR", default_value = "60s", value_parser = parse_duration)]
     pub limit: Duration,
 }

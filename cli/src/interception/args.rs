@@ -6,10 +6,10 @@ use clap::Args;
 
 use super::trial::CONFIRMED_DIR;
 
-/// Where the settings and the rules in force lie.
+/// The directories of the interception settings and the confirmed rules.
 #[derive(Clone, Debug, Args)]
 pub struct Places {
-    /// The folder of intercept.toml, agent.toml and services.d
+    /// Directory of intercept.toml, agent.toml and services.d
     #[arg(
         long,
         global = true,
@@ -18,7 +18,7 @@ pub struct Places {
         value_name = "DIR"
     )]
     pub etc: PathBuf,
-    /// The folder where confirmed rules are kept
+    /// Directory that stores the confirmed rules
     #[arg(
         long,
         global = true,

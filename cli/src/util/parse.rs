@@ -8,7 +8,9 @@ use super::time::parse_duration;
 
 pub(crate) fn parse_version(text: &str) -> Result<u64, String> {
     let digits = text.strip_prefix('v').unwrap_or(text);
-    digits.parse().map_err(|_| format!("version is {text:?}, expected such as 12 or v12"))
+    digits
+        .parse()
+        .map_err(|_| format!("invalid version {text:?}: expected a number such as 12 or v12"))
 }
 
 pub(crate) fn parse_since_1h(text: &str) -> Result<Duration, String> {
@@ -24,5 +26,5 @@ fn parse_since(text: &str, max_ms: u64, max: &str) -> Result<Duration, String> {
     if since <= Duration::from_millis(max_ms) {
         return Ok(since);
     }
-    Err(format!("{text} back, expected at most {max}: no more is kept"))
+    Err(format!("{text} is too far back: traffic data is retained for {max}"))
 }

@@ -8,53 +8,61 @@ use mesh_core::audit::{AuditOf, Mark};
 
 use crate::util::time::parse_duration;
 
-/// `mesh audit`.
+/// The subcommands of `mesh audit`.
 #[derive(Debug, Subcommand)]
+#[command(after_help = "\
+Examples:
+  mesh audit list --since 24h
+  mesh audit verify")]
 pub enum AuditCommand {
-    /// List who changed what
+    /// List audit log entries: who changed what, and when
     #[command(visible_alias = "ls")]
+    #[command(after_help = "\
+Examples:
+  mesh audit list --since 24h
+  mesh audit list --by token:k3v9 --what policy
+  mesh audit list -o json > audit.json  # for `mesh audit verify --file`")]
     List(AuditListArgs),
-    /// Say whether any entry was changed, dropped or moved
+    /// Check that no entry was modified, removed or reordered
+    #[command(after_help = "\
+Each entry contains the hash of the previous one. An attacker who can write to a server's disk \
+could rewrite the whole log, so store the printed NUMBER:HASH elsewhere and pass it to --expect \
+next time.
+
+Examples:
+  mesh audit verify
+  mesh audit verify --expect \\
+      57:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08")]
     Verify(AuditVerifyArgs),
 }
 
-/// `mesh audit list`.
+/// The arguments of `mesh audit list`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = "\
-Examples:\n  \
-mesh audit list --since 24h\n  \
-mesh audit list --by token:k3v9 --what policy\n  \
-mesh audit list -o json > audit.json      # to keep, and for `mesh audit verify --file`")]
 pub struct AuditListArgs {
-    /// Only entries of the last so long, such as 24h
+    /// Only entries newer than this, such as 24h
     #[arg(long, env = "MESH_AUDIT_LIST_SINCE", value_parser = parse_duration)]
     pub since: Option<Duration>,
-    /// Only changes by whom this is a part of, such as token:k3v9 or node:
+    /// Only entries whose author contains this text, such as token:k3v9 or node:
     #[arg(long, env = "MESH_AUDIT_LIST_BY", value_name = "TEXT")]
     pub by: Option<String>,
-    /// Only changes with this in what was done or to what, such as policy or web-7
+    /// Only entries whose action or target contains this text, such as policy or web-7
     #[arg(long, env = "MESH_AUDIT_LIST_WHAT", value_name = "TEXT")]
     pub what: Option<String>,
-    /// Whose changes: admins (and servers), operators, or nodes by themselves
+    /// Log to read: admins (includes servers), operators or nodes
     #[arg(long, env = "MESH_AUDIT_LIST_OF", value_name = "WHO", default_value = "admins")]
     pub of: AuditOf,
 }
 
-/// `mesh audit verify`.
+/// The arguments of `mesh audit verify`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = "\
-Every entry holds the hash of the one before. Who can write a server's disk can write the whole log \
-anew: keep what this prints elsewhere, and give it to --expect the next time.\n\
-Example:\n  \
-mesh audit verify --expect 57:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08")]
 pub struct AuditVerifyArgs {
-    /// The end of the log as an earlier run printed it: that entry must still be the same
+    /// Last entry printed by an earlier run; fail if that entry has changed
     #[arg(long, env = "MESH_AUDIT_VERIFY_EXPECT", value_name = "NUMBER:HASH")]
     pub expect: Option<Mark>,
-    /// Verifies what `mesh audit list -o json` printed without filters, - for standard input
+    /// Verify the unfiltered output of `mesh audit list -o json`, or - for standard input
     #[arg(long, env = "MESH_AUDIT_VERIFY_FILE", value_name = "FILE")]
     pub file: Option<PathBuf>,
-    /// Whose log: that of admins (and servers), operators or nodes
+    /// Log to verify: admins (includes servers), operators or nodes
     #[arg(long, env = "MESH_AUDIT_VERIFY_OF", value_name = "WHO", default_value = "admins")]
     pub of: AuditOf,
 }

@@ -5,51 +5,66 @@ use std::path::PathBuf;
 use clap::builder::FalseyValueParser;
 use clap::{ArgGroup, Args, Subcommand};
 
-/// `mesh ca`.
+/// The subcommands of `mesh ca`.
 #[derive(Debug, Subcommand)]
+#[command(after_help = "\
+Examples:
+  mesh ca status
+  mesh ca rotate --plan")]
 pub enum CaCommand {
-    /// Show the CA's certificates, how far a rotation is, and whom it waits for
+    /// Show the CA certificates and the progress of a rotation
+    #[command(after_help = "\
+Examples:
+  mesh ca status")]
     Status,
-    /// Replace the anchor, or the intermediates, without a connection lost
+    /// Rotate the root CA or the intermediates without dropping connections
+    #[command(after_help = "\
+The new root starts signing once every live agent trusts it. `mesh ca status` lists the agents \
+that do not trust it yet.
+
+Examples:
+  mesh ca rotate --plan
+  mesh ca rotate
+  mesh ca rotate --force 3  # continue rotation 3 without missing agents
+  mesh ca rotate --abort 3  # possible until the new root signs
+  mesh ca rotate --compromised --plan")]
     Rotate(CaRotateArgs),
-    /// Make a request for an anchor that another X.509 CA is to sign
+    /// Create a signing request for a root to be signed by an external CA
+    #[command(after_help = "\
+Examples:
+  mesh ca csr --out mesh.csr")]
     Csr {
-        /// Writes the request to this file rather than to standard output
+        /// Write the request to this file instead of standard output
         #[arg(long, env = "MESH_CA_CSR_OUT", value_name = "FILE")]
         out: Option<PathBuf>,
     },
-    /// Rotate to the anchor that another CA signed
+    /// Rotate to a root that an external CA signed
+    #[command(after_help = "\
+Examples:
+  mesh ca import mesh-ca.pem")]
     Import {
-        /// The certificate in PEM, - for standard input; those above it may stand in it too
+        /// PEM certificate, optionally with its issuer chain, or - for standard input
         file: PathBuf,
     },
 }
 
-/// `mesh ca rotate`.
+/// The arguments of `mesh ca rotate`.
 #[derive(Clone, Debug, Args)]
 #[command(group = ArgGroup::new("how").args(["plan", "force", "abort"]))]
-#[command(after_help = "\
-Every live agent must trust the new anchor before it signs; `mesh ca status` names those that do not.\n\
-Examples:\n  \
-mesh ca rotate --plan\n  \
-mesh ca rotate\n  \
-mesh ca rotate --force 3    (rotation 3 goes on without who is missing)\n  \
-mesh ca rotate --abort 3    (until the new anchor signs)\n  \
-mesh ca rotate --compromised --plan")]
 pub struct CaRotateArgs {
-    /// Only say what would happen
+    /// Show what would happen without changing anything
     #[arg(long, env = "MESH_CA_ROTATE_PLAN", value_parser = FalseyValueParser::new())]
     pub plan: bool,
-    /// Replace the intermediates only; they also are by themselves, at half of their life
+    /// Rotate only the intermediates; they also rotate automatically at half their lifetime
     #[arg(long, env = "MESH_CA_ROTATE_INTERMEDIATES", value_parser = FalseyValueParser::new())]
     pub intermediates: bool,
-    /// Have the rotation of this number not wait any longer
+    /// Continue this rotation without waiting for the remaining agents
     #[arg(long, env = "MESH_CA_ROTATE_FORCE", value_name = "NUMBER")]
     pub force: Option<u64>,
-    /// Undo the rotation of this number
+    /// Abort this rotation
     #[arg(long, env = "MESH_CA_ROTATE_ABORT", value_name = "NUMBER")]
     pub abort: Option<u64>,
-    /// Somebody else may have the CA's keys: replace the anchor at once, and refuse all that was signed
+    /// The CA keys may have leaked: replace the root now and reject every certificate it issued
     #[arg(
         long,
         env = "MESH_CA_ROTATE_COMPROMISED",
@@ -57,7 +72,7 @@ pub struct CaRotateArgs {
         conflicts_with_all = ["intermediates", "force", "abort"]
     )]
     pub compromised: bool,
-    /// Do not ask before `--compromised`
+    /// Skip the confirmation prompt of --compromised
     #[arg(long, env = "MESH_CA_ROTATE_YES", value_parser = FalseyValueParser::new())]
     pub yes: bool,
 }

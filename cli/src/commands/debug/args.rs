@@ -5,17 +5,18 @@ use std::path::PathBuf;
 use clap::Args;
 use mesh_core::name::NodeName;
 
-/// `mesh debug`.
+/// The arguments of `mesh debug`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-Example:\n  \
-mesh debug --node web-7,db-1 --out fault.tar\n\n\
-No secret is in the archive; names, addresses and paths of your hosts are.")]
+The archive contains no secrets. It does contain host names, addresses and file paths.
+
+Examples:
+  mesh debug --node web-7,db-1 --out incident.tar")]
 pub struct DebugArgs {
-    /// Also these hosts' agents
+    /// Also collect from the agents of these nodes
     #[arg(long, env = "MESH_DEBUG_NODE", value_delimiter = ',')]
     pub node: Vec<NodeName>,
-    /// The archive to write (0600), - for standard output [default: mesh-debug-TIME.tar]
+    /// Archive to write (mode 0600), or - for standard output [default: mesh-debug-TIME.tar]
     #[arg(long, env = "MESH_DEBUG_OUT", value_name = "FILE")]
     pub out: Option<PathBuf>,
 }

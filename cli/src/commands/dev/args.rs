@@ -5,13 +5,19 @@ use std::path::PathBuf;
 use clap::Args;
 use clap::builder::FalseyValueParser;
 
-/// `mesh dev`.
+/// The arguments of `mesh dev`.
 #[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+Starts servers, agents, sample applications and traffic. Does not need root.
+
+Examples:
+  mesh dev
+  mesh dev --servers 3 --check")]
 pub struct DevArgs {
-    /// Control servers, 1, 3 or 5
-    #[arg(long, env = "MESH_DEV_SERVERS", default_value = "1", value_parser = servers_of_dev)]
+    /// Number of control servers: 1, 3 or 5
+    #[arg(long, env = "MESH_DEV_SERVERS", default_value = "1", value_parser = parse_server_count)]
     pub servers: u8,
-    /// Prove that it works (register, call, deny, lose the leader) and exit with 0 or 1
+    /// Run a self-test (register, call, deny, leader failover) and exit with 0 or 1
     #[arg(long, env = "MESH_DEV_CHECK", value_parser = FalseyValueParser::new())]
     pub check: bool,
     /// Keep keys, logs and policy files in this directory
@@ -19,11 +25,11 @@ pub struct DevArgs {
     pub dir: Option<PathBuf>,
 }
 
-fn servers_of_dev(text: &str) -> Result<u8, String> {
+fn parse_server_count(text: &str) -> Result<u8, String> {
     match text {
         "1" => Ok(1),
         "3" => Ok(3),
         "5" => Ok(5),
-        _ => Err(format!("{text:?} servers, expected 1, 3 or 5")),
+        _ => Err(format!("invalid number of servers {text:?}: expected 1, 3 or 5")),
     }
 }

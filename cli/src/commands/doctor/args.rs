@@ -5,45 +5,47 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
-/// `mesh doctor`.
+/// The arguments of `mesh doctor`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-Needs neither root nor servers nor an agent; what it could not look at it says. Exit code 1 if something fails.\n\
-Examples:\n  \
-mesh doctor\n  \
-mesh doctor dns")]
+Works without root, servers or an agent, and reports the checks that it had to skip. Exits with 1 \
+if a check fails.
+
+Examples:
+  mesh doctor
+  mesh doctor dns")]
 pub struct DoctorArgs {
-    /// Look at this alone
+    /// Run only the checks of this topic
     #[arg(value_enum)]
     pub topic: Option<Topic>,
-    /// The settings file of this host's agent
+    /// Settings file of this host's agent
     #[arg(long, env = "MESH_DOCTOR_AGENT_CONFIG", default_value = "/etc/mesh/agent.toml")]
     pub agent_config: PathBuf,
-    /// The settings file of this host's control server
+    /// Settings file of this host's control server
     #[arg(long, env = "MESH_DOCTOR_SERVER_CONFIG", default_value = "/etc/mesh/meshd.toml")]
     pub server_config: PathBuf,
 }
 
-/// What the doctor looks at.
+/// A group of checks of `mesh doctor`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Topic {
     /// Clock and kernel
     Host,
-    /// This host's agent: settings, certificates, ports, disk
+    /// The local agent: settings, certificates, ports and disk
     Agent,
-    /// Whether names of the mesh are resolved here
+    /// Resolution of mesh names on this host
     Dns,
-    /// The rules that redirect connections, if there are any
+    /// The nftables rules for transparent proxying, if any
     Interception,
-    /// This host's control server: settings, ports, disk
+    /// The local control server: settings, ports and disk
     Server,
-    /// The servers and all agents, as `mesh status`
+    /// All servers and agents, as in `mesh status`
     Cluster,
 }
 
 impl Topic {
-    /// The topic's name, as the command line has it.
+    /// The topic's name on the command line.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Host => "host",

@@ -7,17 +7,17 @@ use clap::builder::FalseyValueParser;
 
 use crate::util::time::parse_duration;
 
-/// `mesh events`.
+/// The arguments of `mesh events`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-Examples:\n  \
-mesh events --since 15m\n  \
-mesh events --follow")]
+Examples:
+  mesh events --since 15m
+  mesh events --follow")]
 pub struct EventsArgs {
-    /// Only what happened since, such as 15m
+    /// Time window, such as 15m
     #[arg(long, env = "MESH_EVENTS_SINCE", default_value = "1h", value_parser = parse_duration)]
     pub since: Duration,
-    /// Goes on with what happens
+    /// Keep printing new events
     #[arg(long, short, env = "MESH_EVENTS_FOLLOW", value_parser = FalseyValueParser::new())]
     pub follow: bool,
 }

@@ -10,33 +10,41 @@ use crate::agent_socket::SocketArgs;
 use crate::interception::args::Places;
 use crate::util::time::parse_duration;
 
-/// `mesh intercept`.
+/// The arguments of `mesh intercept`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-Example, as root on the host itself:\n  \
-mesh intercept plan\n  \
-mesh intercept apply --confirm 60s\n  \
-mesh intercept confirm")]
+Redirects the connections of applications that use fixed addresses to the agent. Run it as root.
+
+Examples:
+  mesh intercept plan
+  mesh intercept apply --confirm 60s
+  mesh intercept confirm")]
 pub struct InterceptArgs {
-    /// Where its files lie.
+    /// The settings and state directories.
     #[command(flatten)]
     pub places: Places,
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub command: InterceptCommand,
 }
 
-/// What to do with interception.
+/// The subcommands of `mesh intercept`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum InterceptCommand {
-    /// Show what apply would change in the packet filter
+    /// Show the nftables changes that `apply` would make
+    #[command(after_help = "\
+Examples:
+  mesh intercept plan")]
     Plan,
-    /// Put the rules in force, and take them back if the host can no longer reach its neighbours
+    /// Install the rules, and revert them if the host loses connectivity
+    #[command(after_help = "\
+Examples:
+  mesh intercept apply --confirm 60s --probe 10.0.0.5:5432")]
     Apply {
-        /// Take them back after this time unless `mesh intercept confirm` comes
+        /// Revert after this long unless `mesh intercept confirm` is run first
         #[arg(long, env = "MESH_INTERCEPT_APPLY_CONFIRM", value_parser = parse_duration)]
         confirm: Option<Duration>,
-        /// An address that the users of intercept.toml must reach with them, such as 10.0.0.5:5432
+        /// Address that the users in intercept.toml must still reach, such as 10.0.0.5:5432
         #[arg(
             long,
             env = "MESH_INTERCEPT_APPLY_PROBE",
@@ -46,42 +54,59 @@ pub enum InterceptCommand {
         )]
         probe: Vec<SocketAddr>,
     },
-    /// Keep the rules that were applied by --confirm, also over a restart of the host
+    /// Keep the rules from `apply --confirm`, also across reboots
+    #[command(after_help = "\
+Examples:
+  mesh intercept confirm")]
     Confirm,
-    /// Check that the packet filter does what was confirmed
+    /// Check that the installed rules match the confirmed rules
+    #[command(after_help = "\
+Examples:
+  mesh intercept verify")]
     Verify,
-    /// Say what becomes of a connection to an address, and which rule says so
+    /// Explain which rule handles a connection to an address
+    #[command(after_help = "\
+Examples:
+  mesh intercept explain 10.0.0.5:5432 --user shop")]
     Explain(ExplainArgs),
-    /// List who called services of this host around the mesh
+    /// List clients that reached local services without going through the mesh
+    #[command(after_help = "\
+Examples:
+  mesh intercept callers")]
     Callers,
-    /// Take the rules away for good
+    /// Remove the rules permanently
+    #[command(after_help = "\
+Examples:
+  mesh intercept undo")]
     Undo,
 }
 
-/// `mesh intercept explain`.
+/// The arguments of `mesh intercept explain`.
 #[derive(Clone, Debug, Args)]
 pub struct ExplainArgs {
-    /// Where the connection goes, such as 10.0.0.5:5432
+    /// Destination address, such as 10.0.0.5:5432
     #[arg(value_name = "IP:PORT", value_parser = ip_and_port)]
     pub address: SocketAddr,
-    /// Whose connection [default: each user and unit of intercept.toml]
+    /// User that opens the connection [default: each user and unit in intercept.toml]
     #[arg(long, env = "MESH_INTERCEPT_EXPLAIN_USER")]
     pub user: Option<String>,
-    /// Of which unit
+    /// systemd unit that opens the connection
     #[arg(long, env = "MESH_INTERCEPT_EXPLAIN_UNIT")]
     pub unit: Option<UnitPath>,
-    /// Where the agent listens, which knows the services.
+    /// The local agent's socket.
     #[command(flatten)]
     pub socket: SocketArgs,
 }
 
-/// An address with a port, and else what lacks.
+/// Parses `IP:PORT`. The error points out a missing port.
 fn ip_and_port(text: &str) -> Result<SocketAddr, String> {
-    let lacks = || match text.parse::<IpAddr>() {
-        Ok(ip) => format!("it has no port, expected one such as {}", SocketAddr::new(ip, 5432)),
+    let error = || match text.parse::<IpAddr>() {
+        Ok(ip) => {
+            format!("it has no port, expected one such as {}", SocketAddr::new(ip, 5432))
+        }
         Err(_) => "expected an IP address and a port, such as 10.0.0.5:5432".to_owned(),
     };
-    text.parse().map_err(|_| lacks())
+    text.parse().map_err(|_| error())
 }
 
 #[cfg(test)]
@@ -89,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_without_a_port_is_told_what_it_lacks() {
+    fn address_error_points_out_a_missing_port() {
         assert_eq!(ip_and_port("10.0.0.1:80"), Ok(SocketAddr::from(([10, 0, 0, 1], 80))));
         let cases = [
             ("10.0.0.1", "it has no port, expected one such as 10.0.0.1:5432"),

@@ -8,29 +8,32 @@ use clap::builder::FalseyValueParser;
 use mesh_core::name::NodeName;
 use mesh_net::token::JOIN_TOKEN_FILE;
 
-/// `mesh join`. The token comes by `--token-file` or `--token`.
+/// The arguments of `mesh join`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-Example, with a token made by `mesh token create --node web-7 --service web`:\n  \
-mesh join ctl-1:7300 --token-file join.token\n  \
-systemctl enable --now mesh-agent")]
+Writes the agent's settings and join token. The agent enrolls when it starts. Create the token \
+with `mesh token create --node NAME --service SERVICE`, and pass it with --token-file or --token.
+
+Examples:
+  mesh join ctl-1:7300 --token-file join.token
+  systemctl enable --now mesh-agent")]
 pub struct JoinArgs {
     /// Control servers, as host:port
     #[arg(required = true, value_delimiter = ',', value_name = "SERVER")]
     pub servers: Vec<String>,
-    /// The name of this node [default: the host's name]
+    /// Name of this node [default: the host name]
     #[arg(long, env = "MESH_JOIN_NODE")]
     pub node: Option<NodeName>,
-    /// Where other agents dial this host [default: its address towards the servers]
+    /// IP address advertised to other agents [default: the address used to reach the servers]
     #[arg(long, env = "MESH_JOIN_ADDRESS")]
     pub address: Option<IpAddr>,
-    /// The agent's settings file to write
+    /// Agent settings file to write
     #[arg(long, env = "MESH_JOIN_CONFIG", default_value = "/etc/mesh/agent.toml")]
     pub config: PathBuf,
-    /// Where the agent finds the token (0600)
+    /// File in which to store the token for the agent (mode 0600)
     #[arg(long, env = "MESH_JOIN_TOKEN_OUT", default_value = JOIN_TOKEN_FILE)]
     pub token_out: PathBuf,
-    /// Join although there are settings: those given here take the place of theirs, the others stay
+    /// Overwrite the given settings in an existing settings file, and keep the others
     #[arg(long, env = "MESH_JOIN_FORCE", value_parser = FalseyValueParser::new())]
     pub force: bool,
 }

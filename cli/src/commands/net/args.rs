@@ -10,65 +10,88 @@ use crate::agent_socket::SocketArgs;
 use crate::interception::args::Places;
 use crate::util::time::parse_duration;
 
-/// `mesh net`.
+/// The arguments of `mesh net`.
 #[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+mesh-net.service and related units run these commands. You rarely need to run them yourself.
+
+Examples:
+  mesh net up")]
 pub struct NetArgs {
-    /// Where its files lie.
+    /// The settings and state directories.
     #[command(flatten)]
     pub places: Places,
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub command: NetCommand,
 }
 
-/// What `mesh-net.service` does.
+/// The subcommands of `mesh net`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum NetCommand {
-    /// Put the confirmed rules in force, and have systemd-resolved ask the agent for the mesh's names
+    /// Install the confirmed nftables rules and point systemd-resolved at the agent for mesh names
+    #[command(after_help = "\
+Examples:
+  mesh net up")]
     Up {
-        /// Only one of both
+        /// Set up only this part
         #[arg(long, env = "MESH_NET_UP_ONLY")]
         only: Option<NetPart>,
     },
-    /// Take both back
+    /// Remove the nftables rules and the systemd-resolved configuration
+    #[command(after_help = "\
+Examples:
+  mesh net down --only names")]
     Down {
-        /// Only one of both
+        /// Remove only this part
         #[arg(long, env = "MESH_NET_DOWN_ONLY")]
         only: Option<NetPart>,
     },
-    /// Tell the rules of a unit that starts
+    /// Add a starting unit's cgroup to the nftables rules
+    #[command(after_help = "\
+Examples:
+  mesh net join web.service")]
     Join {
-        /// The unit, such as web.service
+        /// systemd unit, such as web.service
         unit: UnitPath,
     },
-    /// Tell the agent who calls services of this host around it, for as long as this runs
+    /// Continuously report connections that bypass the mesh to the agent
+    #[command(after_help = "\
+Examples:
+  mesh net count")]
     Count {
-        /// Where the agent listens.
+        /// The local agent's socket.
         #[command(flatten)]
         socket: SocketArgs,
     },
-    /// Say whether a connection can be made
+    /// Check whether a connection can be opened
     #[command(hide = true)]
+    #[command(after_help = "\
+Examples:
+  mesh net knock 127.0.0.1:5432")]
     Knock {
-        /// Where to
+        /// Destination address
         address: SocketAddr,
     },
-    /// Take the rules on trial back after a time, unless they were confirmed
+    /// Revert unconfirmed rules after a delay
     #[command(hide = true)]
+    #[command(after_help = "\
+Examples:
+  mesh net guard ID 60s")]
     Guard {
-        /// Which trial
+        /// ID of the unconfirmed change
         trial: String,
-        /// After how long
+        /// Delay
         #[arg(value_parser = parse_duration)]
         after: Duration,
     },
 }
 
-/// What the host's network has of the mesh.
+/// A part of the host's network setup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum NetPart {
-    /// The packet filter's
+    /// The nftables rules
     Rules,
-    /// What systemd-resolved asks the agent for
+    /// The systemd-resolved configuration
     Names,
 }

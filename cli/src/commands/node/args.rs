@@ -9,65 +9,98 @@ use mesh_core::name::NodeName;
 
 use crate::util::time::parse_duration;
 
-/// `mesh node`.
+/// The subcommands of `mesh node`.
 #[derive(Debug, Subcommand)]
+#[command(after_help = "\
+Examples:
+  mesh node list
+  mesh node drain web-7 --reason 'kernel upgrade'")]
 pub enum NodeCommand {
-    /// List the nodes
+    /// List nodes
     #[command(visible_alias = "ls")]
+    #[command(after_help = "\
+Examples:
+  mesh node list")]
     List,
-    /// Show a node and its instances
+    /// Show a node and its service instances
+    #[command(after_help = "\
+Examples:
+  mesh node show web-7")]
     Show {
-        /// The node
+        /// Node name
         node: NodeName,
     },
-    /// Set which services a node may host
+    /// Replace the list of services that a node may host
+    #[command(after_help = "\
+Name every service that the node should host. Services that you omit are deregistered from it.
+
+Examples:
+  mesh node policy web-7 --service web --service 'batch-*'")]
     Policy(NodePolicyArgs),
-    /// Take a node out of service: its instances get no new calls
+    /// Stop sending new traffic to a node's instances
+    #[command(after_help = "\
+Examples:
+  mesh node drain web-7 --reason 'kernel upgrade'")]
     Drain(NodeDrainArgs),
-    /// Take a node back into service
+    /// Return a drained node to service
+    #[command(after_help = "\
+Examples:
+  mesh node undrain web-7")]
     Undrain {
-        /// The node
+        /// Node name
         node: NodeName,
     },
-    /// Take all suspect nodes for gone, which else happens after ten minutes
+    /// Mark all suspect nodes as gone now, instead of after ten minutes
+    #[command(after_help = "\
+When many nodes become unreachable at once, the servers mark them as suspect and keep them in the \
+catalog.
+
+Examples:
+  mesh node accept-loss")]
     AcceptLoss,
-    /// Forget nodes that have been silent for long; they join anew if they come back
+    /// Remove nodes that have long been unreachable; they must rejoin to return
+    #[command(after_help = "\
+Examples:
+  mesh node prune --older-than 30d --dry-run")]
     Prune(NodePruneArgs),
-    /// Forget a node and refuse its key
+    /// Remove a node and revoke its key
     #[command(visible_alias = "rm")]
+    #[command(after_help = "\
+Examples:
+  mesh node remove web-7")]
     Remove {
-        /// The node
+        /// Node name
         node: NodeName,
     },
 }
 
-/// `mesh node policy`.
+/// The arguments of `mesh node policy`.
 #[derive(Clone, Debug, Args)]
 pub struct NodePolicyArgs {
-    /// The node
+    /// Node name
     pub node: NodeName,
-    /// A service it may host, such as web, 'batch-*' or '*'; replaces what it had
+    /// Service that the node may host, such as web, 'batch-*' or '*'; repeat for each one
     #[arg(long, env = "MESH_NODE_POLICY_SERVICE", value_delimiter = ',', required = true)]
     pub service: Vec<ServiceGlob>,
 }
 
-/// `mesh node drain`.
+/// The arguments of `mesh node drain`.
 #[derive(Clone, Debug, Args)]
 pub struct NodeDrainArgs {
-    /// The node
+    /// Node name
     pub node: NodeName,
-    /// Why, for people
+    /// Reason, shown to other operators
     #[arg(long, env = "MESH_NODE_DRAIN_REASON", default_value = "")]
     pub reason: String,
 }
 
-/// `mesh node prune`.
+/// The arguments of `mesh node prune`.
 #[derive(Clone, Debug, Args)]
 pub struct NodePruneArgs {
-    /// For how long they have been silent, such as 72h or 30d; 25h at least
+    /// Minimum time since the node was last seen, such as 72h or 30d; at least 25h
     #[arg(long, env = "MESH_NODE_PRUNE_OLDER_THAN", default_value = "72h", value_parser = parse_duration)]
     pub older_than: Duration,
-    /// Only say which they are
+    /// List the nodes without removing them
     #[arg(long, env = "MESH_NODE_PRUNE_DRY_RUN", value_parser = FalseyValueParser::new())]
     pub dry_run: bool,
 }

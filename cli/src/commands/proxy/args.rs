@@ -5,41 +5,53 @@ use mesh_core::name::{NodeName, ServiceName};
 
 use crate::agent_socket::SocketArgs;
 
-/// `mesh proxy`.
+/// The subcommands of `mesh proxy`.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
-Examples:\n  \
-mesh proxy status                            # of this host, by its agent\n  \
-mesh proxy endpoints web-7 --to orders       # of another, by the servers")]
+Examples:
+  mesh proxy status                       # this host
+  mesh proxy endpoints web-7 --to orders  # another node, via the servers")]
 pub enum ProxyCommand {
-    /// What is in force, what is open, the limits of the host's services, and retries left
+    /// Show the active revision, connections, rate limits, retry budgets and circuit breakers
+    #[command(after_help = "\
+Examples:
+  mesh proxy status web-7")]
     Status(ProxyHost),
-    /// How services are called from the host
+    /// Show the host's routes to each service
+    #[command(after_help = "\
+Examples:
+  mesh proxy routes --to orders")]
     Routes(ProxyArgs),
-    /// Where services are: calls in flight, latency, and who is out, why and for how long
+    /// Show endpoints with their in-flight requests, latency and ejection state
+    #[command(after_help = "\
+Examples:
+  mesh proxy endpoints web-7 --to orders")]
     Endpoints(ProxyArgs),
-    /// Where names such as orders.mesh lead on this host, and which ports are open there
+    /// Show the addresses and open ports of names such as orders.mesh
+    #[command(after_help = "\
+Examples:
+  mesh proxy names")]
     Names(ProxyArgs),
 }
 
-/// Which service, on which host.
+/// Selects a host and, optionally, one destination service.
 #[derive(Clone, Debug, Args)]
 pub struct ProxyArgs {
-    /// The host.
+    /// The host to query.
     #[command(flatten)]
     pub host: ProxyHost,
-    /// One service [default: all that the host may call]
+    /// Only this destination service [default: all that the host may call]
     #[arg(long, env = "MESH_PROXY_TO")]
     pub to: Option<ServiceName>,
 }
 
-/// Whose proxy: this host's, or that of a node that the servers know.
+/// Selects the local proxy or that of another node.
 #[derive(Clone, Debug, Args)]
 pub struct ProxyHost {
-    /// Asks the agent of this node through the servers [default: this host, by its socket]
+    /// Node to query through the servers [default: this host, through its socket]
     #[arg(value_name = "HOST")]
     pub node: Option<NodeName>,
-    /// Where the agent of this host listens.
+    /// The local agent's socket.
     #[command(flatten)]
     pub socket: SocketArgs,
 }

@@ -10,120 +10,143 @@ use mesh_core::name::ServerName;
 
 use crate::util::time::parse_duration;
 
-/// `mesh server`.
+/// The subcommands of `mesh server`.
 #[derive(Debug, Subcommand)]
+#[command(after_help = "\
+Examples:
+  mesh server list
+  mesh server add ctl-4 --out ctl-4.token")]
 pub enum ServerCommand {
-    /// List the servers
+    /// List control servers with their role and health
     #[command(visible_alias = "ls")]
+    #[command(after_help = "\
+Examples:
+  mesh server list")]
     List,
-    /// Make this host a server of a mesh that runs, by a join token
+    /// Join this host to an existing cluster as a control server
+    #[command(after_help = "\
+Pass the token from `mesh server add` with --token-file or --token.
+
+Examples:
+  mesh server join ctl-1:7300 --token-file ctl-2.token \\
+      --api-address ctl-2:7300 --raft-address ctl-2:7301
+  systemctl enable --now meshd")]
     Join(Box<ServerJoinArgs>),
-    /// Make the token by which a new server joins, or one that lost its disk comes back
+    /// Create a join token for a new or replacement server
+    #[command(after_help = "\
+Copy the token to the new server and run `mesh server join` there.
+
+Examples:
+  mesh server add ctl-4 --out ctl-4.token")]
     Add(ServerAddArgs),
-    /// Take a server out of the cluster; refused if the others could not go on
+    /// Remove a server, unless the cluster would lose its quorum
     #[command(visible_alias = "rm")]
+    #[command(after_help = "\
+Examples:
+  mesh server remove ctl-4")]
     Remove {
-        /// The server
+        /// Server name
         server: ServerName,
     },
-    /// Hand leadership over
+    /// Transfer leadership to another server
+    #[command(after_help = "\
+Examples:
+  mesh server transfer --to ctl-2")]
     Transfer(ServerTransferArgs),
-    /// Go on with this host's server alone, when a majority of the servers is lost for good
+    /// Recover from permanent quorum loss, with this host as the only server
+    #[command(after_help = "\
+Stop meshd on this host first. Choose the server with the longest log: to compare them, run the \
+command on each remaining server and answer no.
+
+Examples:
+  systemctl stop meshd
+  mesh server recover
+  mesh server recover --backup mesh.snap  # if no server is left")]
     Recover(Box<ServerRecoverArgs>),
 }
 
-/// `mesh server add`.
+/// The arguments of `mesh server add`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = "\
-Example:\n  \
-mesh server add ctl-4 --out ctl-4.token      # bring the file to ctl-4, and there:\n  \
-mesh server join ctl-1:7300 --token-file ctl-4.token --api-address ctl-4:7300 --raft-address ctl-4:7301")]
 pub struct ServerAddArgs {
-    /// Its name
+    /// Name of the new server
     pub server: ServerName,
-    /// The token's life, such as 10m or 1h
+    /// Token lifetime, such as 10m or 1h
     #[arg(long, env = "MESH_SERVER_ADD_TTL", default_value = "1h", value_parser = parse_duration)]
     pub ttl: Duration,
-    /// Writes the token to this file (0600) rather than to standard output
+    /// Write the token to this file (mode 0600) instead of standard output
     #[arg(long, env = "MESH_SERVER_ADD_OUT", value_name = "FILE")]
     pub out: Option<PathBuf>,
-    /// Waits so long until the server votes
+    /// Wait up to this long for the server to become a voter
     #[arg(long, env = "MESH_SERVER_ADD_WAIT", value_parser = parse_duration)]
     pub wait: Option<Duration>,
 }
 
-/// `mesh server recover`.
+/// The arguments of `mesh server recover`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = "\
-Nothing may run on this host's data directory meanwhile: systemctl stop meshd.\n\
-Choose the server with the longest log: run it on each that is left, and answer no.")]
 pub struct ServerRecoverArgs {
-    /// A backup to begin the mesh anew with, where no server is left: this host has an empty data
-    /// directory, and the key-encryption key
+    /// Rebuild the cluster from this backup; needs an empty data directory and the key-encryption
+    /// key
     #[arg(long, env = "MESH_SERVER_RECOVER_BACKUP", value_name = "FILE")]
     pub backup: Option<PathBuf>,
-    /// The epoch to begin, if this server's next is too low
+    /// Epoch to start, if this server's next epoch is too low
     #[arg(long, env = "MESH_SERVER_RECOVER_EPOCH")]
     pub epoch: Option<u64>,
-    /// Do not ask
+    /// Skip the confirmation prompt
     #[arg(long, env = "MESH_SERVER_RECOVER_YES", value_parser = FalseyValueParser::new())]
     pub yes: bool,
-    /// What meshd goes by.
+    /// The meshd settings.
     #[command(flatten)]
     pub server: ServerSettings,
 }
 
-/// `mesh server join`. The token comes by `--token-file` or `--token`.
+/// The arguments of `mesh server join`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = "\
-Example, with a token made by `mesh token create --server ctl-2`:\n  \
-mesh server join ctl-1:7300 --token-file join.token --api-address ctl-2:7300 --raft-address ctl-2:7301\n  \
-systemctl enable --now meshd")]
 pub struct ServerJoinArgs {
-    /// A server that runs, as host:port
+    /// Address of a running server, as host:port
     pub member: String,
-    /// What meshd goes by.
+    /// The meshd settings.
     #[command(flatten)]
     pub server: ServerSettings,
 }
 
-/// `mesh server transfer`.
+/// The arguments of `mesh server transfer`.
 #[derive(Clone, Debug, Args)]
 pub struct ServerTransferArgs {
-    /// The new leader; without, the leader chooses
+    /// New leader [default: chosen by the current leader]
     #[arg(long, env = "MESH_SERVER_TRANSFER_TO")]
     pub to: Option<ServerName>,
 }
 
-/// Settings of meshd that `init` and `server join` write down, for meshd to find.
+/// The meshd settings of the commands that run on a server's host.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Server settings")]
 pub struct ServerSettings {
-    /// meshd's settings file: read if it is there, else written from these flags
+    /// meshd's settings file; created from these flags if it does not exist
     #[arg(long, env = "MESH_SERVER_CONFIG", default_value = "/etc/mesh/meshd.toml")]
     pub config: PathBuf,
-    /// The name of this server [default: the host's name]
+    /// Name of this server [default: the host name]
     #[arg(long, env = "MESH_SERVER_NAME")]
     pub name: Option<ServerName>,
-    /// Where agents and operators reach its API
+    /// API address advertised to agents and operators
     #[arg(long, env = "MESH_SERVER_API_ADDRESS", value_name = "HOST:PORT")]
     pub api_address: Option<String>,
-    /// Where the other servers reach it
+    /// Raft address advertised to the other servers
     #[arg(long, env = "MESH_SERVER_RAFT_ADDRESS", value_name = "HOST:PORT")]
     pub raft_address: Option<String>,
-    /// The API's listener [default: 0.0.0.0:7300]
+    /// API listen address [default: 0.0.0.0:7300]
     #[arg(long, env = "MESH_SERVER_API", value_name = "IP:PORT")]
     pub api: Option<SocketAddr>,
-    /// The listener for the other servers [default: 0.0.0.0:7301]
+    /// Raft listen address [default: 0.0.0.0:7301]
     #[arg(long, env = "MESH_SERVER_RAFT", value_name = "IP:PORT")]
     pub raft: Option<SocketAddr>,
-    /// Where log, state and keys are kept [default: /var/lib/meshd]
+    /// Directory for the Raft log, state and keys [default: /var/lib/meshd]
     #[arg(long, env = "MESH_SERVER_DATA_DIR", value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Where the key-encryption key lies (0600) [default: /etc/mesh/kek]
+    /// Key-encryption key file (mode 0600) [default: /etc/mesh/kek]
     #[arg(long, env = "MESH_SERVER_KEK_FILE", value_name = "FILE")]
     pub kek_file: Option<PathBuf>,
-    /// Where the passphrase is (0600) by which that key lies sealed [default: it lies in plain]
+    /// File (mode 0600) with a passphrase that encrypts the key-encryption key [default:
+    /// unencrypted]
     #[arg(long, env = "MESH_SERVER_KEK_PASSPHRASE_FILE", value_name = "FILE")]
     pub kek_passphrase_file: Option<PathBuf>,
 }

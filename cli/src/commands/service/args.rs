@@ -11,38 +11,31 @@ use mesh_core::name::{InstanceId, ServiceName};
 use crate::agent_socket::SocketArgs;
 use crate::util::time::parse_duration;
 
-/// `name=value`.
+/// Parses `NAME=VALUE`.
 fn pair(text: &str) -> Result<(String, String), String> {
     let (name, value) =
         text.split_once('=').ok_or_else(|| format!("{text:?} has no '=', expected NAME=VALUE"))?;
     Ok((name.to_owned(), value.to_owned()))
 }
 
-/// `mesh service adopt`.
+/// The arguments of `mesh service adopt`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = "\
-Writes a host file, and a drop-in by which systemd starts the unit after the agent and drains it before it stops. \
-The unit itself goes on as it is.\n\
-Examples:\n  \
-mesh service adopt nginx.service --dry-run\n  \
-mesh service adopt nginx.service --port 80\n  \
-mesh service adopt nginx.service --undo")]
 pub struct ServiceAdoptArgs {
-    /// The systemd unit, such as nginx.service
+    /// systemd unit, such as nginx.service
     pub unit: String,
-    /// The port, if the unit listens on several
+    /// Port to register, if the unit listens on several
     #[arg(long, env = "MESH_SERVICE_ADOPT_PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub port: Option<u16>,
-    /// The service that it is a copy of [default: the unit's name]
+    /// Service name [default: the unit's name]
     #[arg(long, env = "MESH_SERVICE_ADOPT_SERVICE")]
     pub service: Option<ServiceName>,
-    /// Only show what would be written
+    /// Show the files without writing them
     #[arg(long, env = "MESH_SERVICE_ADOPT_DRY_RUN", value_parser = FalseyValueParser::new())]
     pub dry_run: bool,
-    /// Take back what was written
+    /// Remove the files that an earlier run wrote
     #[arg(long, env = "MESH_SERVICE_ADOPT_UNDO", value_parser = FalseyValueParser::new(), conflicts_with_all = ["port", "service"])]
     pub undo: bool,
-    /// Where host files are
+    /// Directory of service files
     #[arg(
         long,
         env = "MESH_SERVICE_ADOPT_SERVICES_DIR",
@@ -50,7 +43,7 @@ pub struct ServiceAdoptArgs {
         value_name = "DIR"
     )]
     pub services_dir: PathBuf,
-    /// Where the host's own units and drop-ins are
+    /// Directory of local systemd units and drop-ins
     #[arg(
         long,
         env = "MESH_SERVICE_ADOPT_UNITS_DIR",
@@ -60,178 +53,222 @@ pub struct ServiceAdoptArgs {
     pub units_dir: PathBuf,
 }
 
-/// `mesh service pass`, `warn` and `fail`.
+/// The arguments of `mesh service pass`, `warn` and `fail`.
 #[derive(Clone, Debug, Args)]
 pub struct WordArgs {
-    /// An instance, or a service with all its instances here
+    /// Instance name, or a service name for all of its instances on this host
     pub name: InstanceId,
-    /// More, for people
+    /// Message to record as the check's output
     #[arg(default_value = "")]
     pub note: String,
-    /// Where the agent listens.
+    /// The local agent's socket.
     #[command(flatten)]
     pub socket: SocketArgs,
 }
 
-/// `mesh service maintenance`.
+/// The arguments of `mesh service maintenance`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = "\
-It stays so when the agent, the host or the application starts again.\n\
-Example:\n  \
-mesh service maintenance web-1 on --reason \"a new disk\"")]
 pub struct MaintenanceArgs {
-    /// An instance, or a service with all its instances here
+    /// Instance name, or a service name for all of its instances on this host
     pub name: InstanceId,
-    /// Whether it is under maintenance
+    /// New state of maintenance mode
     #[arg(value_enum)]
     pub switch: Switch,
-    /// Why, for people
+    /// Reason, shown to other operators
     #[arg(long, env = "MESH_SERVICE_MAINTENANCE_REASON", default_value = "")]
     pub reason: String,
-    /// Where the agent listens.
+    /// The local agent's socket.
     #[command(flatten)]
     pub socket: SocketArgs,
 }
 
-/// On or off.
+/// The state of maintenance mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Switch {
-    /// Out of service
+    /// Take the instance out of service
     On,
-    /// In service
+    /// Return the instance to service
     Off,
 }
 
-/// `mesh service drain`.
+/// The arguments of `mesh service drain`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = "\
-Example, before a restart by hand:\n  \
-mesh service drain web-1 --wait && systemctl restart web && mesh service undrain web-1\n\
-`mesh service adopt web.service` has systemd do that.")]
 pub struct DrainArgs {
-    /// An instance, or a service with all its instances here
+    /// Instance name, or a service name for all of its instances on this host
     pub name: InstanceId,
-    /// Why, for people
+    /// Reason, shown to other operators
     #[arg(long, env = "MESH_SERVICE_DRAIN_REASON", default_value = "")]
     pub reason: String,
-    /// Return once all callers know and what was under way has ended: it is safe to stop then
+    /// Wait until all callers are updated and in-flight requests have finished
     #[arg(long, env = "MESH_SERVICE_DRAIN_WAIT", value_parser = FalseyValueParser::new())]
     pub wait: bool,
-    /// Longest wait; exit code 1 if it was too short
+    /// Maximum time to wait; exits with 1 on timeout
     #[arg(long = "for", env = "MESH_SERVICE_DRAIN_FOR", default_value = "30s", value_parser = parse_duration)]
     pub limit: Duration,
-    /// Where the agent listens.
+    /// The local agent's socket.
     #[command(flatten)]
     pub socket: SocketArgs,
 }
 
-/// `mesh service`.
+/// The subcommands of `mesh service`.
 #[derive(Debug, Subcommand)]
+#[command(after_help = "\
+These commands act on this host, except for `show`. Use `mesh services` to list all services in \
+the mesh.
+
+Examples:
+  mesh service add web --port 8080
+  mesh service list")]
 pub enum ServiceCommand {
-    /// Declare an instance of a service on this host
+    /// Register a service instance on this host
+    #[command(after_help = "\
+Examples:
+  mesh service add web --port 8080 --check http:/health \\
+      --upstream orders=127.0.0.1:9001
+  mesh service add -f web.toml")]
     Add(ServiceAddArgs),
-    /// List what this host declares
+    /// List the instances on this host
     #[command(visible_alias = "ls")]
+    #[command(after_help = "\
+Examples:
+  mesh service list")]
     List(SocketArgs),
-    /// Take back an instance declared by `mesh service add`
+    /// Deregister an instance that was added with `mesh service add`
     #[command(visible_alias = "rm")]
+    #[command(after_help = "\
+Examples:
+  mesh service remove web-1")]
     Remove {
-        /// The instance
+        /// Instance name
         name: InstanceId,
-        /// Where the agent listens.
+        /// The local agent's socket.
         #[command(flatten)]
         socket: SocketArgs,
     },
-    /// Say that an instance with a `ttl` check works; again before its time is over
+    /// Mark an instance's TTL check as passing; repeat before the TTL expires
+    #[command(after_help = "\
+Examples:
+  mesh service pass web-1")]
     Pass(WordArgs),
-    /// Say that it works, though not well
+    /// Mark an instance's TTL check as passing, with a warning
+    #[command(after_help = "\
+Examples:
+  mesh service warn web-1 'disk almost full'")]
     Warn(WordArgs),
-    /// Say that it does not work
+    /// Mark an instance's TTL check as failing
+    #[command(after_help = "\
+Examples:
+  mesh service fail web-1 'database unreachable'")]
     Fail(WordArgs),
-    /// Take an instance out of service for as long as you like, or back into it
+    /// Turn maintenance mode on or off for an instance
+    #[command(after_help = "\
+An instance in maintenance mode receives no new traffic. The mode persists across restarts of the \
+application, the agent and the host.
+
+Examples:
+  mesh service maintenance web-1 on --reason 'disk replacement'
+  mesh service maintenance web-1 off")]
     Maintenance(MaintenanceArgs),
-    /// Have callers go elsewhere, before an instance stops
+    /// Stop sending new traffic to an instance before it shuts down
+    #[command(after_help = "\
+`mesh service adopt` makes systemd drain a unit automatically. For a manual restart, use the \
+example.
+
+Examples:
+  mesh service drain web-1 --wait
+  systemctl restart web
+  mesh service undrain web-1")]
     Drain(DrainArgs),
-    /// Take an instance back that was drained
+    /// Return a drained instance to service
+    #[command(after_help = "\
+Examples:
+  mesh service undrain web-1")]
     Undrain {
-        /// An instance, or a service with all its instances here
+        /// Instance name, or a service name for all of its instances on this host
         name: InstanceId,
-        /// Where the agent listens.
+        /// The local agent's socket.
         #[command(flatten)]
         socket: SocketArgs,
     },
-    /// Take a systemd unit of this host into the mesh, or out of it
+    /// Add a systemd unit to the mesh, or remove it with --undo
+    #[command(after_help = "\
+Writes a service file and a systemd drop-in, which starts the unit after the agent and drains it \
+before it stops. The unit keeps running.
+
+Examples:
+  mesh service adopt nginx.service --dry-run
+  mesh service adopt nginx.service --port 80
+  mesh service adopt nginx.service --undo")]
     Adopt(Box<ServiceAdoptArgs>),
-    /// Show a service of the mesh: instances and policy
+    /// Show a service's policy and its instances on all nodes
+    #[command(after_help = "\
+Examples:
+  mesh service show orders")]
     Show {
-        /// The service
+        /// Service name
         service: ServiceName,
     },
 }
 
-/// `mesh service add`.
+/// The arguments of `mesh service add`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = "\
-Examples:\n  \
-mesh service add web --port 8080 --check http:/health --upstream orders=127.0.0.1:9001\n  \
-mesh service add -f web.toml")]
 pub struct ServiceAddArgs {
-    /// The service
+    /// Service name
     #[arg(required_unless_present = "file", requires = "port")]
     pub service: Option<ServiceName>,
-    /// The port it listens on
+    /// Port that the application listens on
     #[arg(long, env = "MESH_SERVICE_ADD_PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub port: Option<u16>,
-    /// The instance's name, unique on this host [default: the service's]
+    /// Instance name, unique on this host [default: the service name]
     #[arg(long, env = "MESH_SERVICE_ADD_NAME")]
     pub name: Option<InstanceId>,
-    /// The address it listens on [default: 127.0.0.1]
+    /// Address that the application listens on [default: 127.0.0.1]
     #[arg(long, env = "MESH_SERVICE_ADD_ADDRESS")]
     pub address: Option<IpAddr>,
-    /// The systemd unit it runs in
+    /// systemd unit that runs the application
     #[arg(long, env = "MESH_SERVICE_ADD_UNIT")]
     pub unit: Option<String>,
-    /// The user it runs as
+    /// User that runs the application
     #[arg(long, env = "MESH_SERVICE_ADD_USER")]
     pub user: Option<String>,
-    /// A fact to select by, such as version=2
+    /// Metadata for selecting subsets, such as version=2
     #[arg(long, env = "MESH_SERVICE_ADD_META", value_delimiter = ',', value_parser = pair, value_name = "NAME=VALUE")]
     pub meta: Vec<(String, String)>,
-    /// A service it calls, and perhaps the loopback address on which it finds it
+    /// Service that the instance calls, optionally with a loopback address to listen on for it
     #[arg(long, env = "MESH_SERVICE_ADD_UPSTREAM", value_delimiter = ',', value_parser = upstream, value_name = "SERVICE[=IP:PORT]")]
     pub upstream: Vec<(ServiceName, Option<SocketAddr>)>,
-    /// How to tell that it works: http:/PATH, tcp, grpc, grpc:SERVICE, ttl:30s, unit or alias:INSTANCE
+    /// Health check: http:/PATH, tcp, grpc, grpc:SERVICE, ttl:30s, unit or alias:INSTANCE
     #[arg(long, env = "MESH_SERVICE_ADD_CHECK", value_parser = check, value_name = "CHECK")]
     pub check: Vec<Check>,
-    /// A host file instead of the flags, - for standard input
+    /// Read a service file instead of flags, or - for standard input
     #[arg(long, short, env = "MESH_SERVICE_ADD_FILE", conflicts_with_all = ["service", "port", "address", "unit", "user", "meta", "upstream", "check"])]
     pub file: Option<PathBuf>,
-    /// Where the agent listens.
+    /// The local agent's socket.
     #[command(flatten)]
     pub socket: SocketArgs,
 }
 
-/// One of `--check`: a key of `[[instance.NAME.check]]`, and its value.
+/// One `--check` value: a key of `[[instance.NAME.check]]` and its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Check {
-    /// The key.
+    /// The TOML key.
     pub key: &'static str,
-    /// A text; `None` is `true`.
+    /// The string value. `None` stands for `true`.
     pub value: Option<String>,
 }
 
 fn check(text: &str) -> Result<Check, String> {
-    let told = |key, value: &str| Ok(Check { key, value: Some(value.to_owned()) });
+    let with_value = |key, value: &str| Ok(Check { key, value: Some(value.to_owned()) });
     match text.split_once(':').map_or((text, None), |(key, value)| (key, Some(value))) {
         ("tcp", None) => Ok(Check { key: "tcp", value: None }),
         ("grpc", None) => Ok(Check { key: "grpc", value: None }),
         ("unit", None) => Ok(Check { key: "unit", value: None }),
-        ("grpc", Some(service)) => told("grpc", service),
-        ("http", Some(path)) if path.starts_with('/') => told("http", path),
-        ("ttl", Some(time)) => parse_duration(time).and_then(|_| told("ttl", time)),
-        ("alias", Some(instance)) => told("alias", instance),
+        ("grpc", Some(service)) => with_value("grpc", service),
+        ("http", Some(path)) if path.starts_with('/') => with_value("http", path),
+        ("ttl", Some(time)) => parse_duration(time).and_then(|_| with_value("ttl", time)),
+        ("alias", Some(instance)) => with_value("alias", instance),
         _ => Err(format!(
-            "check is {text:?}, expected http:/PATH, tcp, grpc, grpc:SERVICE, ttl:30s, unit or \
+            "invalid check {text:?}: expected http:/PATH, tcp, grpc, grpc:SERVICE, ttl:30s, unit or \
              alias:INSTANCE"
         )),
     }

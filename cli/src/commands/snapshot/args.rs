@@ -5,25 +5,41 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use clap::builder::FalseyValueParser;
 
-/// `mesh snapshot`.
+/// The subcommands of `mesh snapshot`.
 #[derive(Debug, Subcommand)]
+#[command(after_help = "\
+Examples:
+  mesh snapshot save mesh.snap
+  mesh snapshot inspect mesh.snap")]
 pub enum SnapshotCommand {
-    /// Save the whole state to a file
+    /// Save a backup of the cluster state
+    #[command(after_help = "\
+Keep a copy of the key-encryption key (/etc/mesh/kek) as well. The backup cannot be restored \
+without it.
+
+Examples:
+  mesh snapshot save mesh.snap")]
     Save {
-        /// The file, - for standard output
+        /// Backup file, or - for standard output
         file: PathBuf,
     },
-    /// Replace the whole state by a backup, in a new epoch
+    /// Replace the cluster state with a backup, starting a new epoch
+    #[command(after_help = "\
+Examples:
+  mesh snapshot restore mesh.snap")]
     Restore {
-        /// The file, - for standard input
+        /// Backup file, or - for standard input
         file: PathBuf,
-        /// Do not ask
+        /// Skip the confirmation prompt
         #[arg(long, env = "MESH_SNAPSHOT_RESTORE_YES", value_parser = FalseyValueParser::new())]
         yes: bool,
     },
-    /// Say what a backup holds, and whether it is whole
+    /// Verify a backup and summarize its contents
+    #[command(after_help = "\
+Examples:
+  mesh snapshot inspect mesh.snap")]
     Inspect {
-        /// The file, - for standard input
+        /// Backup file, or - for standard input
         file: PathBuf,
     },
 }

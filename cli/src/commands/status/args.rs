@@ -8,18 +8,20 @@ use clap::builder::FalseyValueParser;
 use crate::agent_socket::SocketArgs;
 use crate::util::parse::parse_since_6h;
 
-/// `mesh status`.
+/// The arguments of `mesh status`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-Examples:\n  \
-mesh status\n  \
-mesh status --adoption\n\n\
-It ends with 1 while something is wrong; with --adoption while calls in plain may still come.")]
+Exits with 1 if there is a problem. With --adoption, exits with 1 while plaintext traffic is \
+still possible.
+
+Examples:
+  mesh status
+  mesh status --adoption")]
 pub struct StatusArgs {
-    /// Say instead how much of what is called is on the mesh, and who still calls in plain
+    /// Show how much traffic uses the mesh, and which clients still use plaintext
     #[arg(long, env = "MESH_STATUS_ADOPTION", value_parser = FalseyValueParser::new())]
     pub adoption: bool,
-    /// How far back that looks, 6h at most
+    /// Time window for --adoption, at most 6h
     #[arg(
         long,
         env = "MESH_STATUS_SINCE",
@@ -28,7 +30,7 @@ pub struct StatusArgs {
         requires = "adoption"
     )]
     pub since: Duration,
-    /// Asked what this host has, if no server answers.
+    /// The local agent, which is queried if no server responds.
     #[command(flatten)]
     pub agent: SocketArgs,
 }

@@ -9,43 +9,45 @@ use mesh_core::name::{NodeName, ServiceName};
 
 use crate::util::time::parse_duration;
 
-/// `mesh tap`.
+/// The arguments of `mesh tap`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-Examples:\n  \
-mesh tap orders --status 5xx         # what fails at orders, and what it calls that fails\n  \
-mesh tap orders --from web           # calls of web, as orders gets them\n  \
-mesh tap web --to orders --count 10  # the same as web makes them, with those that never arrive\n  \
-mesh tap orders --when 'took > 250ms' # the slow ones, and which instance took them\n\n\
-It is in the audit log who looked. Needs the role admin, or operator of the service.")]
+Needs the admin role, or the operator role for the service. Each tap is recorded in the audit \
+log.
+
+Examples:
+  mesh tap orders --status 5xx           # failed requests, in and out
+  mesh tap orders --from web             # as received by orders
+  mesh tap web --to orders --count 10    # as sent by web
+  mesh tap orders --when 'took > 250ms'  # slow requests")]
 pub struct TapArgs {
-    /// Whose calls to show: those that it gets and those that it makes
+    /// Service whose inbound and outbound requests are shown
     pub service: ServiceName,
-    /// Only calls that it makes of this service
+    /// Only outbound requests to this service
     #[arg(long, env = "MESH_TAP_TO", conflicts_with = "from")]
     pub to: Option<ServiceName>,
-    /// Only calls that it gets from this service
+    /// Only inbound requests from this service
     #[arg(long, env = "MESH_TAP_FROM")]
     pub from: Option<ServiceName>,
-    /// Only requests whose path begins so
+    /// Only requests with this path prefix
     #[arg(long, env = "MESH_TAP_PATH")]
     pub path: Option<String>,
-    /// Only requests of this method
+    /// Only requests with this HTTP method
     #[arg(long, env = "MESH_TAP_METHOD")]
     pub method: Option<String>,
-    /// Only those answered so, such as 503 or 5xx
+    /// Only responses with this status, such as 503 or 5xx
     #[arg(long, env = "MESH_TAP_STATUS")]
     pub status: Option<TapCodes>,
-    /// Only those of which this holds, such as 'took > 250ms and upstream = "orders-2"'
+    /// Only requests that match this filter, such as 'took > 250ms and upstream = "orders-2"'
     #[arg(long, env = "MESH_TAP_WHEN", value_name = "FILTER")]
     pub when: Option<Filter>,
-    /// Only on these hosts [default: all that run the service, 64 at most]
+    /// Only on these nodes [default: all nodes that run the service, at most 64]
     #[arg(long, env = "MESH_TAP_NODE", value_delimiter = ',')]
     pub node: Vec<NodeName>,
-    /// Ends after so many calls
+    /// Stop after this many requests
     #[arg(long, short = 'n', env = "MESH_TAP_COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     pub count: Option<u64>,
-    /// Ends after this time, at most 10m
+    /// Stop after this long, at most 10m
     #[arg(long, env = "MESH_TAP_DURATION", default_value = "30s", value_parser = parse_duration)]
     pub duration: Duration,
 }

@@ -11,47 +11,68 @@ use mesh_core::name::{NodeName, ServerName, TokenId};
 use crate::commands::server::args::ServerSettings;
 use crate::util::time::parse_duration;
 
-/// `mesh token`.
+/// The subcommands of `mesh token`.
 #[derive(Debug, Subcommand)]
+#[command(after_help = "\
+Examples:
+  mesh token create --node web-7 --service web
+  mesh token list")]
 pub enum TokenCommand {
-    /// Make a token; it is printed once
+    /// Create a join token or an API token; it is shown only once
+    #[command(after_help = "\
+Examples:
+  mesh token create --node web-7 --service web --service 'batch-*'
+  mesh token create --server ctl-2 --ttl 10m
+  mesh token create --role viewer --ttl 30d --out viewer.token")]
     Create(TokenCreateArgs),
-    /// Get the next admin token by the one in use, into its file, and forget that
+    /// Replace the admin token in use with a new one, and delete the old one
+    #[command(after_help = "\
+Examples:
+  mesh token renew --ttl 30d")]
     Renew(TokenRenewArgs),
-    /// Make an admin token as root on a server's host, when none is left
+    /// Create an admin token when none is left, as root on a server
+    #[command(after_help = "\
+Authenticates with this server's private key. meshd must be running on this host, and the cluster \
+must have a leader. The audit log records the server as the author.
+
+Examples:
+  mesh token rescue")]
     Rescue(Box<TokenRescueArgs>),
-    /// List the tokens, without their secrets
+    /// List tokens, without their secrets
     #[command(visible_alias = "ls")]
+    #[command(after_help = "\
+Examples:
+  mesh token list")]
     List,
-    /// Forget a token
+    /// Delete a token
     #[command(visible_alias = "rm")]
+    #[command(after_help = "\
+Examples:
+  mesh token delete gdmksybjwgp7")]
     Delete {
-        /// Its id
+        /// Token ID, as shown by `mesh token list`
         id: TokenId,
     },
 }
 
-/// `mesh token renew`.
+/// The arguments of `mesh token renew`.
 #[derive(Clone, Debug, Args)]
 pub struct TokenRenewArgs {
-    /// How long the next one lasts, 365d at most
+    /// Lifetime of the new token, at most 365d
     #[arg(long, env = "MESH_TOKEN_RENEW_TTL", default_value = "90d", value_parser = parse_duration)]
     pub ttl: Duration,
-    /// Where it goes (0600) [default: the file of the token in use]
+    /// File for the new token (mode 0600) [default: the file of the token in use]
     #[arg(long, env = "MESH_TOKEN_RENEW_OUT", value_name = "FILE")]
     pub out: Option<PathBuf>,
 }
 
-/// `mesh token rescue`.
+/// The arguments of `mesh token rescue`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = "\
-It shows the key of this host's server, which root can read; meshd must run here, and the servers must \
-have a leader. The audit log names the server.")]
 pub struct TokenRescueArgs {
-    /// How long it lasts, 365d at most
+    /// Token lifetime, at most 365d
     #[arg(long, env = "MESH_TOKEN_RESCUE_TTL", default_value = "90d", value_parser = parse_duration)]
     pub ttl: Duration,
-    /// Where it goes (0600); a file that is there is replaced
+    /// File for the token (mode 0600); an existing file is replaced
     #[arg(
         long,
         env = "MESH_TOKEN_RESCUE_OUT",
@@ -59,58 +80,53 @@ pub struct TokenRescueArgs {
         default_value = "/etc/mesh/admin.token"
     )]
     pub out: PathBuf,
-    /// What meshd goes by.
+    /// The meshd settings.
     #[command(flatten)]
     pub server: ServerSettings,
 }
 
-/// `mesh token create`.
+/// The arguments of `mesh token create`.
 #[derive(Clone, Debug, Args)]
 #[command(group = ArgGroup::new("purpose").args(["node", "any_node", "server", "any_server", "role"]))]
-#[command(after_help = "\
-Examples:\n  \
-mesh token create --node web-7 --service web --service 'batch-*'\n  \
-mesh token create --server ctl-2 --ttl 10m\n  \
-mesh token create --role viewer --ttl 30d --out viewer.token")]
 pub struct TokenCreateArgs {
-    /// Lets this node join
+    /// Create a join token for this node
     #[arg(long, env = "MESH_TOKEN_CREATE_NODE")]
     pub node: Option<NodeName>,
-    /// Lets a node of any free name join
+    /// Create a join token for a node with any unused name
     #[arg(long, env = "MESH_TOKEN_CREATE_ANY_NODE", value_parser = FalseyValueParser::new())]
     pub any_node: bool,
-    /// Lets this server join
+    /// Create a join token for this server
     #[arg(long, env = "MESH_TOKEN_CREATE_SERVER")]
     pub server: Option<ServerName>,
-    /// Lets a server of any free name join
+    /// Create a join token for a server with any unused name
     #[arg(long, env = "MESH_TOKEN_CREATE_ANY_SERVER", value_parser = FalseyValueParser::new())]
     pub any_server: bool,
-    /// Lets a person or program use the API
+    /// Create an API token with this role
     #[arg(long, env = "MESH_TOKEN_CREATE_ROLE", value_enum)]
     pub role: Option<RoleName>,
-    /// A service that the node may host or the operator may write, such as web or 'batch-*'
+    /// Service that the node may host or the operator may manage, such as web or 'batch-*'
     #[arg(long, env = "MESH_TOKEN_CREATE_SERVICE", value_delimiter = ',')]
     pub service: Vec<ServiceGlob>,
-    /// Its life, such as 10m, 1h or 30d
+    /// Token lifetime, such as 10m, 1h or 30d
     #[arg(long, env = "MESH_TOKEN_CREATE_TTL", default_value = "1h", value_parser = parse_duration)]
     pub ttl: Duration,
-    /// A note for people
+    /// Description of the token
     #[arg(long, env = "MESH_TOKEN_CREATE_NOTE", default_value = "")]
     pub note: String,
-    /// Writes the token to this file (0600) rather than to standard output
+    /// Write the token to this file (mode 0600) instead of standard output
     #[arg(long, env = "MESH_TOKEN_CREATE_OUT", value_name = "FILE")]
     pub out: Option<PathBuf>,
 }
 
-/// What a person may do.
+/// The role of an API token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum RoleName {
-    /// Everything
+    /// Full access
     Admin,
-    /// Reads all, writes policy of the services given
+    /// Read access, and write access to the policy of the given services
     Operator,
-    /// Reads all
+    /// Read access
     Viewer,
-    /// Reads metrics
+    /// Access to metrics only
     Metrics,
 }

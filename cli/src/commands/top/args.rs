@@ -8,17 +8,21 @@ use mesh_core::name::ServiceName;
 use crate::util::parse::parse_since_1h;
 use crate::util::time::parse_duration;
 
-/// `mesh top`.
+/// The arguments of `mesh top`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-Keys are shown at the foot of the screen. NO_COLOR=1 leaves colours out.")]
+The bottom line of the screen lists the keys. Set NO_COLOR=1 to disable colors.
+
+Examples:
+  mesh top
+  mesh top orders --since 5m --every 1s")]
 pub struct TopArgs {
-    /// Only what has to do with this service
+    /// Only traffic to or from this service
     pub service: Option<ServiceName>,
-    /// Over how long calls are summed up, 1h at most
+    /// Time window, at most 1h
     #[arg(long, env = "MESH_TOP_SINCE", default_value = "1m", value_parser = parse_since_1h)]
     pub since: Duration,
-    /// How often the servers are asked
+    /// Refresh interval
     #[arg(long, env = "MESH_TOP_EVERY", default_value = "2s", value_parser = parse_duration)]
     pub every: Duration,
 }

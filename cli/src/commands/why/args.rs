@@ -4,26 +4,28 @@ use clap::Args;
 use mesh_core::name::ServiceName;
 use mesh_core::why::WhyCaller;
 
-/// `mesh why`.
+/// The arguments of `mesh why`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-Examples:\n  \
-mesh why web db\n  \
-mesh why web orders GET /v2/items -H 'x-canary: 1'\n  \
-mesh why node:web-7 orders\n\n\
-Exits with 0 if the call would pass, and with 1 if it is denied or nobody could answer it.")]
+Exits with 0 if the request would be allowed, and with 1 if it would be denied or has no endpoint \
+to serve it.
+
+Examples:
+  mesh why web db
+  mesh why web orders GET /v2/items -H 'x-canary: 1'
+  mesh why node:web-7 orders")]
 pub struct WhyArgs {
-    /// Who calls: a service, node:NAME or spiffe://...
+    /// Caller: a service name, node:NAME or a SPIFFE ID
     #[arg(value_parser = caller)]
     pub caller: WhyCaller,
-    /// The service called
+    /// Destination service
     pub service: ServiceName,
-    /// The HTTP method
+    /// HTTP method
     #[arg(requires = "path")]
     pub method: Option<String>,
-    /// The path
+    /// HTTP path
     pub path: Option<String>,
-    /// A header of the request, as 'name: value'
+    /// Request header, as 'name: value'
     #[arg(long, short = 'H', env = "MESH_WHY_HEADER", value_parser = header, value_name = "NAME: VALUE", requires = "method")]
     pub header: Vec<(String, String)>,
 }
@@ -40,11 +42,11 @@ fn caller(text: &str) -> Result<WhyCaller, String> {
         .map_err(|why| format!("{why}; a caller is a service, node:NAME or spiffe://..."))
 }
 
-/// `name: value`, as curl takes it, or `name=value`.
+/// Parses `name: value`, as curl does, or `name=value`.
 fn header(text: &str) -> Result<(String, String), String> {
     let cut = text.split_once([':', '=']);
     match cut.map(|(name, value)| (name.trim(), value.trim())) {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
-        Some(_) | None => Err(format!("header is {text:?}, expected 'name: value'")),
+        Some(_) | None => Err(format!("invalid header {text:?}: expected 'name: value'")),
     }
 }
