@@ -4,7 +4,6 @@
 pub(crate) mod args;
 pub(crate) mod login;
 
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +19,7 @@ use crate::error::{CliError, TOKEN_HINT};
 use crate::output::Output;
 use crate::util::input::{is_stdin, read_stdin, read_text};
 use args::GlobalArgs;
-use login::{self, Login};
+use login::Login;
 
 /// Where settings are read from unless `--settings` says otherwise.
 pub const SETTINGS_FILE: &str = "/etc/mesh/cli.toml";

@@ -106,7 +106,7 @@ const AROUND: usize = 3;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::show::render;
+    use crate::commands::show;
 
     fn texts(version: u64, files: &[(&str, &str)]) -> VersionTexts {
         let files = files.iter().map(|(a, b)| ((*a).to_owned(), (*b).to_owned())).collect();
@@ -139,6 +139,6 @@ mod tests {
 +new";
         assert_eq!(render(&changes(&old, &new), 12, 14), want);
         assert_eq!(render(&changes(&old, &old), 12, 12), "v12 and v12 are the same");
-        assert!(render(&old).starts_with("# a.toml\nline 1\n"));
+        assert!(show::render(&old).starts_with("# a.toml\nline 1\n"));
     }
 }

@@ -1,7 +1,5 @@
 //! The host name, which is the default node and server name.
 
-use std::io::Read;
-
 use crate::error::CliError;
 
 /// The host's name, as the kernel has it.

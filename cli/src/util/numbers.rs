@@ -142,6 +142,6 @@ mod tests {
     }
 
     fn wires_of(wires: BTreeMap<Wire, u64>) -> String {
-        wires(&Traffic { wires, ..Traffic::default() })
+        super::wires(&Traffic { wires, ..Traffic::default() })
     }
 }

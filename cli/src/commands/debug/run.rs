@@ -21,6 +21,7 @@ use crate::commands::events::run::Tellers;
 use crate::context::{Context, Credentials};
 use crate::error::{CliError, count};
 use crate::output::note;
+use crate::util::input::is_stdin;
 
 /// Hosts that are asked for a report at once: fewer than the questions that one may ask.
 const DEBUG_AT_ONCE: usize = 4;

@@ -61,7 +61,7 @@ impl Tellers {
     ///
     /// # Errors
     /// [`CliError`] if none answers.
-    pub(super) async fn find(context: &Context) -> Result<Self, CliError> {
+    pub(crate) async fn find(context: &Context) -> Result<Self, CliError> {
         let with = context.credentials()?;
         let servers = with.client(context.addresses())?.servers(ReadOptions::stale()).await?.value;
         let teller = |info: mesh_core::api::ServerInfo| {
@@ -77,7 +77,7 @@ impl Tellers {
     ///
     /// # Errors
     /// [`CliError::Unavailable`] if no server answers any more.
-    pub(super) async fn next(&mut self) -> Result<Vec<Event>, CliError> {
+    pub(crate) async fn next(&mut self) -> Result<Vec<Event>, CliError> {
         let asked = futures_util::future::join_all(self.servers.iter_mut().map(Teller::next)).await;
         if asked.iter().all(Option::is_none) {
             return Err(CliError::Unavailable("no server answers".to_owned()));

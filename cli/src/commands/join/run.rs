@@ -190,7 +190,7 @@ mod tests {
         ];
         let cli = Cli::try_parse_from(words.iter().chain(more)).unwrap();
         let Command::Join(args) = cli.command else { panic!() };
-        run(&Context::new(cli.global)?, args)
+        super::run(&Context::new(cli.global)?, args)
     }
 
     #[test]

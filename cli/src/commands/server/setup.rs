@@ -15,12 +15,12 @@ use crate::util::host_name::host_name;
 /// The settings of the server, and the file to write if there was none that says anything.
 #[derive(Debug)]
 pub(crate) struct Planned {
-    config: Config,
+    pub(crate) config: Config,
     missing: Option<(PathBuf, String)>,
 }
 
 impl Planned {
-    fn new(server: &ServerSettings) -> Result<Self, CliError> {
+    pub(crate) fn new(server: &ServerSettings) -> Result<Self, CliError> {
         let path = &server.config;
         let text = settings_there(path)?;
         let there = !sets_nothing(&text);
@@ -55,7 +55,7 @@ impl Planned {
     }
 
     /// Writes the settings file if there was none, so that meshd goes by the same.
-    fn write(&self) -> Result<(), CliError> {
+    pub(crate) fn write(&self) -> Result<(), CliError> {
         match &self.missing {
             Some((path, text)) => write_public(path, text),
             None => Ok(()),

@@ -1,6 +1,5 @@
 //! Runs `mesh snapshot`.
 
-use std::io::Write;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 

@@ -82,7 +82,7 @@ async fn exposed_instances(
 }
 
 /// What the servers say of the mesh, judged.
-async fn health(context: &Context) -> Result<Health, CliError> {
+pub(crate) async fn health(context: &Context) -> Result<Health, CliError> {
     let credentials = context.credentials()?;
     let client = credentials.client(context.addresses())?;
     let status = client.status().await?.value;

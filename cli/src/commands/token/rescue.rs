@@ -1,7 +1,7 @@
 //! `mesh token rescue`.
 
 use super::args::TokenRescueArgs;
-use super::run;
+use super::run::{keep, seconds};
 use crate::commands::server::setup::{
     Planned, make_parent, refused, settings_flag, write_cli_settings,
 };
@@ -10,12 +10,12 @@ use crate::error::CliError;
 
 /// Makes an admin token by the key of this host's server.
 pub(super) async fn run(context: &Context, args: TokenRescueArgs) -> Result<(), CliError> {
-    run::seconds("ttl", args.ttl)?;
+    seconds("ttl", args.ttl)?;
     let planned = Planned::new(&args.server)?;
     make_parent(&args.out)?;
     let made = meshd::rescue::admin_token(&planned.config, args.ttl).await;
     let made = made.map_err(|why| refused(&why))?;
-    run::keep(&args.out, &made)?;
+    keep(&args.out, &made)?;
     // `mesh init` wrote them on the first server alone. A token that goes elsewhere is not for them.
     let settings = match args.out.parent() == args.server.config.parent() {
         true => write_cli_settings(&args.out, &planned.config.api_address)?,
