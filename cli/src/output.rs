@@ -2,11 +2,21 @@
 
 use std::io::Write;
 
+use clap::ValueEnum;
 use comfy_table::{Cell, ContentArrangement, Table, presets};
 use serde::Serialize;
 
-use crate::args::Format;
 use crate::error::CliError;
+
+/// The output format.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum Format {
+    /// Human-readable text
+    #[default]
+    Table,
+    /// JSON, as returned by the API
+    Json,
+}
 
 /// Prints answers in the form asked for.
 #[derive(Clone, Copy, Debug)]

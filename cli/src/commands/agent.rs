@@ -1,19 +1,71 @@
-//! The agent of this host.
+//! `mesh agent`.
 
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use mesh_core::name::ServiceName;
 use mesh_net::clock::now;
 use mesh_net::files;
 use mesh_net::telemetry::Chain;
 use tokio::time::{Instant, sleep};
 
-use crate::agent::{AgentProcess, Identity, Request, ask};
-use crate::args::{AgentCertificateArgs, AgentCommand, AgentReloadArgs};
+use crate::agent_socket::{AgentProcess, Identity, Request, SocketArgs, ask};
 use crate::context::Context;
 use crate::error::CliError;
-use crate::limits::agent::RELOAD_LOOK;
-use crate::times::relative;
+use crate::util::time::{parse_duration, relative};
+
+/// How often it is looked whether another process has taken over.
+const RELOAD_LOOK: Duration = Duration::from_millis(50);
+
+/// The subcommands of `mesh agent`.
+#[derive(Debug, Subcommand)]
+#[command(after_help = "\
+Examples:
+  mesh agent reload")]
+pub enum AgentCommand {
+    /// Hot-restart the agent with the binary and settings on disk, without dropping requests
+    #[command(after_help = "\
+Examples:
+  mesh agent reload")]
+    Reload(AgentReloadArgs),
+    /// Export a local service's certificate, for a program that does its own TLS
+    #[command(after_help = "\
+Writes identity.pem (certificate and private key) and ca.pem (the mesh's root CAs). Needs root. \
+The agent renews certificates, so enable mesh-certificate@SERVICE.timer to export them every ten \
+minutes.
+
+Examples:
+  mesh agent certificate prometheus --out /var/lib/prometheus/mesh")]
+    Certificate(AgentCertificateArgs),
+}
+
+/// The arguments of `mesh agent certificate`.
+#[derive(Clone, Debug, Args)]
+pub struct AgentCertificateArgs {
+    /// Service name, such as prometheus
+    pub service: ServiceName,
+    /// Output directory; if it has the setgid bit, its group can read the files
+    #[arg(long, env = "MESH_AGENT_CERTIFICATE_OUT", value_name = "DIR")]
+    pub out: PathBuf,
+    /// The local agent's socket.
+    #[command(flatten)]
+    pub socket: SocketArgs,
+}
+
+/// The arguments of `mesh agent reload`.
+#[derive(Clone, Debug, Args)]
+pub struct AgentReloadArgs {
+    /// Maximum time to wait for the new process
+    #[arg(long = "for", env = "MESH_AGENT_RELOAD_FOR", default_value = "90s", value_parser = parse_duration)]
+    pub limit: Duration,
+    /// The local agent's socket.
+    #[command(flatten)]
+    pub socket: SocketArgs,
+}
 
 /// `mesh agent`.
-pub(super) async fn run(context: &Context, command: AgentCommand) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, command: AgentCommand) -> Result<(), CliError> {
     match command {
         AgentCommand::Reload(args) => reload(context, args).await,
         AgentCommand::Certificate(args) => certificate(context, args).await,

@@ -2,6 +2,7 @@
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use mesh_core::intercept::SSH_PORT;
@@ -9,8 +10,15 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::{Wanted, tool};
-use crate::limits::interception::{PROBE, PROBE_LASTS, PROBED_USERS_MAX};
+use super::Wanted;
+use crate::util::subprocess;
+
+/// For a neighbour to answer ...
+const PROBE: Duration = Duration::from_secs(5);
+/// ... and how long a connection to one must last.
+const PROBE_LASTS: Duration = Duration::from_millis(500);
+/// Users as whom addresses are tried.
+const PROBED_USERS_MAX: usize = 8;
 
 /// A neighbour, and whether it is there.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,7 +48,7 @@ pub(crate) async fn look(wanted: &Wanted, more: &[SocketAddr]) -> Vec<Seen> {
     let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
     let gateway = async {
         let gateway = gateway(&routes)?.to_string();
-        let ran = tool::run("ping", &["-n", "-c", "1", "-W", "2", &gateway], None).await;
+        let ran = subprocess::run("ping", &["-n", "-c", "1", "-W", "2", &gateway], None).await;
         let good = ran.is_ok_and(|ran| ran.good);
         Some(Seen { who: format!("gateway {gateway}"), good, asked: false })
     };
@@ -86,7 +94,7 @@ async fn reached_by(uid: u32, address: SocketAddr) -> Seen {
     let reached = async {
         let program = std::env::current_exe().ok()?;
         let words = ["net", "knock", &address];
-        tool::run_as(Some(uid), program.to_str()?, &words, None).await.ok()
+        subprocess::run_as(Some(uid), program.to_str()?, &words, None).await.ok()
     };
     let good = reached.await.is_some_and(|ran| ran.good);
     Seen { who: format!("{address}, as user {uid}"), good, asked: true }

@@ -12,9 +12,19 @@ use mesh_core::limits::POLICY_FILE_BYTES_MAX;
 use mesh_net::files::write_atomic;
 use mesh_net::telemetry::Chain;
 
-use super::{nft, tool, units};
+use super::{nft, units};
 use crate::error::CliError;
-use crate::limits::interception::{GUARD_LOOK, GUARD_START, POLL, REVERTS, TURN};
+use crate::util::subprocess;
+
+/// For the process that takes them back to stand.
+const GUARD_START: Duration = Duration::from_secs(10);
+/// How often it looks whether it is still needed.
+const GUARD_LOOK: Duration = Duration::from_millis(500);
+/// How often it tries again to take them back.
+const REVERTS: usize = 20;
+/// For others to be done with the rules.
+const TURN: Duration = Duration::from_secs(30);
+const POLL: Duration = Duration::from_millis(20);
 
 /// The folder of confirmed rules, held for one process at a time: for one step, never while somebody
 /// is waited for.
@@ -133,11 +143,11 @@ impl State {
         let unit = format!("--unit=mesh-intercept-{trial}");
         let ran = if has_systemd() {
             let words = [&["--quiet", "--collect", &unit, "--"][..], &guard[..]].concat();
-            tool::run("systemd-run", &words, None).await?
+            subprocess::run("systemd-run", &words, None).await?
         } else {
             // its outputs would keep whoever reads ours waiting
             let quiet = "exec setsid --fork \"$@\" </dev/null >/dev/null 2>&1";
-            tool::run("sh", &[&["-c", quiet, "sh"][..], &guard[..]].concat(), None).await?
+            subprocess::run("sh", &[&["-c", quiet, "sh"][..], &guard[..]].concat(), None).await?
         };
         let stands = async {
             while !read(&self.dir.join(GUARD)).is_ok_and(|held| held.as_deref() == Some(trial)) {
@@ -240,6 +250,7 @@ const MARK: &str = "# on trial: ";
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
     use super::*;
 
     #[tokio::test]

@@ -1,0 +1,22 @@
+//! The arguments of `mesh debug`.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use mesh_core::name::NodeName;
+
+/// The arguments of `mesh debug`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+The archive contains no secrets. It does contain host names, addresses and file paths.
+
+Examples:
+  mesh debug --node web-7,db-1 --out incident.tar")]
+pub struct DebugArgs {
+    /// Also collect from the agents of these nodes
+    #[arg(long, env = "MESH_DEBUG_NODE", value_delimiter = ',')]
+    pub node: Vec<NodeName>,
+    /// Archive to write (mode 0600), or - for standard output [default: mesh-debug-TIME.tar]
+    #[arg(long, env = "MESH_DEBUG_OUT", value_name = "FILE")]
+    pub out: Option<PathBuf>,
+}

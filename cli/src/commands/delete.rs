@@ -1,0 +1,31 @@
+//! `mesh delete`.
+
+use clap::Args;
+use mesh_core::api::DeleteRequest;
+
+use super::apply::show;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::util::parse::parse_version;
+
+/// The arguments of `mesh delete`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mesh delete allow.orders/readers
+  mesh delete orders.toml --if-version v12")]
+pub struct DeleteArgs {
+    /// Object IDs, such as allow.orders/readers, or file names
+    #[arg(required = true, value_name = "ID")]
+    pub ids: Vec<String>,
+    /// Fail unless this is the current version, such as 12 or v12
+    #[arg(long, env = "MESH_DELETE_IF_VERSION", value_parser = parse_version, value_name = "VERSION")]
+    pub if_version: Option<u64>,
+}
+
+/// Takes objects or files out of force.
+pub(crate) async fn run(context: &Context, args: DeleteArgs) -> Result<(), CliError> {
+    let request = DeleteRequest { expected: args.if_version, ids: args.ids };
+    let answer = context.client()?.delete_policy(&request).await?;
+    show(context, &answer, false)
+}

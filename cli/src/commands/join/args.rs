@@ -1,0 +1,39 @@
+//! The arguments of `mesh join`.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use clap::Args;
+use clap::builder::FalseyValueParser;
+use mesh_core::name::NodeName;
+use mesh_net::token::JOIN_TOKEN_FILE;
+
+/// The arguments of `mesh join`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+Writes the agent's settings and join token. The agent enrolls when it starts. Create the token \
+with `mesh token create --node NAME --service SERVICE`, and pass it with --token-file or --token.
+
+Examples:
+  mesh join ctl-1:7300 --token-file join.token
+  systemctl enable --now mesh-agent")]
+pub struct JoinArgs {
+    /// Control servers, as host:port
+    #[arg(required = true, value_delimiter = ',', value_name = "SERVER")]
+    pub servers: Vec<String>,
+    /// Name of this node [default: the host name]
+    #[arg(long, env = "MESH_JOIN_NODE")]
+    pub node: Option<NodeName>,
+    /// IP address advertised to other agents [default: the address used to reach the servers]
+    #[arg(long, env = "MESH_JOIN_ADDRESS")]
+    pub address: Option<IpAddr>,
+    /// Agent settings file to write
+    #[arg(long, env = "MESH_JOIN_CONFIG", default_value = "/etc/mesh/agent.toml")]
+    pub config: PathBuf,
+    /// File in which to store the token for the agent (mode 0600)
+    #[arg(long, env = "MESH_JOIN_TOKEN_OUT", default_value = JOIN_TOKEN_FILE)]
+    pub token_out: PathBuf,
+    /// Overwrite the given settings in an existing settings file, and keep the others
+    #[arg(long, env = "MESH_JOIN_FORCE", value_parser = FalseyValueParser::new())]
+    pub force: bool,
+}

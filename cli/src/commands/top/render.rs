@@ -1,0 +1,160 @@
+//! Draws the screen of `mesh top` at any terminal size.
+
+use mesh_core::api::Window;
+use mesh_core::flow::Traffic;
+use ratatui::Frame;
+use ratatui::layout::{Constraint, Layout, Rect};
+use ratatui::style::Style;
+use ratatui::text::Line;
+use ratatui::widgets::{self, Clear, HighlightSpacing, Table, TableState};
+
+use super::model::{Model, Row, View};
+use crate::output::plain;
+use crate::util::numbers::{percent, percentile, rate};
+use crate::util::time::coarse;
+
+/// The width of a column of numbers.
+const NUMBER_WIDTH: u16 = 9;
+const NUMBER_HEADERS: [&str; 5] = ["RATE", "FAILED", "REFUSED", "P50", "P99"];
+/// Marks the selected row.
+const SELECTED: &str = "> ";
+
+/// Everything that one frame shows.
+pub(super) struct Screen<'a> {
+    pub(super) model: &'a Model,
+    pub(super) rows: &'a [Row],
+    pub(super) window: &'a Window,
+    /// Why the last refresh failed, if it did.
+    pub(super) error: Option<&'a str>,
+    pub(super) has_colors: bool,
+}
+
+impl Screen<'_> {
+    /// Draws the title, the table and the key legend.
+    pub(super) fn draw(&self, frame: &mut Frame<'_>) {
+        let Self { model, rows, .. } = *self;
+        let heights = [Constraint::Length(1), Constraint::Fill(1), Constraint::Length(1)];
+        let [top, body, bottom] = Layout::vertical(heights).areas(frame.area());
+        let title = title(model, rows, self.window.known_ms());
+        frame.render_widget(Line::styled(plain(&title), Style::new().bold()), top);
+        self.draw_table(frame, body);
+        if let (true, Some(first_row)) = (rows.is_empty(), body.rows().nth(1)) {
+            let text =
+                if model.filter.is_empty() { "  nothing was called" } else { "  no name has that" };
+            frame.render_widget(text, first_row);
+        }
+        if let (Some(error), Some(last_row)) = (self.error, body.rows().next_back()) {
+            let text = plain(&format!("this is old: {error}"));
+            frame.render_widget(Clear, last_row);
+            frame.render_widget(Line::styled(text, self.alert_style()), last_row);
+        }
+        frame.render_widget(Line::styled(foot(model), Style::new().underlined()), bottom);
+    }
+
+    fn draw_table(&self, frame: &mut Frame<'_>, area: Rect) {
+        let all: &[&str] = match self.model.view {
+            View::Services => &["SERVICE"],
+            View::Edges => &["SERVICE", "FROM"],
+            View::Routes => &["SERVICE", "FROM", "FOR"],
+        };
+        let hidden = opened(self.model).len();
+        let headers = all.get(hidden..).unwrap_or_default();
+        let widths = name_widths(headers.len(), area.width);
+        let header = table_row(headers, &widths, NUMBER_HEADERS.map(str::to_owned));
+        let rows = self.rows.iter().enumerate().map(|(index, row)| {
+            let style = match index == self.model.at {
+                true => Style::new().reversed(),
+                false if row.traffic.failed * 100 > row.traffic.calls => self.alert_style(),
+                false => Style::new(),
+            };
+            let names = row.names.get(hidden..).unwrap_or_default();
+            table_row(names, &widths, numbers(&row.traffic, self.window.known_ms())).style(style)
+        });
+        let columns = widths.iter().copied().chain(NUMBER_HEADERS.map(|_| NUMBER_WIDTH));
+        let table = Table::new(rows, columns)
+            .header(header.style(Style::new().underlined()))
+            .column_spacing(0)
+            .highlight_symbol(SELECTED)
+            .highlight_spacing(HighlightSpacing::Always);
+        let mut state = TableState::new().with_selected(self.model.at);
+        frame.render_stateful_widget(table, area, &mut state);
+    }
+
+    fn alert_style(&self) -> Style {
+        if self.has_colors { Style::new().red() } else { Style::new().bold() }
+    }
+}
+
+/// Divides the space left of the numbers among `count` names. The last name gets the most.
+fn name_widths(count: usize, screen_width: u16) -> Vec<u16> {
+    let space = screen_width.saturating_sub(NUMBER_WIDTH * NUMBER_HEADERS.len() as u16);
+    let share = space / (count as u16 + 1) + 1;
+    let mut left = space.saturating_sub(SELECTED.len() as u16);
+    let width = |column| {
+        let width = if column == count { left } else { share.min(left) };
+        left -= width;
+        width
+    };
+    (1..=count).map(width).collect()
+}
+
+fn table_row(
+    names: &[impl AsRef<str>], widths: &[u16], numbers: [String; 5],
+) -> widgets::Row<'static> {
+    let names = names.iter().zip(widths).map(|(name, width)| {
+        Line::from(shortened(&plain(name.as_ref()), usize::from(width.saturating_sub(1))))
+    });
+    widgets::Row::new(names.chain(numbers.map(|number| Line::from(number).right_aligned())))
+}
+
+fn title(model: &Model, rows: &[Row], ms: u64) -> String {
+    let mut all = Traffic::default();
+    rows.iter().for_each(|row| all.add(&row.traffic));
+    let within = match opened(model) {
+        [] => String::new(),
+        [dst] => format!(" of {dst}"),
+        [dst, src, ..] => format!(" of {dst} by {src}"),
+    };
+    let held = if model.is_held { "  HELD" } else { "" };
+    let filter = match (model.is_typing, model.filter.as_str()) {
+        (false, "") => String::new(),
+        (typing, filter) => format!("  /{filter}{}", if typing { "_" } else { "" }),
+    };
+    let (view, sort, span) = (model.view.as_str(), model.sort.as_str(), coarse(ms));
+    let (rate, failed) = (rate(all.calls, ms), percent(all.failed, all.calls));
+    format!(
+        "mesh top: {view}{within}, the last {span}  {rate}  failed {failed}  by {sort}{filter}{held}"
+    )
+}
+
+/// The names that all rows have, and none shows.
+fn opened(model: &Model) -> &[String] {
+    model.opened.last().map_or(&[], |opened| &opened.names)
+}
+
+fn numbers(traffic: &Traffic, ms: u64) -> [String; 5] {
+    let Traffic { calls, failed, denied, limited, latency, .. } = traffic;
+    [
+        rate(*calls, ms),
+        percent(*failed, *calls),
+        percent(denied + limited, *calls),
+        percentile(latency, 50),
+        percentile(latency, 99),
+    ]
+}
+
+fn foot(model: &Model) -> String {
+    let keys = match model.is_typing {
+        true => "type a part of a name   enter keep   esc clear",
+        false => "enter open  esc back  1-3 view  / filter  s sort  r reverse  space hold  q quit",
+    };
+    keys.to_owned()
+}
+
+/// `text` in at most `width` characters, with `~` where it was cut.
+fn shortened(text: &str, width: usize) -> String {
+    if text.chars().count() <= width {
+        return text.to_owned();
+    }
+    text.chars().take(width.saturating_sub(1)).chain(['~']).take(width).collect()
+}

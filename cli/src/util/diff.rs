@@ -1,0 +1,81 @@
+//! Line-by-line diffs.
+
+use std::time::{Duration, Instant};
+
+use similar::{Algorithm, ChangeTag, capture_diff_slices_deadline};
+
+/// How long to search for a short diff.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A line of either text, or of both.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Line<'a> {
+    /// In both.
+    Same(&'a str),
+    /// In the old one.
+    Gone(&'a str),
+    /// In the new one.
+    New(&'a str),
+}
+
+/// Returns every line of both texts, in order. After [`SEARCH_TIMEOUT`] the result is still
+/// correct, but may mark more lines as changed than necessary.
+pub(crate) fn diff<'a>(old: &'a str, new: &'a str) -> Vec<Line<'a>> {
+    let (old, new): (Vec<&str>, Vec<&str>) = (old.lines().collect(), new.lines().collect());
+    let deadline = Instant::now() + SEARCH_TIMEOUT;
+    let ops = capture_diff_slices_deadline(Algorithm::Myers, &old, &new, Some(deadline));
+    let changes = ops.iter().flat_map(|op| op.iter_changes(&old, &new));
+    changes
+        .map(|change| match change.tag() {
+            ChangeTag::Equal => Line::Same(change.value()),
+            ChangeTag::Delete => Line::Gone(change.value()),
+            ChangeTag::Insert => Line::New(change.value()),
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn marks(old: &str, new: &str) -> String {
+        let mark = |line: &Line<'_>| match line {
+            Line::Same(text) => format!(" {text}"),
+            Line::Gone(text) => format!("-{text}"),
+            Line::New(text) => format!("+{text}"),
+        };
+        diff(old, new).iter().map(mark).collect::<Vec<_>>().join("")
+    }
+
+    #[test]
+    fn as_many_lines_as_possible_are_the_same() {
+        let cases = [
+            ("", "", ""),
+            ("a\nb", "a\nb", " a b"),
+            ("", "a", "+a"),
+            ("a", "", "-a"),
+            ("a\nb\nc", "a\nx\nc", " a-b+x c"),
+            ("a\nb\nc\nd", "b\nx\nd\ne", "-a b-c+x d+e"),
+            ("a\na", "a", " a-a"),
+        ];
+        for (old, new, want) in cases {
+            assert_eq!(marks(old, new), want, "{old:?} to {new:?}");
+        }
+    }
+
+    #[test]
+    fn both_texts_are_in_the_difference_whatever_their_size() {
+        let text = |step: usize| (0..3000).map(|n| format!("{}\n", n * step)).collect::<String>();
+        let (old, new) = (text(2), text(3));
+        let all = diff(&old, &new);
+        let of = |other: fn(&str) -> Line<'_>| {
+            let lines = all.iter().filter_map(|line| match line {
+                Line::Same(text) => Some(*text),
+                Line::Gone(text) | Line::New(text) => (*line == other(text)).then_some(*text),
+            });
+            lines.map(|line| format!("{line}\n")).collect::<String>()
+        };
+        assert_eq!(of(|text| Line::Gone(text)), old);
+        assert_eq!(of(|text| Line::New(text)), new);
+    }
+}
