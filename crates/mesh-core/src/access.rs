@@ -15,6 +15,9 @@ use crate::policy::{
 };
 use crate::resource::{CompiledLimit, CompiledRule, ServiceAccess};
 
+#[doc(hidden)]
+pub use crate::policy::HttpRequest;
+
 /// What is asked, as the callee's agent received it.
 #[derive(Clone, Copy, Debug)]
 pub struct AccessRequest<'a> {
@@ -22,17 +25,6 @@ pub struct AccessRequest<'a> {
     pub caller: &'a SpiffeId,
     /// The request; `None` for an opaque connection.
     pub http: Option<HttpRequest<'a>>,
-}
-
-/// The parts of a request that rules and routes look at.
-#[derive(Clone, Copy, Debug)]
-pub struct HttpRequest<'a> {
-    /// Upper case as received.
-    pub method: &'a str,
-    /// In canonical form ([`crate::path`]), without the query.
-    pub path: &'a str,
-    /// All headers, names in lower case, a name once per value.
-    pub headers: &'a [(&'a str, &'a [u8])],
 }
 
 /// The answer, with its reasons.

@@ -285,6 +285,16 @@ pub struct CheckStatus {
     pub output: String,
 }
 
+/// An instance's new health.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct HealthChange {
+    /// Folded from the checks.
+    pub health: Health,
+    /// Each check's outcome.
+    pub checks: BTreeMap<String, CheckStatus>,
+}
+
 /// Why an instance cannot be registered.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum InvalidInstance {

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::catalog::{CheckStatus, Health, InstanceSpec, InvalidInstance, KeyHash, NodePolicy};
+use crate::catalog::{InstanceSpec, InvalidInstance, KeyHash, NodePolicy};
 use crate::identity::TrustDomain;
 use crate::name::{InstanceId, NodeName, ServerName, TokenId};
 use crate::policy::AccessMode;
@@ -29,6 +29,10 @@ pub use node::{AcceptLoss1, DrainNode1, ForgetNodes1, SetLiveness1, SetNodeAddre
 pub use policy::{ApplyPolicy1, EndTrial1};
 pub use server::{InitMesh1, ReplaceServer1, SetServerLevel1};
 pub use tap::{Tap1, TapDenied1};
+
+#[doc(hidden)]
+pub use crate::catalog::HealthChange;
+pub use crate::replicated::ServerRecord;
 
 /// The feature level this version of the mesh speaks.
 pub const FEATURE_LEVEL: u32 = 4;
@@ -158,24 +162,6 @@ impl CommandKind {
     }
 }
 
-/// A control server as known to the mesh.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ServerRecord {
-    /// Its name.
-    pub name: ServerName,
-    /// Its Raft node id: never used twice.
-    pub id: u64,
-    /// Where agents and operators reach its API, as `host:port`.
-    pub api_address: String,
-    /// Where members reach its Raft port, as `host:port`.
-    pub raft_address: String,
-    /// SHA-256 of its public key.
-    pub key: KeyHash,
-    /// The highest feature level it speaks.
-    pub feature_level: u32,
-}
-
 /// See [`CommandKind::EnrolNode1`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -236,16 +222,6 @@ pub struct SetHealth1 {
     pub changes: BTreeMap<InstanceId, HealthChange>,
 }
 
-/// An instance's new health.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct HealthChange {
-    /// Folded from the checks.
-    pub health: Health,
-    /// Each check's outcome.
-    pub checks: BTreeMap<String, CheckStatus>,
-}
-
 /// See [`CommandKind::Restore1`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -253,7 +229,7 @@ pub struct Restore1 {
     /// Above any epoch that was seen.
     pub epoch: u64,
     /// The backup.
-    pub state: Box<crate::state::MeshState>,
+    pub state: Box<crate::replicated::MeshState>,
 }
 
 /// What a command did, the same on every replica.

@@ -17,7 +17,6 @@ use crate::policy::{Meta, Origin};
 use crate::tomltext::{Keys, Table, Walk, from_bytes};
 
 pub use crate::tomltext::Diagnostic;
-pub(crate) use instance::is_user;
 pub use print::print;
 
 /// `[instance.NAME]`: one copy of a service on this host.

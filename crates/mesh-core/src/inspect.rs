@@ -6,12 +6,12 @@
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
-use crate::access::{AccessRequest, HttpRequest, counts, decide, is_caller};
+use crate::access::{AccessRequest, counts, decide, is_caller};
 use crate::identity::SpiffeId;
 use crate::path::{self, Escapes, PATH_LEN_MAX, PathError};
 use crate::policy::{
-    HashKey, HttpMatch, LimitKey, Mode, PathMatch, ProxyOptions, RuleKind, is_forwarding_header,
-    is_http_upgrade,
+    HashKey, HttpMatch, HttpRequest, LimitKey, Mode, PathMatch, ProxyOptions, RuleKind,
+    is_forwarding_header, is_http_upgrade,
 };
 use crate::resource::{CompiledRoute, ServiceAccess, ServiceRoutes};
 use crate::route::{RouteRequest, find};

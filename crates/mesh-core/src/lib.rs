@@ -47,7 +47,11 @@ pub mod audit;
 
 pub mod command;
 
+mod replicated;
+
 pub mod state;
+
+pub mod rotation_plan;
 
 pub mod resource;
 

@@ -15,8 +15,6 @@
 //!
 //! A rotation of the intermediates alone goes the same way, without what concerns anchors.
 
-mod next;
-
 use serde::{Deserialize, Serialize};
 
 use crate::name::NodeName;
@@ -24,7 +22,8 @@ use crate::revision::Revision;
 use crate::time::UnixMillis;
 use crate::trust::{CertAuthority, CertDer, SealedKey};
 
-pub use next::{Lives, Next, Rules, Waiting, Why, due, next, waiting};
+#[doc(hidden)]
+pub use crate::rotation_plan::{Lives, Next, Rules, Waiting, Why, due, next, waiting};
 
 /// What became of the CA since `mesh init`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -189,6 +188,3 @@ impl Missing {
         Self { nodes: named, count: nodes.len() as u64 }
     }
 }
-
-#[cfg(test)]
-mod tests;

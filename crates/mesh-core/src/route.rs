@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::access::{HttpRequest, any_value_is, is_caller};
+use crate::access::{any_value_is, is_caller};
 use crate::identity::SpiffeId;
-use crate::policy::{Fault, Origin, Resilience, RouteMatch, Steering, preflight};
+use crate::policy::{Fault, HttpRequest, Origin, Resilience, RouteMatch, Steering, preflight};
 use crate::resource::{Backend, CompiledRoute, ServiceRoutes};
 
 /// What routes look at.

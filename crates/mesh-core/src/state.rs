@@ -18,167 +18,26 @@ mod say;
 mod trial;
 mod trust;
 
-use imbl::{OrdMap, OrdSet};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::audit::AuditLog;
-use crate::catalog::{Instance, Node, ServiceGlob};
-use crate::command::ServerRecord;
-use crate::identity::{SpiffeId, TrustDomain};
-use crate::name::{Datacenter, InstanceId, NodeName, ServerName, ServiceName, TokenId};
-use crate::policy::{AccessMode, External, Limit, PolicyFile, Rule, ServicePolicy};
-use crate::revision::Revision;
-use crate::rotation::CaLife;
-use crate::time::UnixMillis;
-use crate::trust::{Bundle, CertAuthority, Login, Revocation, Token};
+use imbl::OrdMap;
 
-pub use addresses::Addresses;
+use crate::catalog::{Instance, ServiceGlob};
+use crate::identity::SpiffeId;
+use crate::name::{InstanceId, NodeName, ServiceName};
+use crate::trust::Bundle;
+
+pub use crate::replicated::{
+    Addresses, FileInForce, Mesh, MeshState, Policy, PolicyOfService, PolicyVersion, Replaced,
+    ServiceInstances, Trial,
+};
 pub use changes::Changes;
 pub use events::Happened;
-pub use history::{PolicyVersion, Texts, undo};
-pub use trial::{Replaced, Trial};
-
-/// Everything the control cluster knows. Cheap to clone: maps are persistent, values shared.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct MeshState {
-    /// The last change.
-    pub revision: Revision,
-    /// The latest time any command carried.
-    pub clock: UnixMillis,
-    /// What the servers can all speak.
-    pub feature_level: u32,
-    /// `None` until `mesh init`.
-    pub mesh: Option<Arc<Mesh>>,
-    /// Control servers, by name.
-    pub servers: OrdMap<ServerName, Arc<ServerRecord>>,
-    /// The highest Raft id ever given to a server: ids are never used twice.
-    pub server_id_last: u64,
-    /// Nodes, by name.
-    pub nodes: OrdMap<NodeName, Arc<Node>>,
-    /// Instances, by service, then by node and instance.
-    pub services: OrdMap<ServiceName, Arc<ServiceInstances>>,
-    /// Policy in force.
-    pub policy: Policy,
-    /// Tokens, by id.
-    pub tokens: OrdMap<TokenId, Arc<Token>>,
-    /// The deny list, in order.
-    pub revoked: OrdSet<Revocation>,
-    /// When trust (bundle or deny list) last changed.
-    pub trust_modified: Revision,
-    /// What became of the CA since `mesh init`. Of feature level 2: left out while there is
-    /// nothing to say, so that a release of level 1 reads the state.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ca: Option<Arc<CaLife>>,
-    /// Who changed what, but for operators and nodes. Of feature level 2, as above.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub audit: Option<Arc<AuditLog>>,
-    /// What nodes changed by themselves: a log of their own, so that none of them can push out what
-    /// people did. Of feature level 2, as above.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub audit_nodes: Option<Arc<AuditLog>>,
-    /// What operators changed: a log of their own, for the same reason. Of feature level 2, as above.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub audit_operators: Option<Arc<AuditLog>>,
-    /// Certificates of operators, by serial. Of feature level 2, as above.
-    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
-    pub logins: OrdMap<String, Arc<Login>>,
-    /// Where the names of services lead. Of feature level 2, as above.
-    #[serde(default, skip_serializing_if = "Addresses::is_empty")]
-    pub addresses: Addresses,
-    /// The last change of the services whose names were forgotten, by the catalog or by policy; none
-    /// while all are known.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub services_forgotten: Option<Revision>,
-    /// The last change of [`Mesh::access`]; none since `mesh init`. Of feature level 3.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub access_modified: Option<Revision>,
-}
-
-/// What `mesh init` began with.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Mesh {
-    /// The namespace of all identities.
-    pub trust_domain: TrustDomain,
-    /// This datacenter.
-    pub datacenter: Datacenter,
-    /// What happens to calls that no rule allows, unless a service says otherwise.
-    pub access: AccessMode,
-    /// The CA.
-    pub ca: CertAuthority,
-    /// When.
-    pub created_at: UnixMillis,
-}
-
-/// The instances of one service, in node and instance order.
-#[derive(Clone, Debug, Default, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ServiceInstances {
-    /// By node and instance name.
-    pub instances: OrdMap<NodeName, OrdMap<InstanceId, Arc<Instance>>>,
-    /// The last change of any of them, or of the liveness or address of one's node.
-    pub modified: Revision,
-}
-
-impl PartialEq for ServiceInstances {
-    /// The revision first, as for an [`Instance`].
-    fn eq(&self, other: &Self) -> bool {
-        let Self { instances, modified } = self;
-        *modified == other.modified && *instances == other.instances
-    }
-}
+pub use history::{Texts, undo};
 
 /// The instances of one service on one node.
 type Hosted = OrdMap<InstanceId, Arc<Instance>>;
-
-/// Policy in force, and by service what it says.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Policy {
-    /// Counts applies: `v12`.
-    pub version: u64,
-    /// The files in force, by name.
-    pub files: OrdMap<String, Arc<FileInForce>>,
-    /// What the files say, by service: derived from them by `apply`.
-    pub services: OrdMap<ServiceName, Arc<PolicyOfService>>,
-    /// How it came to be, by version. Of feature level 2: left out while there is nothing to say.
-    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
-    pub versions: OrdMap<u64, Arc<PolicyVersion>>,
-    /// The version that is taken back unless somebody confirms it. Of feature level 2, as above.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub trial: Option<Arc<Trial>>,
-}
-
-/// A policy file and the version that put it in force.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct FileInForce {
-    /// The file.
-    pub file: PolicyFile,
-    /// The version that last changed it.
-    pub version: u64,
-}
-
-/// Everything policy says about one service.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct PolicyOfService {
-    /// `[service.NAME]`.
-    pub service: Option<ServicePolicy>,
-    /// The version of the file that holds it; 0 if there is none.
-    pub service_version: u64,
-    /// Allows and denies, each with the version of its file, in id order.
-    pub rules: Vec<(Rule, u64)>,
-    /// Limits, each with the version of its file, in id order.
-    pub limits: Vec<(Limit, u64)>,
-    /// Where it is if it runs outside of the mesh, with the version of the file.
-    pub external: Option<(External, u64)>,
-    /// The last change.
-    pub modified: Revision,
-}
 
 impl PolicyOfService {
     /// Whether policy says anything of the service now.

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::ask::{Ask1, Told1, Unask1};
-use crate::command::HealthChange;
+use crate::catalog::HealthChange;
 use crate::flow::{FlowReport1, FlowsTaken1};
 use crate::limits::STREAM_MESSAGE_BYTES_MAX;
 use crate::name::{InstanceId, NodeName, ServerName};

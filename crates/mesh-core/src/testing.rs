@@ -15,11 +15,13 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 
 use mesh_core::ask::TapFilter;
-use mesh_core::catalog::{CheckStatus, Health, InstanceSpec, KeyHash, Liveness, NodePolicy};
+use mesh_core::catalog::{
+    CheckStatus, Health, HealthChange, InstanceSpec, KeyHash, Liveness, NodePolicy,
+};
 use mesh_core::command::{
     ApplyPolicy1, Asked1, Command, CommandKind, DrainNode1, EnrolNode1, EnrolServer1, ForgetNodes1,
-    HealthChange, InitMesh1, Outcome, ReplaceServer1, Restore1, ServerRecord, SetHealth1,
-    SetLiveness1, SetServerLevel1, SyncInstances1, Tap1,
+    InitMesh1, Outcome, ReplaceServer1, Restore1, ServerRecord, SetHealth1, SetLiveness1,
+    SetServerLevel1, SyncInstances1, Tap1,
 };
 use mesh_core::identity::CaRole;
 use mesh_core::limits::TOKEN_SECONDS_MAX;

@@ -3,12 +3,15 @@
 
 mod diagnostic;
 mod meta;
+mod origin;
 mod syntax;
 mod value;
 mod walk;
 mod write;
 
 pub use diagnostic::Diagnostic;
+pub use meta::Meta;
+pub use origin::Origin;
 pub(crate) use value::{Table, Value, format_duration};
 pub(crate) use walk::{Keys, Walk};
 pub(crate) use write::{inline, key, list, string};

@@ -176,6 +176,12 @@ fn cgroup_name(unit: &str) -> Cow<'_, str> {
 const CONTROLLERS: [&str; 9] =
     ["cgroup", "cpu", "cpuacct", "cpuset", "io", "blkio", "memory", "devices", "pids"];
 
+/// A user's name as useradd(8) takes it, with dots and upper case, or a numeric id.
+pub(crate) fn is_user(text: &str) -> bool {
+    let inner = |b: u8| b.is_ascii_alphanumeric() || b"_.-".contains(&b);
+    (1..=32).contains(&text.len()) && text.bytes().all(inner) && !text.starts_with(['-', '.'])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

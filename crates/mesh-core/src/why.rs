@@ -5,15 +5,15 @@ mod steps;
 
 use serde::{Deserialize, Serialize};
 
-use crate::access::{self, AccessRequest, Decision, HttpRequest, RuleRef, counts, decide};
+use crate::access::{self, AccessRequest, Decision, RuleRef, counts, decide};
 use crate::compile;
 use crate::identity::SpiffeId;
 use crate::inspect::{Forward, Inspector, path_of};
 use crate::name::{NodeName, ServiceName, SubsetName};
 use crate::path::PathError;
 use crate::policy::{
-    LimitId, LimitKey, LimitScope, Mode, Origin, OutsideHost, OutsideTls, Protocol, ProxyOptions,
-    Rate, Resilience, RuleKind,
+    HttpRequest, LimitId, LimitKey, LimitScope, Mode, Origin, OutsideHost, OutsideTls, Protocol,
+    ProxyOptions, Rate, Resilience, RuleKind,
 };
 use crate::resource::{CompiledLimit, CompiledRule, Endpoint, ServiceAccess, ServiceRoutes};
 use crate::revision::Revision;

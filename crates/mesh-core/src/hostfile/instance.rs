@@ -13,7 +13,7 @@ use crate::intercept::Plaintext;
 use crate::limits::{INSTANCE_WEIGHT_MAX, INSTANCES_PER_NODE_MAX, UPSTREAMS_MAX};
 use crate::name::{InstanceId, ServiceName};
 use crate::tomltext::{Keys, Table, Value, Walk};
-use crate::unit::UnitPath;
+use crate::unit::{UnitPath, is_user};
 
 const INSTANCE: Keys = Keys {
     known: &[
@@ -176,12 +176,6 @@ fn text(
 fn is_unit(text: &str) -> bool {
     let is_kind = |part: &str| [".service", ".scope", ".slice"].iter().any(|k| part.ends_with(k));
     text.parse::<UnitPath>().is_ok() && text.trim_start_matches('/').split('/').all(is_kind)
-}
-
-/// A user's name as useradd(8) takes it, with dots and upper case, or a numeric id.
-pub(crate) fn is_user(text: &str) -> bool {
-    let inner = |b: u8| b.is_ascii_alphanumeric() || b"_.-".contains(&b);
-    (1..=32).contains(&text.len()) && text.bytes().all(inner) && !text.starts_with(['-', '.'])
 }
 
 /// Which upstream took a listen address, over the whole file.

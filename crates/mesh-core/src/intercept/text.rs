@@ -3,10 +3,9 @@
 use toml::de::DeValue;
 
 use super::{Net, Ports, Reach, Settings};
-use crate::hostfile::is_user;
 use crate::limits::{INTERCEPT_ITEMS_MAX, INTERCEPT_UNIT_BYTES_MAX as UNIT_BYTES_MAX};
 use crate::tomltext::{Diagnostic, Keys, Table, Value, Walk};
-use crate::unit::UnitPath;
+use crate::unit::{UnitPath, is_user};
 
 const TOP: Keys = Keys {
     known: &[

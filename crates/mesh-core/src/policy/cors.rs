@@ -2,8 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Method;
-use crate::access::HttpRequest;
+use super::{HttpRequest, Method};
 use crate::path::host_and_port;
 
 /// `cors = { origins, methods, headers, expose, credentials, max_age }`.

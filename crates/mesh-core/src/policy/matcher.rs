@@ -8,6 +8,17 @@ use serde::{Deserialize, Serialize};
 
 use super::Pattern;
 
+/// The parts of a request that rules and routes look at.
+#[derive(Clone, Copy, Debug)]
+pub struct HttpRequest<'a> {
+    /// Upper case as received.
+    pub method: &'a str,
+    /// In canonical form ([`crate::path`]), without the query.
+    pub path: &'a str,
+    /// All headers, names in lower case, a name once per value.
+    pub headers: &'a [(&'a str, &'a [u8])],
+}
+
 /// An HTTP method: 1 to 32 bytes of `[A-Z-]`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]

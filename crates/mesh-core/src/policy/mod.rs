@@ -22,9 +22,6 @@ mod unused;
 
 pub mod text;
 
-use std::collections::BTreeMap;
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 pub use balance::{Balance, Balancer, HashKey, Locality};
@@ -36,7 +33,7 @@ pub use fields::{Field, FieldChanges, FieldName, InvalidField};
 pub use limit::{InvalidLimit, Limit, LimitId, LimitKey, LimitScope, OnLoss, Rate};
 pub use lint::lint;
 pub use matcher::{
-    HeaderMatch, HttpMatch, InvalidMatch, Method, PathMatch, QueryMatch, ValueMatch,
+    HeaderMatch, HttpMatch, HttpRequest, InvalidMatch, Method, PathMatch, QueryMatch, ValueMatch,
 };
 pub(crate) use matcher::{below, header_name};
 pub use options::{ProxyOptions, ServiceOptions, is_http_upgrade, is_upgrade_protocol};
@@ -52,22 +49,7 @@ pub use unseen::{is_forwarding_header, unseen};
 pub use unused::unused;
 
 use crate::name::ServiceName;
-
-/// Where an object stands: the file as applied, and the line of its header, counted from 1.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Origin {
-    /// The name of the policy file, such as `orders.toml`.
-    pub file: String,
-    /// The line, from 1.
-    pub line: u32,
-}
-
-impl fmt::Display for Origin {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.file, self.line)
-    }
-}
+pub use crate::tomltext::{Meta, Origin};
 
 /// One object of policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -142,6 +124,3 @@ impl PolicyFile {
         self.objects.iter().any(|object| matches!(object, PolicyObject::Options(_)))
     }
 }
-
-/// Free-form facts of an instance or subset, such as `version = "2"`.
-pub type Meta = BTreeMap<String, String>;

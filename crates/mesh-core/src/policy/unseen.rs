@@ -87,8 +87,8 @@ fn at_callee<'a>(
 
 #[cfg(test)]
 mod tests {
-    use super::super::text;
     use super::*;
+    use crate::policy::text;
 
     #[test]
     fn who_looks_at_what_agents_drop_is_told() {

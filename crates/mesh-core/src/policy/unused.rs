@@ -52,8 +52,8 @@ const REQUESTS: &str = "which is for requests, but takes connections";
 
 #[cfg(test)]
 mod tests {
-    use super::super::text;
     use super::*;
+    use crate::policy::text;
 
     #[test]
     fn what_nothing_goes_by_is_told() {

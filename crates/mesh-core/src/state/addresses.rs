@@ -3,32 +3,11 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use imbl::OrdMap;
-use serde::{Deserialize, Serialize};
-
-use super::MeshState;
+use super::{Addresses, MeshState};
 use crate::limits::{ADDRESSES_MAX, ADDRESSES_SKIPPED};
 use crate::name::ServiceName;
 
-/// Which service has which address of 127.64.0.0/10.
-///
-/// Applications hold on to where a name once led. So a name keeps its address also while there is no
-/// such service, and no address is ever given to two.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Addresses {
-    /// The number of the last one, below [`ADDRESSES_MAX`].
-    pub last: u32,
-    /// By service.
-    pub by_service: OrdMap<ServiceName, Ipv4Addr>,
-}
-
 impl Addresses {
-    /// Whether none was given yet.
-    pub(super) fn is_empty(&self) -> bool {
-        self.last == 0 && self.by_service.is_empty()
-    }
-
     /// Gives `service` the next one. Once none is left its name leads nowhere.
     fn give(&mut self, service: ServiceName) {
         let next = self.last.saturating_add(1);

@@ -49,20 +49,6 @@ impl MeshState {
         append(self.log_mut(log), asker, said);
     }
 
-    /// The audit log of changes by one kind of principals; none if it was never begun.
-    pub fn audit_log(&self, of: AuditOf) -> Option<&Arc<AuditLog>> {
-        match of {
-            AuditOf::Admins => self.audit.as_ref(),
-            AuditOf::Operators => self.audit_operators.as_ref(),
-            AuditOf::Nodes => self.audit_nodes.as_ref(),
-        }
-    }
-
-    /// All audit logs that were begun.
-    pub(super) fn audit_logs(&self) -> impl Iterator<Item = &Arc<AuditLog>> {
-        AuditOf::ALL.into_iter().filter_map(|of| self.audit_log(of))
-    }
-
     /// The same, to write to.
     pub fn log_mut(&mut self, of: AuditOf) -> &mut Option<Arc<AuditLog>> {
         match of {

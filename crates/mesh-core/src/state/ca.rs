@@ -12,22 +12,6 @@ use crate::rotation::{AnchorRequest, CaLife, Former, Missing, Phase, Rotation, S
 use crate::trust::{CertAuthority, CertDer, Principal, Revocation, Revoked};
 
 impl MeshState {
-    /// The feature level that a release must speak to read this state.
-    pub fn level(&self) -> u32 {
-        let replaced = self.policy.trial.iter().flat_map(|trial| trial.replaced.values().flatten());
-        if self.policy.files.values().chain(replaced).any(|one| one.file.has_options()) {
-            return crate::policy::ProxyOptions::LEVEL;
-        }
-        if self.access_modified.is_some() {
-            return 3;
-        }
-        let of_policy = !self.policy.versions.is_empty() || self.policy.trial.is_some();
-        let of_audit = self.audit_logs().next().is_some();
-        let of_names = !self.logins.is_empty() || !self.addresses.is_empty();
-        let newer = self.ca.is_some() || of_audit || of_names;
-        if newer || of_policy { 2 } else { 1 }
-    }
-
     /// The trust anchors, the older one first while there are two.
     pub(super) fn anchors(&self) -> Vec<CertDer> {
         let Some(mesh) = &self.mesh else { return Vec::new() };

@@ -10,33 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use serde::{Deserialize, Serialize};
 
-use super::{FileInForce, MeshState};
+use super::{FileInForce, MeshState, PolicyVersion};
 use crate::limits::{POLICY_HISTORY_BYTES_MAX, POLICY_VERSIONS_MAX};
-use crate::revision::Revision;
-use crate::time::UnixMillis;
 use crate::trust::{Principal, Role};
-
-/// One version. State kind: *replicated*.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct PolicyVersion {
-    /// When, by the mesh's clock.
-    pub at: UnixMillis,
-    /// The state that it made.
-    pub revision: Revision,
-    /// On whose behalf.
-    pub by: String,
-    /// For people.
-    pub message: String,
-    /// The version before it: further back than by one if it stands for several.
-    pub since: u64,
-    /// Whether an operator made it, who may change some services only.
-    pub operators: bool,
-    /// The files that it changed, as they were before; none for one that was not there.
-    pub replaced: BTreeMap<String, Option<String>>,
-}
 
 type Versions = OrdMap<u64, Arc<PolicyVersion>>;
 

@@ -18,9 +18,15 @@ mod tokens;
 mod trial;
 
 use super::*;
+use crate::command::ServerRecord;
 use crate::command::{CommandKind, Outcome, Rejected};
 use crate::limits;
+use crate::name::ServerName;
+use crate::policy::AccessMode;
+use crate::revision::Revision;
 use crate::testing::*;
+use crate::time::UnixMillis;
+use crate::trust::Revocation;
 use crate::trust::{Principal, Revoked, Token, TokenGrant};
 
 fn rejected(outcome: Outcome) -> Rejected {

@@ -5,27 +5,11 @@
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use serde::{Deserialize, Serialize};
 
-use super::{FileInForce, MeshState};
+use super::{FileInForce, MeshState, Trial};
 use crate::command::{CommandKind, EndTrial1, Outcome, Rejected};
 use crate::time::UnixMillis;
 use crate::trust::{Principal, may_write};
-
-/// The version in force while it is on trial. State kind: *replicated*.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Trial {
-    /// The version.
-    pub version: u64,
-    /// From then on it is taken back, by the mesh's clock.
-    pub until: UnixMillis,
-    /// What comes back.
-    pub replaced: Replaced,
-}
-
-/// Files as they were, by name; none for one that was not there.
-pub type Replaced = OrdMap<String, Option<Arc<FileInForce>>>;
 
 impl Trial {
     /// The trial without the files, which are compared by themselves.

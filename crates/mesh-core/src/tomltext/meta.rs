@@ -1,11 +1,14 @@
 //! `meta = { version = "2" }`, of subsets and of instances.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::value::Value;
 use super::walk::Walk;
 use crate::limits::{META_BYTES_MAX, META_KEYS_MAX};
-use crate::policy::Meta;
+
+/// Free-form facts of an instance or subset, such as `version = "2"`.
+pub type Meta = BTreeMap<String, String>;
 
 impl Walk<'_> {
     /// `value` as meta: at most [`META_KEYS_MAX`] pairs of texts without control characters.

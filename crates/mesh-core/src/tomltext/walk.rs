@@ -7,9 +7,8 @@ use toml::de::DeTable;
 
 use super::diagnostic::Lines;
 use super::value::{Table, one_of};
-use super::{Diagnostic, syntax};
+use super::{Diagnostic, Origin, syntax};
 use crate::limits;
-use crate::policy::Origin;
 
 /// Which keys a table may have.
 pub(crate) struct Keys {

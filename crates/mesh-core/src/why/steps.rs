@@ -1,12 +1,12 @@
 //! What the caller's agent does to a request besides choosing where it goes, in words.
 
-use crate::access::{HttpRequest, decide};
+use crate::access::decide;
 use crate::compile;
 use crate::name::ServiceName;
 use crate::path::PathError;
 use crate::policy::{
-    Fault, FieldChanges, HeaderChanges, Mirror, OwnAnswer, Protocol, Redirect, Respond, Steering,
-    Throttle, preflight,
+    Fault, FieldChanges, HeaderChanges, HttpRequest, Mirror, OwnAnswer, Protocol, Redirect,
+    Respond, Steering, Throttle, preflight,
 };
 use crate::resource::{CompiledRoute, ServiceRoutes};
 use crate::route::{Found, RouteRequest};

@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-use super::super::{parse, print};
 use super::*;
+use crate::policy::text::{parse, print};
 use crate::policy::{Field, PolicyObject, Respond};
 
 fn service(keys: &str) -> Result<Resilience, String> {

@@ -1,7 +1,7 @@
 //! Writes what a route does to requests, and faults.
 
-use super::super::answer;
-use super::super::print::print_sources;
+use crate::policy::text::answer;
+use crate::policy::text::print::print_sources;
 use crate::policy::{
     Abort, Cors, Delay, Fault, Field, FieldChanges, HeaderChanges, Method, Mirror, OwnAnswer,
     Percent, Redirect, Rewrite, Steering, Throttle,

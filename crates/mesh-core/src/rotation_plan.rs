@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::{CaLife, Missing, Phase, Rotation, Scope};
 use crate::api::AgentStatus;
 use crate::catalog::Liveness;
 use crate::command::{CaStep, CommandKind, StepCa1};
 use crate::name::NodeName;
 use crate::revision::Revision;
+use crate::rotation::{CaLife, Missing, Phase, Rotation, Scope};
 use crate::state::MeshState;
 use crate::time::UnixMillis;
 
@@ -150,3 +150,6 @@ fn why(
 pub fn due(life: Lives, now: UnixMillis) -> bool {
     now >= life.not_before.plus(life.not_after.since(life.not_before) / 2)
 }
+
+#[cfg(test)]
+mod tests;

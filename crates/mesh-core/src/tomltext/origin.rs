@@ -1,0 +1,21 @@
+//! The position of a declaration in a policy file or host file.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// Where an object stands: the file as applied, and the line of its header, counted from 1.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Origin {
+    /// The name of the policy file, such as `orders.toml`.
+    pub file: String,
+    /// The line, from 1.
+    pub line: u32,
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.file, self.line)
+    }
+}
