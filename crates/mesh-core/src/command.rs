@@ -4,35 +4,25 @@
 //! field: a new field is a new variant, proposed only when every voter reports the feature level
 //! that knows it. Decoding is strict, and an undecodable command stops the node.
 
-mod asked;
-mod ca;
-mod node;
-mod policy;
-mod server;
-mod tap;
+mod outcome;
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::catalog::{InstanceSpec, InvalidInstance, KeyHash, NodePolicy};
+use crate::ask::TapFilter;
+use crate::catalog::{InstanceSpec, KeyHash, Liveness, NodePolicy};
 use crate::identity::TrustDomain;
-use crate::name::{InstanceId, NodeName, ServerName, TokenId};
-use crate::policy::AccessMode;
-use crate::revision::Revision;
+use crate::name::{Datacenter, InstanceId, NodeName, RequestId, ServerName, TokenId, ZoneName};
+use crate::policy::{AccessMode, PolicyFile, ProxyOptions};
+use crate::rotation::{Cross, Missing, Scope};
 use crate::time::UnixMillis;
-use crate::trust::{self, Login, Principal, Revocation, Token};
-
-pub use asked::Asked1;
-pub use ca::{AnchorRequest1, CaStep, StageCa1, StepCa1};
-pub use node::{AcceptLoss1, DrainNode1, ForgetNodes1, SetLiveness1, SetNodeAddress1};
-pub use policy::{ApplyPolicy1, EndTrial1};
-pub use server::{InitMesh1, ReplaceServer1, SetServerLevel1};
-pub use tap::{Tap1, TapDenied1};
+use crate::trust::{self, CertAuthority, Login, Principal, Revocation, SealedKey, Token};
 
 #[doc(hidden)]
 pub use crate::catalog::HealthChange;
 pub use crate::replicated::ServerRecord;
+pub use outcome::{Outcome, Rejected};
 
 /// The feature level this version of the mesh speaks.
 pub const FEATURE_LEVEL: u32 = 4;
@@ -162,240 +152,6 @@ impl CommandKind {
     }
 }
 
-/// See [`CommandKind::EnrolNode1`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct EnrolNode1 {
-    /// The join token.
-    pub token: TokenId,
-    /// SHA-256 of the secret presented.
-    pub secret: KeyHash,
-    /// The name wanted.
-    pub node: NodeName,
-    /// SHA-256 of the node's public key.
-    pub key: KeyHash,
-    /// Where its agent listens.
-    pub address: std::net::IpAddr,
-    /// The agent's inbound port.
-    pub port: u16,
-}
-
-/// See [`CommandKind::EnrolServer1`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct EnrolServer1 {
-    /// The join token.
-    pub token: TokenId,
-    /// SHA-256 of the secret presented.
-    pub secret: KeyHash,
-    /// The name wanted.
-    pub name: ServerName,
-    /// See [`ServerRecord::api_address`].
-    pub api_address: String,
-    /// See [`ServerRecord::raft_address`].
-    pub raft_address: String,
-    /// SHA-256 of the server's public key.
-    pub key: KeyHash,
-    /// The highest feature level it speaks.
-    pub feature_level: u32,
-}
-
-/// See [`CommandKind::SyncInstances1`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct SyncInstances1 {
-    /// The node.
-    pub node: NodeName,
-    /// New or changed.
-    pub upsert: Vec<InstanceSpec>,
-    /// Gone; unknown ones are ignored.
-    pub remove: Vec<InstanceId>,
-}
-
-/// See [`CommandKind::SetHealth1`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct SetHealth1 {
-    /// The node.
-    pub node: NodeName,
-    /// By instance; unknown ones are ignored.
-    pub changes: BTreeMap<InstanceId, HealthChange>,
-}
-
-/// See [`CommandKind::Restore1`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Restore1 {
-    /// Above any epoch that was seen.
-    pub epoch: u64,
-    /// The backup.
-    pub state: Box<crate::replicated::MeshState>,
-}
-
-/// What a command did, the same on every replica.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub enum Outcome {
-    /// Done, or nothing to do; the state is at `revision` afterwards.
-    Done(Revision),
-    /// A server was taken in under this Raft id.
-    Server {
-        /// The state's revision afterwards.
-        revision: Revision,
-        /// The server's Raft id.
-        id: u64,
-    },
-    /// Policy is at `version` now.
-    Policy {
-        /// The state's revision afterwards.
-        revision: Revision,
-        /// The version in force.
-        version: u64,
-    },
-    /// Nothing changed, and why.
-    Rejected(Rejected),
-}
-
-/// Why a command changed nothing.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub enum Rejected {
-    /// The mesh has been initialised.
-    #[error("the mesh is initialised already, trust domain {0}")]
-    Initialised(TrustDomain),
-    /// It has not.
-    #[error("the mesh is not initialised, run `mesh init` on its first server")]
-    NotInitialised,
-    /// No such thing.
-    #[error("{what} {name:?} does not exist")]
-    NotFound {
-        /// What kind of thing.
-        what: String,
-        /// Its name.
-        name: String,
-    },
-    /// The name is in use.
-    #[error("{what} {name:?} exists already")]
-    Exists {
-        /// What kind of thing.
-        what: String,
-        /// Its name.
-        name: String,
-    },
-    /// The token's id or secret is not known. One message for both, on purpose.
-    #[error("the token is not valid, ask an operator for a new one (`mesh token create`)")]
-    TokenInvalid,
-    /// Too late.
-    #[error("the token expired at {0}, ask an operator for a new one (`mesh token create`)")]
-    TokenExpired(UnixMillis),
-    /// Used up.
-    #[error(
-        "the token was used at {0} already, ask an operator for a new one (`mesh token create`)"
-    )]
-    TokenUsed(UnixMillis),
-    /// For something or somebody else.
-    #[error("the token is for {expected}, found {found}")]
-    TokenScope {
-        /// What it is for.
-        expected: String,
-        /// What was asked.
-        found: String,
-    },
-    /// The node's policy does not allow the service.
-    #[error(
-        "node {node} may not host service {service}: its node policy allows {allowed}; an operator can change it (`mesh node policy {node} --service {service}`)"
-    )]
-    NodePolicy {
-        /// The node.
-        node: NodeName,
-        /// The service.
-        service: String,
-        /// What the policy allows.
-        allowed: String,
-    },
-    /// The instance breaks a bound.
-    #[error(transparent)]
-    Instance(#[from] InvalidInstance),
-    /// Somebody else wrote first.
-    #[error(
-        "policy is at version {now}, expected {expected}; look at the difference and apply again"
-    )]
-    Conflict {
-        /// The version in force.
-        now: u64,
-        /// The version expected.
-        expected: u64,
-    },
-    /// Another version is on trial.
-    #[error(
-        "policy v{version} is taken back at {until} unless it is confirmed, and nothing changes until then: `mesh confirm` keeps it, `mesh confirm --undo` takes it back now"
-    )]
-    OnTrial {
-        /// The version in force.
-        version: u64,
-        /// Until when it may be confirmed.
-        until: UnixMillis,
-    },
-    /// The whole set of policy files does not fit together.
-    #[error("{}", .0.join("\n"))]
-    Policy(Vec<String>),
-    /// A bound of the state.
-    #[error("{what} would be {found}, expected at most {max}")]
-    TooMany {
-        /// Of what.
-        what: String,
-        /// How many.
-        found: u64,
-        /// How many there may be.
-        max: u64,
-    },
-    /// A restore into an epoch that is not higher, or of another mesh.
-    #[error("the backup cannot be restored: {0}")]
-    Restore(String),
-    /// The CA is not where this would take it on from.
-    #[error("the CA: {0}")]
-    Rotation(String),
-    /// The proposer may not.
-    #[error("{by} may not do this")]
-    Forbidden {
-        /// Who asked.
-        by: String,
-    },
-    /// Feature levels only rise, and a server must speak the one in force.
-    #[error("feature level {found} does not do, the mesh speaks {now} already")]
-    FeatureLevel {
-        /// The level in force.
-        now: u32,
-        /// The level asked.
-        found: u32,
-    },
-    /// A server could not read what would be written.
-    #[error("server {server} speaks feature level {speaks}, expected {level}; upgrade it first")]
-    ServerBehind {
-        /// The server.
-        server: ServerName,
-        /// The level it speaks.
-        speaks: u32,
-        /// The level wanted.
-        level: u32,
-    },
-}
-
-impl Outcome {
-    /// The revision after a command that did something, or why it did nothing.
-    ///
-    /// # Errors
-    /// [`Rejected`] as it is.
-    pub fn revision(self) -> Result<Revision, Rejected> {
-        match self {
-            Self::Done(revision)
-            | Self::Server { revision, .. }
-            | Self::Policy { revision, .. } => Ok(revision),
-            Self::Rejected(why) => Err(why),
-        }
-    }
-}
-
 /// Whether the principal that a server authenticated may propose this kind at all; `apply` checks
 /// it again on every replica, so that a bug at one edge is not a hole.
 pub fn may_propose(by: &Principal, kind: &CommandKind) -> bool {
@@ -451,6 +207,313 @@ pub fn may_propose(by: &Principal, kind: &CommandKind) -> bool {
         CommandKind::ApplyPolicy1(apply) => {
             let services = || apply.files.iter().flat_map(|f| &f.objects);
             trust::permits(by, WritePolicy) && services().all(|o| trust::may_write(by, o.service()))
+        }
+    }
+}
+
+/// See [`CommandKind::InitMesh1`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct InitMesh1 {
+    /// The mesh's trust domain, for good.
+    pub trust_domain: TrustDomain,
+    /// The datacenter, for good.
+    pub datacenter: Datacenter,
+    /// What happens to calls that no rule allows.
+    pub access: AccessMode,
+    /// The CA, with sealed keys.
+    pub ca: CertAuthority,
+    /// The first admin token.
+    pub token: Token,
+    /// The first server.
+    pub server: ServerRecord,
+}
+
+/// See [`CommandKind::Restore1`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Restore1 {
+    /// Above any epoch that was seen.
+    pub epoch: u64,
+    /// The backup.
+    pub state: Box<crate::replicated::MeshState>,
+}
+
+/// See [`CommandKind::EnrolServer1`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct EnrolServer1 {
+    /// The join token.
+    pub token: TokenId,
+    /// SHA-256 of the secret presented.
+    pub secret: KeyHash,
+    /// The name wanted.
+    pub name: ServerName,
+    /// See [`ServerRecord::api_address`].
+    pub api_address: String,
+    /// See [`ServerRecord::raft_address`].
+    pub raft_address: String,
+    /// SHA-256 of the server's public key.
+    pub key: KeyHash,
+    /// The highest feature level it speaks.
+    pub feature_level: u32,
+}
+
+/// See [`CommandKind::ReplaceServer1`]. Of feature level 2.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ReplaceServer1 {
+    /// The newcomer, by a token for just this name.
+    pub enrol: EnrolServer1,
+    /// The Raft id that the name has now, so that two newcomers do not replace each other.
+    pub replaces: u64,
+}
+
+/// See [`CommandKind::SetServerLevel1`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SetServerLevel1 {
+    /// The server.
+    pub server: ServerName,
+    /// The highest feature level it speaks.
+    pub level: u32,
+}
+
+/// See [`CommandKind::EnrolNode1`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct EnrolNode1 {
+    /// The join token.
+    pub token: TokenId,
+    /// SHA-256 of the secret presented.
+    pub secret: KeyHash,
+    /// The name wanted.
+    pub node: NodeName,
+    /// SHA-256 of the node's public key.
+    pub key: KeyHash,
+    /// Where its agent listens.
+    pub address: std::net::IpAddr,
+    /// The agent's inbound port.
+    pub port: u16,
+}
+
+/// See [`CommandKind::SetNodeAddress1`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SetNodeAddress1 {
+    /// The node.
+    pub node: NodeName,
+    /// Where its agent listens.
+    pub address: std::net::IpAddr,
+    /// The agent's inbound port.
+    pub port: u16,
+    /// Where the node stands, as its agent says.
+    pub zone: Option<ZoneName>,
+}
+
+/// See [`CommandKind::SetLiveness1`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SetLiveness1 {
+    /// By node; unknown ones are ignored.
+    pub nodes: BTreeMap<NodeName, Liveness>,
+    /// Coarse last-seen times, by node; unknown ones are ignored.
+    pub seen: BTreeMap<NodeName, UnixMillis>,
+}
+
+/// See [`CommandKind::DrainNode1`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DrainNode1 {
+    /// The node.
+    pub node: NodeName,
+    /// Why it takes no new calls, for people; `None` takes it back into service.
+    pub reason: Option<String>,
+}
+
+/// See [`CommandKind::AcceptLoss1`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AcceptLoss1 {
+    /// Those that are not suspect, or not known, are left as they are.
+    pub nodes: Vec<NodeName>,
+}
+
+/// See [`CommandKind::ForgetNodes1`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ForgetNodes1 {
+    /// Those that are not gone, were seen later, or are not known are left as they are.
+    pub nodes: Vec<NodeName>,
+    /// The last time at which they may have been seen.
+    pub seen_until: UnixMillis,
+    /// Whether their enrolment is forgotten too: they join anew then.
+    pub enrolment: bool,
+}
+
+/// See [`CommandKind::SyncInstances1`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SyncInstances1 {
+    /// The node.
+    pub node: NodeName,
+    /// New or changed.
+    pub upsert: Vec<InstanceSpec>,
+    /// Gone; unknown ones are ignored.
+    pub remove: Vec<InstanceId>,
+}
+
+/// See [`CommandKind::SetHealth1`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SetHealth1 {
+    /// The node.
+    pub node: NodeName,
+    /// By instance; unknown ones are ignored.
+    pub changes: BTreeMap<InstanceId, HealthChange>,
+}
+
+/// See [`CommandKind::ApplyPolicy1`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ApplyPolicy1 {
+    /// Refuse unless this is the version in force.
+    pub expected: Option<u64>,
+    /// Each replaces the file of its name.
+    pub files: Vec<PolicyFile>,
+    /// Files to remove.
+    pub remove: Vec<String>,
+    /// For people.
+    pub message: String,
+    /// The version is taken back after so many milliseconds unless it is confirmed. Of feature
+    /// level 2.
+    pub confirm_ms: Option<u64>,
+}
+
+impl ApplyPolicy1 {
+    /// The feature level that knows what is asked.
+    fn level(&self) -> u32 {
+        if self.files.iter().any(PolicyFile::has_options) {
+            return ProxyOptions::LEVEL;
+        }
+        if self.confirm_ms.is_some() { 2 } else { 1 }
+    }
+}
+
+/// See [`CommandKind::EndTrial1`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct EndTrial1 {
+    /// The version that is on trial.
+    pub version: u64,
+    /// Whether it stays; if not, what it replaced comes back.
+    pub keep: bool,
+}
+
+/// See [`CommandKind::StageCa1`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StageCa1 {
+    /// One more than the last rotation's.
+    pub number: u64,
+    /// What is replaced.
+    pub scope: Scope,
+    /// The CA to come.
+    pub next: CertAuthority,
+    /// See [`crate::rotation::Rotation::crosses`].
+    pub crosses: Vec<Cross>,
+    /// The keys of the issuers in force, if somebody else may have the CA's: they are denied, and
+    /// the CA to come is in force at once. Empty for every other rotation.
+    pub compromised: Vec<KeyHash>,
+}
+
+/// See [`CommandKind::StepCa1`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StepCa1 {
+    /// The rotation it is about.
+    pub number: u64,
+    /// What happens to it.
+    pub step: CaStep,
+}
+
+/// A step of a rotation; see [`crate::rotation`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub enum CaStep {
+    /// From staged to acknowledged.
+    Acknowledge {
+        /// Who had not.
+        missing: Missing,
+    },
+    /// From acknowledged to active.
+    Activate,
+    /// From active to retiring.
+    Retire,
+    /// Back to where it was before; only until the new CA signs.
+    Abort,
+    /// From retiring to done: the anchor that this rotation retired is shown no more.
+    Forget,
+}
+
+impl std::fmt::Display for CaStep {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Acknowledge { .. } => "acknowledging",
+            Self::Activate => "activating",
+            Self::Retire => "retiring",
+            Self::Abort => "aborting",
+            Self::Forget => "forgetting",
+        })
+    }
+}
+
+/// See [`CommandKind::RequestAnchor1`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AnchorRequest1 {
+    /// The anchor's key, sealed.
+    pub key: SealedKey,
+    /// The request (PKCS#10 in PEM).
+    pub csr_pem: String,
+}
+
+/// See [`CommandKind::Tap1`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Tap1 {
+    /// Which calls.
+    pub filter: TapFilter,
+    /// On which hosts.
+    pub nodes: Vec<NodeName>,
+    /// For how long at most.
+    pub seconds: u64,
+}
+
+/// See [`CommandKind::TapDenied1`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TapDenied1 {
+    /// Who lacks what, in a sentence.
+    pub why: String,
+}
+
+/// See [`CommandKind::Asked1`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Asked1 {
+    /// The API request, as its answer and the log of the server name it.
+    pub request: RequestId,
+    /// What was asked; never another of this kind.
+    pub kind: CommandKind,
+}
+
+impl CommandKind {
+    /// What is to be done, and the request that asked for it.
+    pub fn asked(&self) -> (&Self, Option<&RequestId>) {
+        match self {
+            Self::Asked1(asked) => (&asked.kind, Some(&asked.request)),
+            kind => (kind, None),
         }
     }
 }

@@ -3,8 +3,6 @@
 //! State kind: *replicated*. Private keys are here only sealed, under a key that never enters the
 //! state, the log or a backup.
 
-mod login;
-
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
@@ -13,8 +11,6 @@ use crate::catalog::{KeyHash, NodePolicy};
 use crate::identity::{CaRole, SpiffeId, TrustDomain};
 use crate::name::{NodeName, OperatorName, ServerName, ServiceName, TokenId};
 use crate::time::UnixMillis;
-
-pub use login::Login;
 
 /// A certificate in DER. Public.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -230,6 +226,29 @@ pub struct Token {
     pub used: Option<TokenUse>,
     /// For people.
     pub note: String,
+}
+
+/// One certificate of an operator, got for a token. What its holder may do stands here and not in
+/// the certificate: one that is not on record is worth nothing.
+///
+/// State kind: *replicated*.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Login {
+    /// Whom the certificate names.
+    pub operator: OperatorName,
+    /// The token that was shown for it; once that is deleted, this ends too.
+    pub token: TokenId,
+    /// What the token allowed.
+    pub role: Role,
+    /// SHA-256 of the certificate's public key.
+    pub key: KeyHash,
+    /// Its serial, as hex.
+    pub serial: String,
+    /// When it was issued.
+    pub at: UnixMillis,
+    /// When it ends.
+    pub expires_at: UnixMillis,
 }
 
 /// The one use of a single-use token.

@@ -1,41 +1,34 @@
 //! Wire types of the HTTPS API, version 1, and the table of its routes. JSON at the edge.
 
-mod access;
 mod ask;
-mod audit;
+mod auth;
 mod ca;
-mod event;
+mod certificates;
+mod events;
 mod flows;
-mod login;
 mod nodes;
 mod policy;
 mod proxy;
 mod routes;
 mod server;
-mod types;
+mod services;
 
-pub use access::{SetAccessAnswer, SetAccessRequest};
-pub use ask::{Report, SlowAnswer, TapLine, TapRequest, TapTold};
-pub use audit::AuditAnswer;
-pub use ca::{
-    CaStatus, CaStepAsked, CaStepRequest, CaWritten, CertInfo, CsrAnswer, FormerInfo,
-    ImportRequest, RequestInfo, RotateRequest, RotationInfo, WaitingNode,
-};
-pub use event::{Event, EventsAnswer};
-pub use flows::{Edge, EdgesAnswer, FlowSums, FlowsAnswer, NodeGap, Point, Window};
-pub use login::{LoginInfo, LoginRequest};
-pub use nodes::{DrainRequest, NodesWritten, PruneRequest, ScrapeGroup};
-pub use policy::{
-    ApplyAnswer, ApplyRequest, ConfirmRequest, DeleteRequest, PolicyHistory, RollbackRequest,
-    VersionInfo, VersionTexts,
-};
-pub use proxy::{
-    CircuitState, HeldLimit, HostSockets, OwnedSocket, ProxyView, RetriesLeft, SeenCircuit,
-    SeenEndpoint, SeenName,
-};
-pub use routes::{Body, ROUTES, RouteId, RouteSpec};
-pub use server::{AutopilotInfo, BackupDone, BackupInfo, ServerHealth};
-pub use types::*;
+use serde::{Deserialize, Serialize};
+
+use crate::revision::Revision;
+
+pub use ask::*;
+pub use auth::*;
+pub use ca::*;
+pub use certificates::*;
+pub use events::*;
+pub use flows::*;
+pub use nodes::*;
+pub use policy::*;
+pub use proxy::*;
+pub use routes::*;
+pub use server::*;
+pub use services::*;
 
 /// Header of every answer: the revision of the state it was read from or written to.
 pub const REVISION_HEADER: &str = "x-mesh-revision";
@@ -43,3 +36,25 @@ pub const REVISION_HEADER: &str = "x-mesh-revision";
 pub const LEADER_HEADER: &str = "x-mesh-known-leader";
 /// Header of every answer: an id that stands in the server's log.
 pub const REQUEST_ID_HEADER: &str = "x-mesh-request-id";
+
+/// The body of every answer that is not 2xx.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ApiError {
+    /// Stable, such as `not_found`; docs/api.md lists them.
+    pub code: String,
+    /// For people: what was found, what was expected, what to do.
+    pub message: String,
+    /// What in the request is wrong, if one thing is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub field: Option<String>,
+    /// The same id stands in the server's log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request_id: Option<String>,
+}
+
+/// The answer to a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Written {
+    /// The state from which the write can be read.
+    pub revision: Revision,
+}

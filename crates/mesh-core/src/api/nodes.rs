@@ -1,11 +1,69 @@
-//! What operators decide about nodes that are out of service, lost or long gone.
+//! API types for nodes: registration, agent status, draining, pruning and scrape targets.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::name::NodeName;
+use crate::catalog::{Instance, InstanceSpec, Node};
+use crate::name::{InstanceId, NodeName, ServerName, ZoneName};
 use crate::revision::Revision;
+use crate::stream::Heartbeat1;
+use crate::time::UnixMillis;
+
+/// `PUT /v1/node/instances`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SyncRequest {
+    /// New or changed.
+    pub upsert: Vec<InstanceSpec>,
+    /// Gone.
+    pub remove: Vec<InstanceId>,
+}
+
+/// `PUT /v1/node/address`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AddressRequest {
+    /// Where the agent is dialled by other agents.
+    pub address: IpAddr,
+    /// The agent's inbound port.
+    pub port: u16,
+    /// Where the node stands, if it says.
+    pub zone: Option<ZoneName>,
+}
+
+/// `GET /v1/nodes/{node}`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeAnswer {
+    /// The node.
+    pub node: Node,
+    /// What it registered.
+    pub instances: Vec<Instance>,
+}
+
+/// One of `GET /v1/agents`: what an agent last reported, as the leader knows it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AgentStatus {
+    /// The node.
+    pub node: NodeName,
+    /// Whether a stream is open now.
+    pub connected: bool,
+    /// The server it is connected to, or was last.
+    pub server: Option<ServerName>,
+    /// The process generation.
+    pub generation: u64,
+    /// Software version.
+    pub version: String,
+    /// When it was last heard of.
+    pub seen: UnixMillis,
+    /// What it reported.
+    pub report: Heartbeat1,
+    /// The last refusal of a batch, if the agent refused one since its last acknowledgement.
+    pub error: Option<String>,
+    /// The newest revision that touches something this agent holds.
+    pub wanted: Revision,
+}
 
 /// `PUT /v1/nodes/{node}/drain`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

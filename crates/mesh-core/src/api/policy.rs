@@ -1,9 +1,44 @@
-//! Bodies about changes of policy, and its history.
+//! API types for policy: reading it, changing it, its history, and the mesh-wide access mode.
 
 use serde::{Deserialize, Serialize};
 
+use crate::name::ServiceName;
+use crate::policy::{AccessMode, Origin};
 use crate::revision::Revision;
 use crate::time::UnixMillis;
+
+/// `GET /v1/policy`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyList {
+    /// The version in force.
+    pub version: u64,
+    /// The objects, in id order.
+    pub objects: Vec<PolicyEntry>,
+}
+
+/// One object of policy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyEntry {
+    /// `service.orders`, `allow.orders/readers`.
+    pub id: String,
+    /// Where it stands.
+    pub origin: Origin,
+    /// The version of its file.
+    pub version: u64,
+    /// In one line.
+    pub summary: String,
+}
+
+/// `GET /v1/policy/object`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyText {
+    /// What was asked.
+    pub id: String,
+    /// As TOML.
+    pub text: String,
+    /// The version in force.
+    pub version: u64,
+}
 
 /// `POST /v1/policy/apply`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,4 +159,26 @@ pub struct VersionTexts {
     pub version: u64,
     /// All files that were in force: name and text.
     pub files: Vec<(String, String)>,
+}
+
+/// `PUT /v1/access`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SetAccessRequest {
+    /// What happens to calls that no rule allows, unless a service says otherwise.
+    pub mode: AccessMode,
+    /// Changes nothing, and only says how it is.
+    pub dry_run: bool,
+}
+
+/// The answer to it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetAccessAnswer {
+    /// The mode in force.
+    pub mode: AccessMode,
+    /// The services that go by it and have no allow in force, in order: nobody may call them while
+    /// the mesh enforces.
+    pub without_allow: Vec<ServiceName>,
+    /// The state from which the mode can be read.
+    pub revision: Revision,
 }

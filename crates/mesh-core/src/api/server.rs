@@ -1,9 +1,145 @@
-//! What servers say of each other and of what they do by themselves.
+//! API types for control servers: status, membership, autopilot and scheduled backups.
 
 use serde::{Deserialize, Serialize};
 
+use crate::identity::TrustDomain;
+use crate::name::{Datacenter, ServerName, TokenId};
+use crate::policy::AccessMode;
 use crate::revision::Revision;
 use crate::time::UnixMillis;
+
+/// `GET /v1/ready`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ready {
+    /// Whether this server has caught up and can serve.
+    pub ready: bool,
+    /// Why not, if not.
+    pub reason: Option<String>,
+}
+
+/// `GET /v1/status`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerStatus {
+    /// Who answers.
+    pub server: ServerName,
+    /// Its Raft id.
+    pub id: u64,
+    /// The leader it knows.
+    pub leader: Option<ServerName>,
+    /// Its Raft term.
+    pub term: u64,
+    /// Its Raft role: `leader`, `follower`, `candidate` or `learner`.
+    pub role: String,
+    /// The state it serves from.
+    pub revision: Revision,
+    /// The last log index applied.
+    pub applied_index: u64,
+    /// SHA-256 of the state, as hex: equal on all servers at one revision.
+    pub state_hash: String,
+    /// The trust domain.
+    pub trust_domain: TrustDomain,
+    /// The datacenter.
+    pub datacenter: Datacenter,
+    /// What happens to calls that no rule allows.
+    pub access: AccessMode,
+    /// The policy version in force.
+    pub policy_version: u64,
+    /// What the servers can all speak.
+    pub feature_level: u32,
+    /// Software version.
+    pub version: String,
+    /// Counts of nodes, services and instances.
+    pub nodes: u64,
+    /// See `nodes`.
+    pub services: u64,
+    /// See `nodes`.
+    pub instances: u64,
+    /// When its own certificate ends.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate_ends: Option<UnixMillis>,
+    /// What autopilot goes by while this server leads.
+    #[serde(default)]
+    pub autopilot: Option<AutopilotInfo>,
+    /// Its scheduled backups, if it makes any.
+    #[serde(default)]
+    pub backups: Option<BackupInfo>,
+    /// Which tokens end soon, for people.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+}
+
+/// One of `GET /v1/servers`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerInfo {
+    /// Its name.
+    pub name: ServerName,
+    /// Its Raft id.
+    pub id: u64,
+    /// Its API, as `host:port`.
+    pub api_address: String,
+    /// Its Raft port, as `host:port`.
+    pub raft_address: String,
+    /// Whether it votes.
+    pub voter: bool,
+    /// Whether it leads, as far as the answering server knows.
+    pub leader: bool,
+    /// The highest feature level it speaks.
+    pub feature_level: u32,
+    /// How it fares, by the leader's word; none while the leader does not say.
+    #[serde(default)]
+    pub health: Option<ServerHealth>,
+}
+
+/// `POST /v1/servers/join`: sent over TLS pinned to the CA named in the token.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct JoinServerRequest {
+    /// The join token's id.
+    pub token: TokenId,
+    /// The join token's secret, as hex.
+    pub secret: String,
+    /// The name wanted.
+    pub name: ServerName,
+    /// Where its API will be reached.
+    pub api_address: String,
+    /// Where its Raft port will be reached.
+    pub raft_address: String,
+    /// A certificate request (PKCS#10 in PEM) by its new key.
+    pub csr_pem: String,
+    /// An X25519 public key, as hex, to which the key-encryption key is wrapped.
+    pub wrap_key: String,
+    /// The highest feature level it speaks.
+    pub feature_level: u32,
+}
+
+/// The answer: everything a server needs to start as a member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinServerAnswer {
+    /// Its Raft id.
+    pub id: u64,
+    /// Its certificate and the intermediate, as PEM.
+    pub chain_pem: String,
+    /// The bundle.
+    pub roots_pem: String,
+    /// The trust domain.
+    pub trust_domain: TrustDomain,
+    /// The datacenter.
+    pub datacenter: Datacenter,
+    /// The key-encryption key, sealed to `wrap_key`, as hex: ephemeral key, nonce, ciphertext.
+    pub wrapped_kek: String,
+    /// The members.
+    pub servers: Vec<ServerInfo>,
+    /// The state afterwards.
+    pub revision: Revision,
+}
+
+/// `POST /v1/servers/transfer`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TransferRequest {
+    /// The new leader; `None` lets the leader choose.
+    pub to: Option<ServerName>,
+}
 
 /// How a server fares, by the leader's word.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

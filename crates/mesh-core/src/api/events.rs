@@ -1,10 +1,25 @@
-//! What happened in the mesh, on the wire.
+//! API types for the audit log and the event stream.
 
 use serde::{Deserialize, Serialize};
 
+use crate::audit::{AuditEntry, Mark};
 use crate::name::ServerName;
 use crate::revision::Revision;
 use crate::time::UnixMillis;
+
+/// A part of the audit log, in order.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AuditAnswer {
+    /// The last entry that the log has no more; number 0 if it has all.
+    pub dropped: Mark,
+    /// The newest entry.
+    pub head: Mark,
+    /// The entries asked for, at most a thousand.
+    pub entries: Vec<AuditEntry>,
+    /// The state's revision.
+    pub revision: Revision,
+}
 
 /// Something that happened. In the order in which they are made by the state, if they are.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
