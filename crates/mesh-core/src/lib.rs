@@ -9,12 +9,6 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
-// so that one file of helpers serves unit and integration tests
-#[cfg(test)]
-extern crate self as mesh_core;
-#[cfg(test)]
-mod testing;
-
 pub mod name;
 
 pub mod identity;
@@ -84,3 +78,6 @@ pub mod attribute;
 pub mod filter;
 
 pub mod redact;
+
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;

@@ -1,12 +1,8 @@
 //! Helpers of tests: a small mesh, and commands drawn from a small alphabet of names.
-//!
-//! Integration tests include this file by its path, so it names the crate as they do.
-#![allow(dead_code, reason = "each test binary uses a part of it")]
+#![allow(missing_docs, reason = "test fixtures are named after what they build")]
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-#[path = "testing/ca.rs"]
 mod ca;
-#[path = "testing/draw.rs"]
 mod draw;
 
 use std::collections::BTreeMap;
@@ -14,63 +10,63 @@ use std::fmt::Debug;
 use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 
-use mesh_core::ask::TapFilter;
-use mesh_core::catalog::{
+use crate::ask::TapFilter;
+use crate::catalog::{
     CheckStatus, Health, HealthChange, InstanceSpec, KeyHash, Liveness, NodePolicy,
 };
-use mesh_core::command::{
+use crate::command::{
     ApplyPolicy1, Asked1, Command, CommandKind, DrainNode1, EnrolNode1, EnrolServer1, ForgetNodes1,
     InitMesh1, Outcome, ReplaceServer1, Restore1, ServerRecord, SetHealth1, SetLiveness1,
     SetServerLevel1, SyncInstances1, Tap1,
 };
-use mesh_core::identity::CaRole;
-use mesh_core::limits::TOKEN_SECONDS_MAX;
-use mesh_core::name::ServiceName;
-use mesh_core::policy::{AccessMode, PolicyFile, text};
-use mesh_core::state::MeshState;
-use mesh_core::time::UnixMillis;
-use mesh_core::trust::{
+use crate::identity::CaRole;
+use crate::limits::TOKEN_SECONDS_MAX;
+use crate::name::ServiceName;
+use crate::policy::{AccessMode, PolicyFile, text};
+use crate::state::MeshState;
+use crate::time::UnixMillis;
+use crate::trust::{
     CertAuthority, CertDer, Intermediate, Login, Principal, Revocation, Revoked, Role, SealedKey,
     Token, TokenGrant,
 };
 
-pub(crate) use ca::*;
-pub(crate) use draw::*;
+pub use ca::*;
+pub use draw::*;
 
 /// When the sample mesh begins.
-pub(crate) const START: UnixMillis = UnixMillis(1_795_366_861_000);
+pub const START: UnixMillis = UnixMillis(1_795_366_861_000);
 
 /// Parses what a test knows to be valid.
-pub(crate) fn name<T: FromStr<Err: Debug>>(text: &str) -> T {
+pub fn name<T: FromStr<Err: Debug>>(text: &str) -> T {
     text.parse().unwrap()
 }
 
-pub(crate) fn key(byte: u8) -> KeyHash {
+pub fn key(byte: u8) -> KeyHash {
     KeyHash([byte; 32])
 }
 
-pub(crate) fn admin() -> Principal {
+pub fn admin() -> Principal {
     Principal::Token { id: name("root"), role: Role::Admin }
 }
 
-pub(crate) fn operator(globs: &[&str]) -> Principal {
+pub fn operator(globs: &[&str]) -> Principal {
     let services = globs.iter().map(|glob| name(glob)).collect();
     Principal::Token { id: name("op"), role: Role::Operator { services } }
 }
 
-pub(crate) fn server() -> Principal {
+pub fn server() -> Principal {
     Principal::Server(name("ctl-1"))
 }
 
-pub(crate) fn agent(node: &str) -> Principal {
+pub fn agent(node: &str) -> Principal {
     Principal::Node(name(node))
 }
 
-pub(crate) fn node_policy(globs: &[&str]) -> NodePolicy {
+pub fn node_policy(globs: &[&str]) -> NodePolicy {
     NodePolicy { services: globs.iter().map(|glob| name(glob)).collect() }
 }
 
-pub(crate) fn token(id: &str, grant: TokenGrant) -> Token {
+pub fn token(id: &str, grant: TokenGrant) -> Token {
     Token {
         id: name(id),
         secret: key(9),
@@ -82,11 +78,11 @@ pub(crate) fn token(id: &str, grant: TokenGrant) -> Token {
     }
 }
 
-pub(crate) fn join_node(node: Option<&str>, globs: &[&str]) -> TokenGrant {
+pub fn join_node(node: Option<&str>, globs: &[&str]) -> TokenGrant {
     TokenGrant::JoinNode { node: node.map(name), policy: node_policy(globs) }
 }
 
-pub(crate) fn enrol(token: &str, node: &str, with: u8) -> EnrolNode1 {
+pub fn enrol(token: &str, node: &str, with: u8) -> EnrolNode1 {
     EnrolNode1 {
         token: name(token),
         secret: key(9),
@@ -97,7 +93,7 @@ pub(crate) fn enrol(token: &str, node: &str, with: u8) -> EnrolNode1 {
     }
 }
 
-pub(crate) fn enrol_server(token: &str, server: &str, with: u8) -> EnrolServer1 {
+pub fn enrol_server(token: &str, server: &str, with: u8) -> EnrolServer1 {
     EnrolServer1 {
         token: name(token),
         secret: key(9),
@@ -109,7 +105,7 @@ pub(crate) fn enrol_server(token: &str, server: &str, with: u8) -> EnrolServer1 
     }
 }
 
-pub(crate) fn spec(id: &str, service: &str, meta: &[(&str, &str)]) -> InstanceSpec {
+pub fn spec(id: &str, service: &str, meta: &[(&str, &str)]) -> InstanceSpec {
     InstanceSpec {
         id: name(id),
         service: name(service),
@@ -122,47 +118,47 @@ pub(crate) fn spec(id: &str, service: &str, meta: &[(&str, &str)]) -> InstanceSp
     }
 }
 
-pub(crate) fn health(health: Health) -> HealthChange {
+pub fn health(health: Health) -> HealthChange {
     let check = CheckStatus { passing: health == Health::Passing, output: "said".to_owned() };
     HealthChange { health, checks: BTreeMap::from([("http".to_owned(), check)]) }
 }
 
-pub(crate) fn sync(node: &str, upsert: Vec<InstanceSpec>, remove: &[&str]) -> CommandKind {
+pub fn sync(node: &str, upsert: Vec<InstanceSpec>, remove: &[&str]) -> CommandKind {
     let remove = remove.iter().map(|id| name(id)).collect();
     CommandKind::SyncInstances1(SyncInstances1 { node: name(node), upsert, remove })
 }
 
-pub(crate) fn set_health(node: &str, changes: &[(&str, Health)]) -> CommandKind {
+pub fn set_health(node: &str, changes: &[(&str, Health)]) -> CommandKind {
     let changes = changes.iter().map(|(id, to)| (name(id), health(*to))).collect();
     CommandKind::SetHealth1(SetHealth1 { node: name(node), changes })
 }
 
-pub(crate) fn set_liveness(node: &str, liveness: Liveness) -> CommandKind {
+pub fn set_liveness(node: &str, liveness: Liveness) -> CommandKind {
     let nodes = BTreeMap::from([(name(node), liveness)]);
     CommandKind::SetLiveness1(SetLiveness1 { nodes, seen: BTreeMap::new() })
 }
 
-pub(crate) fn file(file: &str, toml: &str) -> PolicyFile {
+pub fn file(file: &str, toml: &str) -> PolicyFile {
     match text::parse(file, toml) {
         Ok(file) => file,
         Err(problems) => panic!("{}", problems[0]),
     }
 }
 
-pub(crate) fn files(files: Vec<PolicyFile>, remove: &[&str]) -> CommandKind {
+pub fn files(files: Vec<PolicyFile>, remove: &[&str]) -> CommandKind {
     let remove = remove.iter().map(|name| (*name).to_owned()).collect();
     let (expected, message) = (None, "a change".to_owned());
     CommandKind::ApplyPolicy1(ApplyPolicy1 { expected, files, remove, message, confirm_ms: None })
 }
 
 /// The same apply, to be confirmed within `confirm_ms`.
-pub(crate) fn on_trial(apply: CommandKind, confirm_ms: u64) -> CommandKind {
+pub fn on_trial(apply: CommandKind, confirm_ms: u64) -> CommandKind {
     let CommandKind::ApplyPolicy1(apply) = apply else { panic!("{apply:?}") };
     CommandKind::ApplyPolicy1(ApplyPolicy1 { confirm_ms: Some(confirm_ms), ..apply })
 }
 
 /// The certificate with the key `with` that `operator` got as [`admin`] by `token`, for an hour.
-pub(crate) fn login(token: &str, operator: &str, with: u8) -> Login {
+pub fn login(token: &str, operator: &str, with: u8) -> Login {
     Login {
         operator: name(operator),
         token: name(token),
@@ -174,12 +170,12 @@ pub(crate) fn login(token: &str, operator: &str, with: u8) -> Login {
     }
 }
 
-pub(crate) fn revoke(what: Revoked) -> CommandKind {
+pub fn revoke(what: Revoked) -> CommandKind {
     CommandKind::Revoke1(Revocation { what, at: START, reason: "lost".to_owned() })
 }
 
 /// Somebody looks at calls of `service` to `db`.
-pub(crate) fn tap(service: &str) -> CommandKind {
+pub fn tap(service: &str) -> CommandKind {
     let filter = TapFilter {
         service: name(service),
         to: Some(name("db")),
@@ -193,11 +189,11 @@ pub(crate) fn tap(service: &str) -> CommandKind {
     CommandKind::Tap1(Box::new(Tap1 { filter, nodes, seconds: 30 }))
 }
 
-pub(crate) fn restore(epoch: u64, state: &MeshState) -> CommandKind {
+pub fn restore(epoch: u64, state: &MeshState) -> CommandKind {
     CommandKind::Restore1(Restore1 { epoch, state: Box::new(state.clone()) })
 }
 
-pub(crate) fn init(access: AccessMode) -> CommandKind {
+pub fn init(access: AccessMode) -> CommandKind {
     let issuer =
         |byte| Intermediate { cert: CertDer(vec![byte; 4]), key: SealedKey(vec![byte; 2]) };
     let intermediates = CaRole::ALL.into_iter().zip(1..).map(|(role, b)| (role, issuer(b)));
@@ -225,31 +221,31 @@ pub(crate) fn init(access: AccessMode) -> CommandKind {
 }
 
 /// A mesh and the log that made it.
-pub(crate) struct World {
-    pub(crate) state: MeshState,
-    pub(crate) index: u64,
-    pub(crate) at: UnixMillis,
+pub struct World {
+    pub state: MeshState,
+    pub index: u64,
+    pub at: UnixMillis,
 }
 
 impl World {
     /// Before `mesh init`.
-    pub(crate) fn blank() -> Self {
+    pub fn blank() -> Self {
         Self { state: MeshState::default(), index: 0, at: START }
     }
 
     /// After `mesh init` with default deny.
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self::with_access(AccessMode::Enforce)
     }
 
-    pub(crate) fn with_access(access: AccessMode) -> Self {
+    pub fn with_access(access: AccessMode) -> Self {
         let mut world = Self::blank();
         world.done(&server(), init(access));
         world
     }
 
     /// Applies a command; a rejected one must change nothing.
-    pub(crate) fn apply(&mut self, by: &Principal, kind: CommandKind) -> Outcome {
+    pub fn apply(&mut self, by: &Principal, kind: CommandKind) -> Outcome {
         let before = self.state.clone();
         self.index += 1;
         let outcome = self.state.apply(self.index, &Command { at: self.at, by: by.clone(), kind });
@@ -260,43 +256,43 @@ impl World {
     }
 
     /// Applies a command that must not be rejected.
-    pub(crate) fn done(&mut self, by: &Principal, kind: CommandKind) -> Outcome {
+    pub fn done(&mut self, by: &Principal, kind: CommandKind) -> Outcome {
         let outcome = self.apply(by, kind);
         assert!(!matches!(outcome, Outcome::Rejected(_)), "{outcome:?}");
         outcome
     }
 
     /// Raises the feature level to `level`.
-    pub(crate) fn level(&mut self, level: u32) {
+    pub fn level(&mut self, level: u32) {
         self.done(&server(), set_server_level("ctl-1", level));
         self.done(&server(), CommandKind::SetFeatureLevel1(level));
     }
 
     /// Takes `node` in, with a token of its own.
-    pub(crate) fn node(&mut self, node: &str, globs: &[&str], with: u8) {
+    pub fn node(&mut self, node: &str, globs: &[&str], with: u8) {
         let id = format!("t-{node}");
         self.done(&admin(), CommandKind::CreateToken1(token(&id, join_node(Some(node), globs))));
         self.done(&Principal::Anonymous, CommandKind::EnrolNode1(enrol(&id, node, with)));
     }
 
     /// Registers an instance.
-    pub(crate) fn host(&mut self, node: &str, id: &str, service: &str, meta: &[(&str, &str)]) {
+    pub fn host(&mut self, node: &str, id: &str, service: &str, meta: &[(&str, &str)]) {
         self.done(&agent(node), sync(node, vec![spec(id, service, meta)], &[]));
     }
 
     /// Puts a policy file in force.
-    pub(crate) fn policy(&mut self, file_name: &str, toml: &str) {
+    pub fn policy(&mut self, file_name: &str, toml: &str) {
         self.done(&admin(), files(vec![file(file_name, toml)], &[]));
     }
 
     /// What breaks a promise of the state, if anything.
-    pub(crate) fn flaw(&self) -> Option<String> {
+    pub fn flaw(&self) -> Option<String> {
         flaw(&self.state)
     }
 }
 
 /// What breaks a promise of the state, if anything.
-pub(crate) fn flaw(state: &MeshState) -> Option<String> {
+pub fn flaw(state: &MeshState) -> Option<String> {
     let mut ids = std::collections::BTreeSet::new();
     for (service, entry) in &state.services {
         for (node, of_node) in &entry.instances {
@@ -354,26 +350,26 @@ fn policy_flaw(state: &MeshState) -> Option<String> {
     said.keys().next().map(|service| format!("policy of {service} is not indexed"))
 }
 
-pub(crate) fn drain(node: &str, reason: Option<&str>) -> CommandKind {
+pub fn drain(node: &str, reason: Option<&str>) -> CommandKind {
     CommandKind::DrainNode1(DrainNode1 { node: name(node), reason: reason.map(str::to_owned) })
 }
 
-pub(crate) fn forget(nodes: &[&str], seen_until: UnixMillis, enrolment: bool) -> CommandKind {
+pub fn forget(nodes: &[&str], seen_until: UnixMillis, enrolment: bool) -> CommandKind {
     let nodes = nodes.iter().map(|node| name(node)).collect();
     CommandKind::ForgetNodes1(ForgetNodes1 { nodes, seen_until, enrolment })
 }
 
 /// Takes a server in by the name of the one with the Raft id `replaces`.
-pub(crate) fn replace_server(enrol: EnrolServer1, replaces: u64) -> CommandKind {
+pub fn replace_server(enrol: EnrolServer1, replaces: u64) -> CommandKind {
     CommandKind::ReplaceServer1(ReplaceServer1 { enrol, replaces })
 }
 
 /// `kind`, as a request to the API asks for it.
-pub(crate) fn asked(kind: CommandKind) -> CommandKind {
+pub fn asked(kind: CommandKind) -> CommandKind {
     CommandKind::Asked1(Box::new(Asked1 { request: name("00aa11bb22cc33dd"), kind }))
 }
 
 /// What one server says it speaks.
-pub(crate) fn set_server_level(server: &str, level: u32) -> CommandKind {
+pub fn set_server_level(server: &str, level: u32) -> CommandKind {
     CommandKind::SetServerLevel1(SetServerLevel1 { server: name(server), level })
 }

@@ -5,9 +5,6 @@
 //! for a change that comes with a new level.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-#[path = "../src/testing.rs"]
-mod testing;
-
 use std::path::PathBuf;
 
 use mesh_core::audit::AuditOf;
@@ -17,8 +14,8 @@ use mesh_core::command::{
 };
 use mesh_core::policy::AccessMode;
 use mesh_core::rotation::{Missing, Scope};
+use mesh_core::testing::*;
 use mesh_core::trust::{Principal, Revoked, Role, TokenGrant};
-use testing::*;
 
 /// A mesh of level 2 from its beginning, to which everything happens.
 fn everything() -> World {

@@ -5,9 +5,6 @@
 //! file by `MESH_GOLDEN=write cargo test -p mesh-core --test commands`, which never changes one.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-#[path = "../src/testing.rs"]
-mod testing;
-
 use std::path::PathBuf;
 
 use mesh_core::catalog::{Health, Liveness};
@@ -17,9 +14,9 @@ use mesh_core::command::{
 };
 use mesh_core::policy::AccessMode;
 use mesh_core::rotation::{Missing, Scope};
+use mesh_core::testing::*;
 use mesh_core::trust::{Principal, Revoked, Role, TokenGrant};
 use serde_json::{Value, json};
-use testing::*;
 
 const POLICY: &str = r#"[service.orders]
 protocol = "http"

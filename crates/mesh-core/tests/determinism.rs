@@ -1,14 +1,11 @@
 //! The same log gives the same bytes in another process: another hash seed, other addresses.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-#[path = "../src/testing.rs"]
-mod testing;
-
 use std::process::Command;
 
 use mesh_core::compile;
 use mesh_core::resource::ResourceKey;
-use testing::{Draw, World, command, name};
+use mesh_core::testing::{Draw, World, command, name};
 
 const CHILD: &str = "MESH_CORE_DETERMINISM_CHILD";
 const LOGS: u64 = 40;

@@ -4,16 +4,13 @@
 //! the new files; the review of their difference is the test.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-#[path = "../src/testing.rs"]
-mod testing;
-
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use mesh_core::catalog::{Health, Liveness};
 use mesh_core::compile;
 use mesh_core::resource::{Resource, ResourceKey};
-use testing::*;
+use mesh_core::testing::*;
 
 fn path(file: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(file)

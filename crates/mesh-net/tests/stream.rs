@@ -5,9 +5,6 @@
 //! cargo test -p mesh-net --test stream`.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-#[path = "../../mesh-core/src/testing.rs"]
-mod testing;
-
 use std::path::PathBuf;
 
 use mesh_core::ask::{Ask1, Part, Question, TapFilter, TappedCall, TappedCalls, Told1, Unask1};
@@ -25,8 +22,8 @@ use mesh_core::stream::{
     Heartbeat1, Kind, Leave1, Left1, Nack1, Redirect1, ServerHello1, Servers1, Shares1, Subscribe1,
     ToAgent, ToServer,
 };
+use mesh_core::testing::*;
 use mesh_net::stream::{FrameReader, Message, encode};
-use testing::*;
 
 const POLICY: &str = r#"[service.orders]
 protocol = "http"

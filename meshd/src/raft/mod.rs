@@ -31,8 +31,7 @@ mod fold;
 mod background;
 
 #[cfg(test)]
-#[path = "../../../crates/mesh-core/src/testing.rs"]
-pub(crate) mod testing;
+pub(crate) use mesh_core::testing;
 
 mod machine;
 

@@ -1,21 +1,21 @@
 //! CAs, and the commands that rotate them.
 
-use mesh_core::catalog::KeyHash;
-use mesh_core::command::{AnchorRequest1, CaStep, CommandKind, StageCa1, StepCa1};
-use mesh_core::identity::CaRole;
-use mesh_core::rotation::{Cross, Missing, Scope};
-use mesh_core::state::MeshState;
-use mesh_core::trust::{CertAuthority, CertDer, Intermediate, Principal, SealedKey};
+use crate::catalog::KeyHash;
+use crate::command::{AnchorRequest1, CaStep, CommandKind, StageCa1, StepCa1};
+use crate::identity::CaRole;
+use crate::rotation::{Cross, Missing, Scope};
+use crate::state::MeshState;
+use crate::trust::{CertAuthority, CertDer, Intermediate, Principal, SealedKey};
 
 use super::{Draw, admin, key, server, set_server_level};
 
 /// The anchor number `number`; 0 is that of [`init`].
-pub(crate) fn anchor(number: u8) -> CertDer {
+pub fn anchor(number: u8) -> CertDer {
     CertDer(if number == 0 { vec![0xca; 4] } else { vec![0xca, number] })
 }
 
 /// A CA below the anchor `number` that nobody had before `made`.
-pub(crate) fn authority(number: u8, made: u8) -> CertAuthority {
+pub fn authority(number: u8, made: u8) -> CertAuthority {
     let root = anchor(number);
     let root_key = SealedKey(if number == 0 { vec![0xfe; 4] } else { vec![0xfe, number] });
     let issuer = |role: CaRole, of: u8| Intermediate {
@@ -28,12 +28,12 @@ pub(crate) fn authority(number: u8, made: u8) -> CertAuthority {
 }
 
 /// The key of the anchor `number`, certified by `issuer`.
-pub(crate) fn cross(number: u8, issuer: CertDer) -> Cross {
+pub fn cross(number: u8, issuer: CertDer) -> Cross {
     Cross { cert: CertDer([&[0xcc, number], issuer.0.as_slice()].concat()), issuer }
 }
 
 /// The next rotation of `state`: to the anchor `number`, or to new intermediates.
-pub(crate) fn stage(state: &MeshState, scope: Scope, number: u8) -> CommandKind {
+pub fn stage(state: &MeshState, scope: Scope, number: u8) -> CommandKind {
     let next_number = state.ca.as_ref().map_or(0, |life| life.rotations) + 1;
     let made = u8::try_from(next_number % 200).unwrap();
     let ca = &state.mesh.as_ref().unwrap().ca;
@@ -54,7 +54,7 @@ pub(crate) fn stage(state: &MeshState, scope: Scope, number: u8) -> CommandKind 
 
 /// The same to the anchor `number` because the CA in force was compromised, with the keys of its
 /// issuers.
-pub(crate) fn replace(state: &MeshState, number: u8, issuers: &[KeyHash]) -> CommandKind {
+pub fn replace(state: &MeshState, number: u8, issuers: &[KeyHash]) -> CommandKind {
     match stage(state, Scope::Root, number) {
         CommandKind::StageCa1(stage) => {
             let compromised = issuers.to_vec();
@@ -65,16 +65,16 @@ pub(crate) fn replace(state: &MeshState, number: u8, issuers: &[KeyHash]) -> Com
 }
 
 /// A step of the rotation `number`.
-pub(crate) fn step(number: u64, step: CaStep) -> CommandKind {
+pub fn step(number: u64, step: CaStep) -> CommandKind {
     CommandKind::StepCa1(StepCa1 { number, step })
 }
 
 /// Nobody is missing.
-pub(crate) fn acknowledge() -> CaStep {
+pub fn acknowledge() -> CaStep {
     CaStep::Acknowledge { missing: Missing::default() }
 }
 
-pub(crate) fn request_anchor() -> CommandKind {
+pub fn request_anchor() -> CommandKind {
     let (key, csr_pem) = (SealedKey(vec![0xfe, 9]), "pem".to_owned());
     CommandKind::RequestAnchor1(AnchorRequest1 { key, csr_pem })
 }

@@ -3,15 +3,13 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
-use mesh_core::catalog::{Health, Liveness};
-use mesh_core::command::{
-    AcceptLoss1, Command, CommandKind, EndTrial1, SetLiveness1, SetNodeAddress1,
-};
-use mesh_core::name::NodeName;
-use mesh_core::policy::AccessMode;
-use mesh_core::state::MeshState;
-use mesh_core::time::UnixMillis;
-use mesh_core::trust::{Principal, Revoked, Role, Token, TokenGrant};
+use crate::catalog::{Health, Liveness};
+use crate::command::{AcceptLoss1, Command, CommandKind, EndTrial1, SetLiveness1, SetNodeAddress1};
+use crate::name::NodeName;
+use crate::policy::AccessMode;
+use crate::state::MeshState;
+use crate::time::UnixMillis;
+use crate::trust::{Principal, Revoked, Role, Token, TokenGrant};
 
 use super::{
     START, admin, agent, any_ca, asked, drain, enrol, enrol_server, file, files, forget, init,
@@ -20,10 +18,10 @@ use super::{
 };
 
 /// SplitMix64: no clock, no entropy, the seed is the whole run.
-pub(crate) struct Draw(pub(crate) u64);
+pub struct Draw(pub u64);
 
 impl Draw {
-    pub(crate) fn below(&mut self, bound: u64) -> u64 {
+    pub fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -31,7 +29,7 @@ impl Draw {
         (z ^ (z >> 31)) % bound
     }
 
-    pub(crate) fn pick<'a, T: ?Sized>(&mut self, of: &[&'a T]) -> &'a T {
+    pub fn pick<'a, T: ?Sized>(&mut self, of: &[&'a T]) -> &'a T {
         of[usize::try_from(self.below(of.len() as u64)).unwrap()]
     }
 
@@ -57,7 +55,7 @@ const TEXTS: [&str; 7] = [
 ];
 
 /// A command over few names, so that they meet; sometimes of a principal that may not.
-pub(crate) fn command(draw: &mut Draw, state: &MeshState) -> Command {
+pub fn command(draw: &mut Draw, state: &MeshState) -> Command {
     let node = draw.pick(&NODES);
     let by = match draw.below(8) {
         0 => Principal::Anonymous,

@@ -1,10 +1,8 @@
 //! Every rule through real handshakes, both ways, in memory.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
-mod kept;
-
 use mesh_core::identity::{CaRole, SpiffeId};
-use mesh_core::trust::Revoked;
+use mesh_core::trust::{CertDer, Revoked};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, HandshakeKind, ServerConfig, ServerConnection};
@@ -485,4 +483,21 @@ fn a_key_of_another_leaf_is_refused() {
     let svid = one.svid();
     assert!(svid.not_before < svid.half_life() && svid.half_life() < svid.not_after);
     assert!(!format!("{svid:?}").contains("PrivateKey"));
+}
+
+#[test]
+fn a_kept_certificate_shakes_hands_by_its_own_key_alone() {
+    let ca = TestCa::new("td.example");
+    let [own, other] = ["db", "web"].map(|name| ca.leaf(&ca.service_id(name), |_| {}));
+    let chain: Vec<_> = own.svid().chain.iter().map(|cert| CertDer(cert.to_vec())).collect();
+    let chain = crate::pem::certificates(&chain);
+    let shakes_hands = |key: &[u8]| {
+        let caller = dial(&ca, Some(other.svid()), Expected::Id(ca.service_id("db")));
+        let kept = Svid::from_kept(&chain, key).unwrap();
+        let ends = handshake(caller, listen(&ca, kept, REQUIRED), "mesh");
+        ends.client.is_ok_and(|end| !end.is_handshaking())
+    };
+    assert!(shakes_hands(&own.key_der));
+    assert!(!shakes_hands(&other.key_der));
+    assert!(matches!(Svid::from_pem(&chain, &other.key_der), Err(TlsError::Key(_))));
 }
