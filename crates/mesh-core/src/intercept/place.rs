@@ -4,12 +4,11 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+
 /// A network such as `10.0.0.0/8`, or one address. Its bits beyond the prefix are zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Net {
-    address: IpAddr,
-    prefix: u8,
-}
+pub struct Net(IpNet);
 
 /// A text that is no network.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,16 +29,16 @@ pub enum InvalidNet {
 impl Net {
     /// What goes there stays on the host: 127.0.0.0/8 and ::1.
     pub const LOOPBACK: [Self; 2] = [
-        Self { address: IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), prefix: 8 },
-        Self { address: IpAddr::V6(Ipv6Addr::LOCALHOST), prefix: 128 },
+        Self(IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8))),
+        Self(IpNet::V6(Ipv6Net::new_assert(Ipv6Addr::LOCALHOST, 128))),
     ];
 
     /// Where the names of services lead: 127.64.0.0/10, of which the last address is nobody's.
-    pub const NAMES: Self = Self { address: IpAddr::V4(Ipv4Addr::new(127, 64, 0, 0)), prefix: 10 };
+    pub const NAMES: Self = Self(IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 64, 0, 0), 10)));
 
     /// Whether `address` is in it; one of IPv4 is never in a network of IPv6.
     pub fn contains(&self, address: IpAddr) -> bool {
-        address.is_ipv4() == self.is_ipv4() && mask(address, self.prefix) == self.address
+        self.0.contains(&address)
     }
 
     /// `nets` without those that lie in another of them, in order.
@@ -47,30 +46,14 @@ impl Net {
         let mut all = nets.to_vec();
         all.sort();
         all.dedup();
-        let within = |one: &Self, other: &Self| {
-            one != other && other.prefix <= one.prefix && other.contains(one.address)
-        };
+        let within = |one: &Self, other: &Self| one != other && other.0.contains(&one.0);
         let kept = all.iter().filter(|one| !all.iter().any(|other| within(one, other)));
         kept.copied().collect()
     }
 
     /// Whether it is one of IPv4.
     pub fn is_ipv4(&self) -> bool {
-        self.address.is_ipv4()
-    }
-}
-
-/// `address` without its bits beyond the first `prefix`.
-fn mask(address: IpAddr, prefix: u8) -> IpAddr {
-    match address {
-        IpAddr::V4(v4) => {
-            let beyond = u32::MAX.checked_shr(u32::from(prefix)).unwrap_or(0);
-            IpAddr::V4((v4.to_bits() & !beyond).into())
-        }
-        IpAddr::V6(v6) => {
-            let beyond = u128::MAX.checked_shr(u32::from(prefix)).unwrap_or(0);
-            IpAddr::V6((v6.to_bits() & !beyond).into())
-        }
+        self.0.addr().is_ipv4()
     }
 }
 
@@ -79,21 +62,21 @@ impl FromStr for Net {
 
     fn from_str(text: &str) -> Result<Self, InvalidNet> {
         let invalid = || InvalidNet::Text(text.to_owned());
+        // The parser of `IpNet` accepts octets with leading zeros, which other tools read as octal.
         let (address, prefix) = match text.split_once('/') {
             Some((address, prefix)) => (address, Some(prefix)),
             None => (text, None),
         };
         let address: IpAddr = address.parse().map_err(|_| invalid())?;
-        let most = if address.is_ipv4() { 32 } else { 128 };
-        let prefix = match prefix {
-            None => most,
+        let net = match prefix {
+            None => Some(IpNet::from(address)),
             Some(digits) if digits.bytes().all(|b| b.is_ascii_digit()) => {
-                digits.parse().ok().filter(|prefix| *prefix <= most).ok_or_else(invalid)?
+                digits.parse().ok().and_then(|prefix| IpNet::new(address, prefix).ok())
             }
-            Some(_) => return Err(invalid()),
+            Some(_) => None,
         };
-        let net = Self { address: mask(address, prefix), prefix };
-        if net.address == address {
+        let net = Self(net.ok_or_else(invalid)?.trunc());
+        if net.0.addr() == address {
             return Ok(net);
         }
         Err(InvalidNet::Bits { found: text.to_owned(), meant: net })
@@ -102,10 +85,10 @@ impl FromStr for Net {
 
 impl fmt::Display for Net {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let most = if self.is_ipv4() { 32 } else { 128 };
-        match self.prefix {
-            prefix if prefix == most => write!(f, "{}", self.address),
-            prefix => write!(f, "{}/{prefix}", self.address),
+        if self.0.prefix_len() == self.0.max_prefix_len() {
+            write!(f, "{}", self.0.addr())
+        } else {
+            write!(f, "{}", self.0)
         }
     }
 }
