@@ -31,25 +31,7 @@ pub(crate) fn coarse(millis: u64) -> String {
 /// What was found and what is expected.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let wrong = || format!("duration is {text:?}, expected such as 90s, 15m, 1h30m or 30d");
-    let mut rest = text;
-    let mut total: u64 = 0;
-    while !rest.is_empty() {
-        let digits = rest.len() - rest.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-        let (number, tail) = rest.split_at(digits);
-        let letters = tail.len() - tail.trim_start_matches(|c: char| c.is_ascii_lowercase()).len();
-        let (unit, tail) = tail.split_at(letters);
-        let millis: u64 = match unit {
-            "ms" => 1,
-            "s" => 1_000,
-            "m" => 60_000,
-            "h" => 3_600_000,
-            "d" => 86_400_000,
-            _ => return Err(wrong()),
-        };
-        let part = number.parse::<u64>().ok().and_then(|number| number.checked_mul(millis));
-        total = part.and_then(|part| total.checked_add(part)).ok_or_else(wrong)?;
-        rest = tail;
-    }
+    let total = mesh_core::time::parse_millis(text).ok_or_else(wrong)?;
     if total == 0 { Err(wrong()) } else { Ok(Duration::from_millis(total)) }
 }
 

@@ -113,9 +113,52 @@ fn civil(days: u64) -> (u64, u64, u64) {
     (year_of_era + era * 400 + u64::from(month <= 2), month, day)
 }
 
+/// Duration units and their length in milliseconds, shortest first.
+pub(crate) const DURATION_UNITS: [(&str, u64); 5] =
+    [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
+
+/// Parses a duration such as `250ms`, `90s`, `1h30m` or `30d` into milliseconds.
+///
+/// A duration is one or more whole numbers, each followed by a unit, which are added up. Returns
+/// `None` for any other input and on overflow.
+pub fn parse_millis(text: &str) -> Option<u64> {
+    let (mut rest, mut total) = (text, 0_u64);
+    loop {
+        let (digits, tail) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit())?);
+        // `ms` precedes `m` in the table, so the longer unit matches first.
+        let (unit, scale) = DURATION_UNITS.iter().find(|(unit, _)| tail.starts_with(unit))?;
+        total = total.checked_add(digits.parse::<u64>().ok()?.checked_mul(*scale)?)?;
+        rest = tail.strip_prefix(unit)?;
+        if rest.is_empty() {
+            return Some(total);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn parses_durations() {
+        let valid = [
+            ("0s", 0),
+            ("250ms", 250),
+            ("007s", 7_000),
+            ("1m5ms", 60_005),
+            ("1h30m", 5_400_000),
+            ("30d", 2_592_000_000),
+            ("18446744073709551615ms", u64::MAX),
+        ];
+        for (text, millis) in valid {
+            assert_eq!(parse_millis(text), Some(millis), "{text}");
+        }
+        let malformed = ["", "10", "h", "1h30", "1hm", "1min", "+1s", "1 h", "1.5h", "1µs", "1S"];
+        let overflowing = ["18446744073709551615s", "18446744073709551615ms1ms"];
+        for text in malformed.into_iter().chain(overflowing) {
+            assert_eq!(parse_millis(text), None, "{text}");
+        }
+    }
 
     #[test]
     fn instants_print_as_rfc_3339() {

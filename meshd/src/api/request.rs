@@ -297,12 +297,8 @@ fn since(value: &str) -> Option<Duration> {
 
 /// `1500ms`, `30s`, `5m`, `1h`, or seconds.
 fn time(value: &str) -> Option<Duration> {
-    let units = [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("", 1000)];
-    let (digits, unit) =
-        units.iter().find_map(|(unit, ms)| Some((value.strip_suffix(unit)?, *ms)))?;
-    let plain = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
-    let number: u64 = plain.then(|| digits.parse().ok()).flatten()?;
-    Some(Duration::from_millis(number.checked_mul(unit)?))
+    let unit = if value.bytes().all(|b| b.is_ascii_digit()) { "s" } else { "" };
+    mesh_core::time::parse_millis(&format!("{value}{unit}")).map(Duration::from_millis)
 }
 
 /// The part of `path` that stands for `{name}` in `pattern`.

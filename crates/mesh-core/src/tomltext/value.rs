@@ -7,6 +7,7 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::walk::{Walk, nearest};
+use crate::time::{DURATION_UNITS, parse_millis};
 
 /// A value with its place.
 pub(crate) type Value<'t> = Spanned<DeValue<'t>>;
@@ -175,14 +176,14 @@ fn describe(value: &Value<'_>) -> String {
     }
 }
 
-const UNITS: [(&str, u64); 4] = [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000)];
+/// The units of policy files and host files: all except days. These files have no compound
+/// durations either, so that an older release can still read them after a downgrade.
+const UNITS: &[(&str, u64)] = DURATION_UNITS.split_at(4).0;
 
 /// The milliseconds of `250ms`, `2s`, `1m` or `1h`: digits and one unit, nothing else.
 pub(super) fn parse_duration(text: &str) -> Option<u64> {
-    let unit_at = text.find(|c: char| !c.is_ascii_digit())?;
-    let (digits, unit) = text.split_at(unit_at);
-    let (_, scale) = UNITS.iter().find(|(name, _)| *name == unit)?;
-    digits.parse::<u64>().ok()?.checked_mul(*scale)
+    let unit = text.trim_start_matches(|c: char| c.is_ascii_digit());
+    parse_millis(text).filter(|_| UNITS.iter().any(|(name, _)| *name == unit))
 }
 
 /// The shortest text that [`parse_duration`] reads as `ms` milliseconds.

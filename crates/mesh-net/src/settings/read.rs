@@ -117,16 +117,8 @@ pub fn within(text: &str, bounds: RangeInclusive<usize>) -> Option<usize> {
 
 /// A time within `bounds`, such as `100ms` or `5s`.
 pub fn duration(text: &str, bounds: RangeInclusive<Duration>) -> Option<Duration> {
-    let number = |digits: &str| digits.parse::<u64>().ok();
-    let seconds = |unit| number(text.strip_suffix(unit)?);
-    let found = match text.strip_suffix("ms") {
-        Some(digits) => Duration::from_millis(number(digits)?),
-        None => {
-            let units = [("s", 1), ("m", 60), ("h", 3600), ("d", 24 * 3600)];
-            let found = units.into_iter().find_map(|(unit, each)| Some((seconds(unit)?, each)));
-            Duration::from_secs(found.and_then(|(count, each)| count.checked_mul(each))?)
-        }
-    };
+    let unsigned = text.strip_prefix('+').unwrap_or(text);
+    let found = Duration::from_millis(mesh_core::time::parse_millis(unsigned)?);
     bounds.contains(&found).then_some(found)
 }
 
