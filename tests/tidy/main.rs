@@ -4,6 +4,7 @@
 
 mod dependencies;
 mod docs;
+mod layers;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -96,6 +97,7 @@ fn the_core_is_pure() {
         "serde",
         "thiserror",
         "ipnet",
+        "schemars",
         "toml",
         "toml_edit",
         "regex",

@@ -30,6 +30,7 @@ pub struct AccessRequest<'a> {
 /// The answer, with its reasons.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Decision"))]
 pub struct Decision {
     /// Whether the call passes.
     pub allowed: bool,
@@ -43,6 +44,7 @@ pub struct Decision {
 /// Why a call passes or not.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "snake_case")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Reason"))]
 pub enum Reason {
     /// This rule decided.
     Rule(RuleRef),
@@ -55,6 +57,7 @@ pub enum Reason {
 /// A rule, as named in logs and answers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "RuleRef"))]
 pub struct RuleRef {
     /// Its stable id.
     pub id: RuleId,

@@ -76,6 +76,7 @@ impl FromStr for AuditOf {
 /// A place in the chain: an entry's number and hash, which stand for all before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Mark"))]
 pub struct Mark {
     /// Counted from 1.
     pub number: u64,
@@ -86,6 +87,7 @@ pub struct Mark {
 /// One change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "AuditEntry"))]
 pub struct AuditEntry {
     /// One more than that of the entry before.
     pub number: u64,

@@ -22,6 +22,7 @@ pub use out::{DRAINED, MAINTENANCE, Out};
 /// A host with an agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Node"))]
 pub struct Node {
     /// Its name.
     pub name: NodeName,
@@ -52,6 +53,7 @@ pub struct Node {
 /// SHA-256 of a public key (SPKI in DER), as 64 hex digits in text.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
 #[serde(try_from = "String")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
 pub struct KeyHash(pub [u8; 32]);
 
 /// A text that is not 64 lower-case hex digits.
@@ -122,6 +124,7 @@ impl fmt::Debug for KeyHash {
 /// Whether a node's lease is alive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Liveness"))]
 pub enum Liveness {
     /// It heartbeats.
     #[default]
@@ -135,6 +138,7 @@ pub enum Liveness {
 /// Which services a node may host; issuance has the same bound.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "NodePolicy"))]
 pub struct NodePolicy {
     /// Any of these. Empty allows none.
     pub services: Vec<ServiceGlob>,
@@ -150,6 +154,7 @@ impl NodePolicy {
 /// `web`, `batch-*` or `*`: a service name, or a prefix of one followed by `*`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
 pub struct ServiceGlob(String);
 
 /// A text that is not a service glob.
@@ -212,6 +217,7 @@ impl fmt::Display for ServiceGlob {
 /// What an agent registers of one local instance.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "InstanceSpec"))]
 pub struct InstanceSpec {
     /// Unique on its node.
     pub id: InstanceId,
@@ -234,6 +240,7 @@ pub struct InstanceSpec {
 /// A registered instance.
 #[derive(Clone, Debug, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Instance"))]
 pub struct Instance {
     /// Where it runs.
     pub node: NodeName,
@@ -254,6 +261,7 @@ impl PartialEq for Instance {
 /// Whether an instance may be used, folded from its checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Health"))]
 pub enum Health {
     /// Every check passes, or there is none.
     Passing,
@@ -278,6 +286,7 @@ impl Health {
 /// The last outcome of one check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "CheckStatus"))]
 pub struct CheckStatus {
     /// Whether it passes.
     pub passing: bool,

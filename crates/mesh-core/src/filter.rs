@@ -16,6 +16,7 @@ pub use parse::FilterError;
 /// Which calls somebody wants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
 pub struct Filter(Test);
 
 /// What a call is asked.

@@ -30,6 +30,7 @@ pub const CALLER_GONE: &str = "caller_gone";
 /// What calls of one flow have in common.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "FlowKey"))]
 pub struct FlowKey {
     /// Who called: a service, `node:NAME`, `unknown`, or [`OTHER`].
     pub src: String,
@@ -59,6 +60,7 @@ pub type Flows = BTreeMap<Arc<FlowKey>, Sums>;
 /// What is summed up of the calls of one flow.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Sums"))]
 pub struct Sums {
     /// Requests and connections.
     pub calls: u64,
@@ -85,8 +87,9 @@ impl Sums {
 
 macro_rules! words {
     ($(#[$doc:meta])* $enum:ident { $($(#[$vdoc:meta])* $name:ident = $word:literal,)* }) => {
-        $(#[$doc])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+        #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+        $(#[$doc])*
         pub enum $enum { $($(#[$vdoc])* #[serde(rename = $word)] $name,)* }
 
         impl $enum {
@@ -103,6 +106,7 @@ macro_rules! words {
 
 words! {
     /// Whether a call might pass.
+    #[cfg_attr(feature = "schema", schemars(rename = "Verdict"))]
     Verdict {
         /// A rule let it pass.
         Allowed = "allowed",
@@ -119,6 +123,7 @@ words! {
 
 words! {
     /// What a call was answered.
+    #[cfg_attr(feature = "schema", schemars(rename = "Class"))]
     Class {
         /// It was a connection, or a request that became one.
         Connection = "tcp",
@@ -137,6 +142,7 @@ words! {
 
 words! {
     /// How a call came to the service.
+    #[cfg_attr(feature = "schema", schemars(rename = "Wire"))]
     Wire {
         /// From another host or client, by TLS with both sides verified.
         Mtls = "mtls",

@@ -28,6 +28,7 @@ pub const MESH_NAME: &str = "mesh";
 /// Holds 1 to 255 bytes of `[a-z0-9._-]` (SPIFFE-ID §2.1); no other value can exist.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
 pub struct TrustDomain(std::sync::Arc<str>);
 
 /// Why a text is not a trust domain.
@@ -164,6 +165,7 @@ pub enum Subject {
 /// No other shape than those of [`Subject`] can exist.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
 pub struct SpiffeId {
     /// The namespace of the identity.
     pub trust_domain: TrustDomain,

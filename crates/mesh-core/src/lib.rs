@@ -9,6 +9,9 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+#[cfg(feature = "schema")]
+mod schema;
+
 pub mod name;
 
 pub mod identity;

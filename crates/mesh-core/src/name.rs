@@ -99,6 +99,8 @@ macro_rules! names {
         ///
         /// Holds 1 to 63 bytes of `[a-z0-9]([a-z0-9-]*[a-z0-9])?`; no other value can exist.
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+        #[cfg_attr(feature = "schema", schemars(inline, with = "crate::schema::Name"))]
         pub struct $name(SmolStr);
 
         impl<'de> Deserialize<'de> for $name {

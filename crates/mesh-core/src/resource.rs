@@ -182,6 +182,7 @@ pub struct ServiceEndpoints {
 /// One instance as peers reach it: through its node's agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Endpoint"))]
 pub struct Endpoint {
     /// The instance.
     pub instance: InstanceId,
@@ -204,6 +205,7 @@ pub struct Endpoint {
 /// Whether an endpoint may be used, and if not, why not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "EndpointState"))]
 pub enum EndpointState {
     /// It may.
     Healthy,

@@ -11,6 +11,12 @@ use serde::{Deserialize, Serialize};
 /// was seen before. Receivers refuse revisions older than the one they hold.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
 #[serde(try_from = "String")]
+#[cfg_attr(
+    feature = "schema",
+    derive(schemars::JsonSchema),
+    schemars(rename = "Revision", with = "String")
+)]
+#[cfg_attr(feature = "schema", schemars(extend("pattern" = r"^[0-9]+\.[0-9]+$")))]
 pub struct Revision {
     /// Raised by restore and recovery only.
     pub epoch: u64,

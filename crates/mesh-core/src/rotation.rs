@@ -63,6 +63,7 @@ pub struct Rotation {
 /// What a rotation replaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Scope"))]
 pub enum Scope {
     /// The anchor, and with it the intermediates.
     Root,
@@ -102,6 +103,7 @@ pub enum Phase {
 /// Nodes that did not acknowledge: some names, and how many there were.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Missing"))]
 pub struct Missing {
     /// The first of them, at most [`crate::limits::CA_MISSING_MAX`].
     pub nodes: Vec<NodeName>,

@@ -30,6 +30,7 @@ pub enum Found<'a> {
 /// A route, as named in logs and answers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "RouteRef"))]
 pub struct RouteRef {
     /// `service.orders/route[0]`, or `service.orders/default`.
     pub id: String,

@@ -333,6 +333,7 @@ pub struct Leave1 {
 /// See [`ToServer::Heartbeat`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Heartbeat"))]
 pub struct Heartbeat1 {
     /// In force.
     pub applied: Revision,
@@ -347,6 +348,7 @@ pub struct Heartbeat1 {
 /// A service's own port that answers without the agent.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ExposedPort"))]
 pub struct ExposedPort {
     /// The instance.
     pub instance: InstanceId,

@@ -134,6 +134,7 @@ pub struct Revocation {
 /// What a deny-list entry refuses.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Revoked"))]
 pub enum Revoked {
     /// Every certificate of this identity.
     Identity(SpiffeId),
@@ -194,6 +195,7 @@ pub enum TokenGrant {
 /// What a person may do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Role"))]
 pub enum Role {
     /// Everything.
     Admin,

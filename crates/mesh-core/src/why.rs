@@ -25,18 +25,21 @@ use asked::Canonical;
 /// The call asked about.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "WhyQuery"))]
 pub struct WhyQuery {
     /// Who calls.
     pub from: WhyCaller,
     /// The service called.
     pub to: ServiceName,
     /// The request; `None` asks about an opaque connection.
+    #[cfg_attr(feature = "schema", schemars(default))]
     pub http: Option<WhyHttp>,
 }
 
 /// Who calls.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "snake_case")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "WhyCaller"))]
 pub enum WhyCaller {
     /// A service of this datacenter.
     Service(ServiceName),
@@ -49,18 +52,21 @@ pub enum WhyCaller {
 /// The request asked about.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "WhyHttp"))]
 pub struct WhyHttp {
     /// Such as `GET`.
     pub method: String,
     /// As the caller would send it, with its query if a route looks at that.
     pub path: String,
     /// Names in any case, values as sent.
+    #[cfg_attr(feature = "schema", schemars(with = "Vec<crate::schema::HeaderPair>"))]
     pub headers: Vec<(String, String)>,
 }
 
 /// What would happen, and why.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "WhyAnswer"))]
 pub struct WhyAnswer {
     /// The state asked.
     pub revision: Revision,
@@ -92,6 +98,7 @@ pub struct WhyAnswer {
 /// What holds for a call that is not answered as it should.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "WhyResilience"))]
 pub struct WhyResilience {
     /// Longest time until the head of the answer, in milliseconds.
     pub timeout_ms: u64,
@@ -104,6 +111,7 @@ pub struct WhyResilience {
 /// One destination the call may go to, and what its hosts would say.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "WhyBackend"))]
 pub struct WhyBackend {
     /// The service.
     pub service: ServiceName,
@@ -141,6 +149,7 @@ impl WhyBackend {
 /// A rule that did not decide.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Loser"))]
 pub struct Loser {
     /// The rule.
     pub rule: RuleRef,
@@ -151,6 +160,7 @@ pub struct Loser {
 /// A limit that counts the call.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "WhyLimit"))]
 pub struct WhyLimit {
     /// Its stable id.
     pub id: LimitId,
@@ -178,6 +188,7 @@ impl From<&CompiledLimit> for WhyLimit {
 /// An endpoint, and whether it could be picked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "WhyEndpoint"))]
 pub struct WhyEndpoint {
     /// The endpoint.
     pub endpoint: Endpoint,

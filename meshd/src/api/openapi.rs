@@ -143,6 +143,29 @@ mod tests {
         }
     }
 
+    /// Each line of the file has a released component and its properties. Generated clients depend
+    /// on these names, so no line may be changed or removed.
+    #[test]
+    fn released_components_keep_their_names_and_properties() {
+        let schemas = Value::Object(schema::schemas());
+        for line in include_str!("released_schemas.txt").lines() {
+            let (name, properties) = line.split_once(' ').unwrap_or((line, ""));
+            assert!(schemas[name].is_object(), "component {name} is missing");
+            for property in properties.split_whitespace() {
+                let found = &schemas[name]["properties"][property];
+                assert!(found.is_object(), "property {name}.{property} is missing");
+            }
+        }
+    }
+
+    #[test]
+    fn components_have_descriptions_without_rustdoc_links() {
+        for (name, schema) in schema::schemas() {
+            assert!(schema["description"].is_string(), "{name} has no description");
+            assert!(!schema.to_string().contains("[`"), "{name} has a rustdoc link");
+        }
+    }
+
     fn references(value: &Value, names: &mut Vec<String>) {
         match value {
             Value::Object(fields) => {

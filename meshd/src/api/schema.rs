@@ -1,430 +1,146 @@
-//! JSON schemas of the types that the routes name, from a table in a short notation.
+//! The JSON Schemas of the API's request and response bodies, derived from their Rust types.
 //!
-//! `name type`, where a type is `text`, `int`, `bool`, another schema's name, `[T]` a list, `{T}` a
-//! map, and `T?` may be null. A field `name*` may be missing.
+//! Descriptions come from the doc comments of those types.
 
+use mesh_core::{api, catalog, why};
+use schemars::Schema;
+use schemars::generate::SchemaSettings;
+use schemars::transform::RecursiveTransform;
 use serde_json::{Map, Value, json};
 
-/// Objects: name and fields.
-const OBJECTS: &[(&str, &str)] = &[
-    ("ApiError", "code text, message text, field* text?, request_id* text?"),
-    ("Written", "revision Revision"),
-    ("Ready", "ready bool, reason text?"),
-    ("ScrapeGroup", "targets [text], labels {text}"),
-    (
-        "BundleAnswer",
-        "trust_domain text, datacenter Name, roots_pem text, fingerprints [text], revision Revision",
-    ),
-    (
-        "ServerStatus",
-        "server Name, id int, leader Name?, term int, role text, revision Revision, \
-         applied_index int, state_hash text, trust_domain text, datacenter Name, access AccessMode, \
-         policy_version int, feature_level int, version text, nodes int, services int, \
-         instances int, certificate_ends* Millis?, autopilot* AutopilotInfo?, backups* BackupInfo?, \
-         warnings* [text]",
-    ),
-    ("AutopilotInfo", "dead_after_seconds int?, stable_after_seconds int, voters_min int"),
-    ("BackupInfo", "folder text, every_seconds int, keep int, last BackupDone?, error text?"),
-    ("BackupDone", "at Millis, file text, bytes int, revision Revision?"),
-    (
-        "ServerInfo",
-        "name Name, id int, api_address text, raft_address text, voter bool, leader bool, \
-         feature_level int, health* ServerHealth?",
-    ),
-    (
-        "ServerHealth",
-        "well bool, for_ms int, silent_ms int, behind int, same_state bool?, clock_off_ms* int?",
-    ),
-    (
-        "JoinServerRequest",
-        "token Name, secret text, name Name, api_address text, raft_address text, csr_pem text, \
-         wrap_key text, feature_level int",
-    ),
-    (
-        "JoinServerAnswer",
-        "id int, chain_pem text, roots_pem text, trust_domain text, datacenter Name, \
-         wrapped_kek text, servers [ServerInfo], revision Revision",
-    ),
-    ("TransferRequest", "to* Name?"),
-    ("CreateTokenRequest", "purpose TokenPurpose, ttl_seconds int, note text"),
-    ("CreateTokenAnswer", "id Name, token text, expires_at Millis, revision Revision"),
-    (
-        "TokenInfo",
-        "id Name, purpose TokenPurpose, made_at Millis, expires_at Millis, used_at Millis?, note text",
-    ),
-    ("EnrolRequest", "token Name, secret text, node Name, address text, port int, csr_pem text"),
-    (
-        "EnrolAnswer",
-        "chain_pem text, roots_pem text, trust_domain text, datacenter Name, servers [text], \
-         revision Revision",
-    ),
-    ("RenewRequest", "csr_pem text"),
-    ("IssueRequest", "service Name, csr_pem text"),
-    ("LeafAnswer", "id text, chain_pem text, roots_pem text, expires_at Millis"),
-    ("SyncRequest", "upsert [InstanceSpec], remove [Name]"),
-    ("AddressRequest", "address text, port int, zone* Name?"),
-    (
-        "InstanceSpec",
-        "id Name, service Name, port int, weight int, meta {text}, upstreams [Name], health Health, \
-         checks {CheckStatus}",
-    ),
-    ("CheckStatus", "passing bool, output text"),
-    ("Instance", "node Name, spec InstanceSpec, modified Revision"),
-    (
-        "Node",
-        "name Name, address text, port int, zone Name?, policy NodePolicy, key text, enrolled_at Millis, \
-         liveness Liveness, last_seen Millis, modified Revision, drained* text?",
-    ),
-    ("NodePolicy", "services [text]"),
-    ("DrainRequest", "drained bool, reason text"),
-    ("PruneRequest", "silent_seconds int, dry_run bool"),
-    ("NodesWritten", "nodes [Name], revision Revision"),
-    ("NodeAnswer", "node Node, instances [Instance]"),
-    (
-        "AgentStatus",
-        "node Name, connected bool, server Name?, generation int, version text, seen Millis, \
-         report Heartbeat, error text?, wanted Revision",
-    ),
-    ("Heartbeat", "applied Revision, leaves {Millis}, exposed [ExposedPort], warnings [text]"),
-    ("ExposedPort", "instance Name, address text"),
-    (
-        "ServiceSummary",
-        "service Name, protocol Protocol?, access AccessMode, healthy int, instances int, rules int, \
-         modified Revision, out* [OutOfService]",
-    ),
-    ("OutOfService", "node Name, instance Name, reason text"),
-    (
-        "ServiceAnswer",
-        "summary ServiceSummary, id text, endpoints [Endpoint], instances [Instance], policy text",
-    ),
-    (
-        "Endpoint",
-        "instance Name, node Name, address text, weight int, zone Name?, subsets [Name], \
-         state EndpointState, port int",
-    ),
-    ("InstanceHealth", "instance Instance, endpoint Endpoint"),
-    ("PolicyList", "version int, objects [PolicyEntry]"),
-    ("PolicyEntry", "id text, origin Origin, version int, summary text"),
-    ("Origin", "file text, line int"),
-    ("PolicyText", "id text, text text, version int"),
-    (
-        "ApplyRequest",
-        "expected* int?, files [PolicyFile], prune bool, dry_run bool, message text, \
-         confirm_seconds* int?",
-    ),
-    (
-        "RollbackRequest",
-        "version int, expected* int?, dry_run bool, message text, confirm_seconds* int?",
-    ),
-    ("SetAccessRequest", "mode AccessMode, dry_run bool"),
-    ("SetAccessAnswer", "mode AccessMode, without_allow [Name], revision Revision"),
-    ("ConfirmRequest", "version* int?, keep bool"),
-    ("PolicyHistory", "version int, confirm_until Millis?, versions [VersionInfo]"),
-    (
-        "VersionInfo",
-        "version int, since int, at Millis, revision Revision, by text, message text, \
-         added [text], changed [text], removed [text]",
-    ),
-    ("VersionTexts", "version int, files [PolicyFile]"),
-    ("LoginRequest", "operator Name, ttl_seconds int, csr_pem text"),
-    (
-        "LoginInfo",
-        "operator Name, role Role, token Name, serial text, at Millis, expires_at Millis",
-    ),
-    ("DeleteRequest", "expected* int?, ids [text]"),
-    (
-        "ApplyAnswer",
-        "version int, revision Revision, added [text], changed [text], removed [text], \
-         warnings [text], confirm_until* Millis?",
-    ),
-    ("RevokeRequest", "what Revoked, reason text"),
-    ("AuditAnswer", "dropped Mark, head Mark, entries [AuditEntry], revision Revision"),
-    ("Mark", "number int, hash text"),
-    (
-        "AuditEntry",
-        "number int, at Millis, revision Revision, by text, request text?, what text, target text, \
-         before text, after text, previous text, hash text",
-    ),
-    (
-        "CaStatus",
-        "anchor CertInfo, intermediates [CertInfo], rotations int, rotation RotationInfo?, \
-         former [FormerInfo], request RequestInfo?, live int, away Missing, warnings [text], \
-         leaf_seconds int, agent_leaf_seconds* int?, grace_seconds int",
-    ),
-    (
-        "CertInfo",
-        "what text, fingerprint text, key text, serial text, subject text, issuer text, \
-         not_before Millis, not_after Millis",
-    ),
-    (
-        "RotationInfo",
-        "number int, scope Scope, phase text, by text, staged_at Millis, since Millis, \
-         other CertInfo, waiting [WaitingNode], waiting_count int, until Millis?, missing Missing",
-    ),
-    ("WaitingNode", "node Name, why text"),
-    ("FormerInfo", "anchor CertInfo, number int, retired_at Millis, until Millis"),
-    ("RequestInfo", "csr_pem text, at Millis"),
-    ("Missing", "nodes [Name], count int"),
-    ("RotateRequest", "scope Scope, compromised* bool"),
-    ("CaStepRequest", "number int, step CaStepAsked"),
-    ("CaWritten", "number int, revision Revision"),
-    ("CsrAnswer", "csr_pem text, revision Revision"),
-    ("ImportRequest", "cert_pem text"),
-    (
-        "ProxyView",
-        "node Name, revision Revision, workers int, open int, routes [object], \
-         endpoints [SeenEndpoint], limits [object], retries [RetriesLeft], \
-         circuits* [SeenCircuit]",
-    ),
-    (
-        "SeenEndpoint",
-        "service Name, endpoint Endpoint, weight_now* int?, in_flight int, latency_us int?, ejected_ms int?, \
-         ejected_for text?",
-    ),
-    ("HostSockets", "listening [OwnedSocket], connected [OwnedSocket]"),
-    ("OwnedSocket", "unit text?, local text, remote text"),
-    ("RetriesLeft", "service Name, left int, most int"),
-    ("SeenCircuit", "service Name, state CircuitState, open_ms int?, under_way int, most int"),
-    ("Report", "files {text}"),
-    ("EventsAnswer", "server Name, since Millis, last int, events [Event]"),
-    ("Event", "at Millis, revision Revision?, what text, subject text, by text, text text"),
-    ("SlowAnswer", "calls [SlowCall], asked int, missing [Name]"),
-    (
-        "SlowCall",
-        "at Millis, src text, dst text, method text, template text, code text, instance text?, \
-         node text?, trace text, took_us int, stages Stages",
-    ),
-    (
-        "Stages",
-        "place_us int, tries_us int, connect_us int, agents_us int, app_us int, body_us int",
-    ),
-    ("TapRequest", "filter TapFilter, nodes* [Name], seconds int"),
-    (
-        "TapFilter",
-        "service Name, to* Name?, from* Name?, path* text?, method* text?, status* text?, \
-         when* text?",
-    ),
-    ("TapLine", "node Name, told TapTold"),
-    (
-        "TappedCall",
-        "at Millis, side text, src text, dst text, method text?, path text?, template* text?, \
-         route* text?, code text, upstream text?, rule text?, flags text?, why text?, trace* text?, \
-         marks* text?, grpc* text?, took_us int, sent* int?, received* int?",
-    ),
-    ("WhyQuery", "from WhyCaller, to Name, http* WhyHttp?"),
-    ("WhyHttp", "method text, path text, headers [Header]"),
-    (
-        "WhyAnswer",
-        "revision Revision, version int, caller text, allowed bool, protocol Protocol?, \
-         path_before text?, path_after text?, route RouteRef, steps [text], \
-         resilience WhyResilience, backends [WhyBackend], notes [text]",
-    ),
-    ("WhyResilience", "timeout_ms int, connect_timeout_ms int, policy Resilience"),
-    (
-        "Resilience",
-        "per_try_timeout_ms int?, idle_timeout_ms int?, stream_timeout_ms* int?, retry Keys?, hedge Keys?, \
-         outlier Keys?, circuit Keys?, adaptive bool",
-    ),
-    ("RouteRef", "id text, origin Origin?, version int"),
-    (
-        "WhyBackend",
-        "service Name, subset Name?, weight int, balance text, guards Resilience, decision Decision, \
-         losers [Loser], limits [WhyLimit], endpoints [WhyEndpoint], outside [text], \
-         tls* OutsideTls?",
-    ),
-    ("OutsideTls", "name text?, ca text?"),
-    ("Decision", "allowed bool, reason Reason, audited [RuleRef]"),
-    ("RuleRef", "id text, origin Origin, version int"),
-    ("Loser", "rule RuleRef, why text"),
-    ("WhyEndpoint", "endpoint Endpoint, usable bool, why text"),
-    (
-        "WhyLimit",
-        "id text, rate text, burst int, scope LimitScope, key [text], origin Origin, version int",
-    ),
-    ("FlowsAnswer", "window Window, flows [FlowSums]"),
-    ("EdgesAnswer", "window Window, step_ms int, edges [Edge]"),
-    ("Window", "from Millis, to Millis, known_since Millis, gaps [NodeGap]"),
-    ("NodeGap", "node Name, gap Gap"),
-    ("Gap", "from Millis, to Millis"),
-    ("FlowSums", "flow FlowKey, sums Sums"),
-    (
-        "FlowKey",
-        "src text, dst text, method text, template text, verdict Verdict, rule text, class Class, \
-         flags text, wire Wire",
-    ),
-    ("Sums", "calls int, failed int, sent int, received int, latency {int}"),
-    ("Edge", "src text, dst text, traffic Traffic, series [Point]"),
-    ("Point", "at Millis, traffic Traffic"),
-    (
-        "Traffic",
-        "calls int, failed int, denied int, limited int, audited int, sent int, received int, \
-         latency {int}, wires {int}",
-    ),
-];
-
-/// Texts out of a few.
-const ENUMS: &[(&str, &[&str])] = &[
-    ("AccessMode", &["enforce", "audit"]),
-    ("Scope", &["root", "intermediates"]),
-    ("CaStepAsked", &["force", "abort"]),
-    ("Protocol", &["tcp", "http", "http2", "grpc"]),
-    ("CircuitState", &["closed", "open", "half_open"]),
-    ("Health", &["passing", "critical", "draining"]),
-    ("Liveness", &["alive", "suspect", "gone"]),
-    ("EndpointState", &["healthy", "suspect", "critical", "draining", "gone"]),
-    ("Verdict", &["allowed", "audited", "denied", "limited", "undecided"]),
-    ("Class", &["tcp", "1xx", "2xx", "3xx", "4xx", "5xx"]),
-    ("Wire", &["mtls", "host", "outside", "nowhere"]),
-];
-
 /// All schemas, by name.
+///
+/// Every type that a route names as its body must be listed here. The types of their fields are
+/// added automatically.
 pub(super) fn schemas() -> Map<String, Value> {
-    let objects = OBJECTS.iter().map(|(name, fields)| ((*name).to_owned(), object(fields)));
-    let enums = ENUMS
-        .iter()
-        .map(|(name, values)| ((*name).to_owned(), json!({ "type": "string", "enum": values })));
-    let others = others().into_iter().map(|(name, schema)| (name.to_owned(), schema));
-    objects.chain(enums).chain(others).collect()
+    let mut generator = SchemaSettings::draft2020_12()
+        .for_serialize()
+        .with(|settings| settings.definitions_path = "/components/schemas".into())
+        .with_transform(RecursiveTransform(make_defaulted_fields_optional))
+        .with_transform(RecursiveTransform(merge_string_variants))
+        .with_transform(RecursiveTransform(strip_doc_links))
+        .into_generator();
+    generator.subschema_for::<api::AddressRequest>();
+    generator.subschema_for::<api::AgentStatus>();
+    generator.subschema_for::<api::ApiError>();
+    generator.subschema_for::<api::ApplyAnswer>();
+    generator.subschema_for::<api::ApplyRequest>();
+    generator.subschema_for::<api::AuditAnswer>();
+    generator.subschema_for::<api::BundleAnswer>();
+    generator.subschema_for::<api::CaStatus>();
+    generator.subschema_for::<api::CaStepRequest>();
+    generator.subschema_for::<api::CaWritten>();
+    generator.subschema_for::<api::ConfirmRequest>();
+    generator.subschema_for::<api::CreateTokenAnswer>();
+    generator.subschema_for::<api::CreateTokenRequest>();
+    generator.subschema_for::<api::CsrAnswer>();
+    generator.subschema_for::<api::DeleteRequest>();
+    generator.subschema_for::<api::DrainRequest>();
+    generator.subschema_for::<api::EdgesAnswer>();
+    generator.subschema_for::<api::EnrolAnswer>();
+    generator.subschema_for::<api::EnrolRequest>();
+    generator.subschema_for::<api::EventsAnswer>();
+    generator.subschema_for::<api::FlowsAnswer>();
+    generator.subschema_for::<api::HostSockets>();
+    generator.subschema_for::<api::ImportRequest>();
+    generator.subschema_for::<api::InstanceHealth>();
+    generator.subschema_for::<api::IssueRequest>();
+    generator.subschema_for::<api::JoinServerAnswer>();
+    generator.subschema_for::<api::JoinServerRequest>();
+    generator.subschema_for::<api::LeafAnswer>();
+    generator.subschema_for::<api::LoginInfo>();
+    generator.subschema_for::<api::LoginRequest>();
+    generator.subschema_for::<api::NodeAnswer>();
+    generator.subschema_for::<api::NodesWritten>();
+    generator.subschema_for::<api::PolicyHistory>();
+    generator.subschema_for::<api::PolicyList>();
+    generator.subschema_for::<api::PolicyText>();
+    generator.subschema_for::<api::ProxyView>();
+    generator.subschema_for::<api::PruneRequest>();
+    generator.subschema_for::<api::Ready>();
+    generator.subschema_for::<api::RenewRequest>();
+    generator.subschema_for::<api::Report>();
+    generator.subschema_for::<api::RevokeRequest>();
+    generator.subschema_for::<api::RollbackRequest>();
+    generator.subschema_for::<api::RotateRequest>();
+    generator.subschema_for::<api::ScrapeGroup>();
+    generator.subschema_for::<api::ServerInfo>();
+    generator.subschema_for::<api::ServerStatus>();
+    generator.subschema_for::<api::ServiceAnswer>();
+    generator.subschema_for::<api::ServiceSummary>();
+    generator.subschema_for::<api::SetAccessAnswer>();
+    generator.subschema_for::<api::SetAccessRequest>();
+    generator.subschema_for::<api::SlowAnswer>();
+    generator.subschema_for::<api::SyncRequest>();
+    generator.subschema_for::<api::TapLine>();
+    generator.subschema_for::<api::TapRequest>();
+    generator.subschema_for::<api::TokenInfo>();
+    generator.subschema_for::<api::TransferRequest>();
+    generator.subschema_for::<api::VersionTexts>();
+    generator.subschema_for::<api::Written>();
+    generator.subschema_for::<catalog::Instance>();
+    generator.subschema_for::<catalog::Node>();
+    generator.subschema_for::<catalog::NodePolicy>();
+    generator.subschema_for::<why::WhyAnswer>();
+    generator.subschema_for::<why::WhyQuery>();
+    generator.take_definitions(true)
 }
 
 /// The schema of the body that a route names, such as `Vec<Node>`.
 pub(super) fn body(name: &str) -> Value {
     match name.strip_prefix("Vec<").and_then(|rest| rest.strip_suffix('>')) {
-        Some(item) => json!({ "type": "array", "items": of_type(item) }),
-        None => of_type(name),
+        Some(item) => json!({ "type": "array", "items": body(item) }),
+        None if name == "object" => json!({ "type": "object" }),
+        None => json!({ "$ref": format!("#/components/schemas/{name}") }),
     }
 }
 
-fn object(fields: &str) -> Value {
-    let (mut properties, mut required) = (Map::new(), Vec::new());
-    for field in fields.split(',') {
-        let (name, kind) = field.trim().split_once(' ').unwrap_or((field, "text"));
-        let bare = name.strip_suffix('*').unwrap_or(name);
-        if bare == name {
-            required.push(bare);
-        }
-        properties.insert(bare.to_owned(), of_type(kind.trim()));
-    }
-    json!({ "type": "object", "properties": properties, "required": required,
-        "additionalProperties": false })
-}
-
-fn of_type(kind: &str) -> Value {
-    if let Some(kind) = kind.strip_suffix('?') {
-        return json!({ "anyOf": [of_type(kind), { "type": "null" }] });
-    }
-    let inner = |open, close| kind.strip_prefix(open)?.strip_suffix(close);
-    if let Some(item) = inner('[', ']') {
-        return json!({ "type": "array", "items": of_type(item) });
-    }
-    if let Some(item) = inner('{', '}') {
-        return json!({ "type": "object", "additionalProperties": of_type(item) });
-    }
-    match kind {
-        "text" => json!({ "type": "string" }),
-        "int" => json!({ "type": "integer", "minimum": 0 }),
-        "bool" => json!({ "type": "boolean" }),
-        "object" => json!({ "type": "object" }),
-        name => json!({ "$ref": format!("#/components/schemas/{name}") }),
+/// Removes fields with a default from `required`: clients and older servers may omit them.
+fn make_defaulted_fields_optional(schema: &mut Schema) {
+    let Some(properties) = schema.get("properties").cloned() else { return };
+    if let Some(Value::Array(required)) = schema.get_mut("required") {
+        required.retain(|name| {
+            name.as_str().is_none_or(|name| properties[name].get("default").is_none())
+        });
     }
 }
 
-/// What the notation does not say.
-fn others() -> Vec<(&'static str, Value)> {
-    let label = "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$";
-    vec![
-        ("Name", json!({ "type": "string", "pattern": label })),
-        (
-            "Revision",
-            json!({ "type": "string", "pattern": "^[0-9]+\\.[0-9]+$",
-            "description": "EPOCH.INDEX, compared in that order" }),
-        ),
-        (
-            "Millis",
-            json!({ "type": "integer", "minimum": 0,
-            "description": "milliseconds since 1970-01-01 UTC" }),
-        ),
-        (
-            "Keys",
-            json!({ "type": "object", "additionalProperties": true,
-            "description": "the keys of policy of that name, with all that is unset" }),
-        ),
-        ("Header", pair("name", "value")),
-        ("PolicyFile", pair("name", "text")),
-        (
-            "Role",
-            json!({ "oneOf": [
-            { "type": "string", "enum": ["admin", "viewer", "metrics"] },
-            tagged("operator", object("services [text]")),
-        ] }),
-        ),
-        (
-            "TokenPurpose",
-            json!({ "oneOf": [
-            tagged("node", object("name* Name?, policy NodePolicy")),
-            tagged("server", object("name* Name?")),
-            tagged("api", object("role Role")),
-        ] }),
-        ),
-        (
-            "Revoked",
-            json!({ "oneOf": [
-            tagged("Identity", of_type("text")),
-            tagged("Key", of_type("text")),
-            tagged("Serial", of_type("text")),
-        ] }),
-        ),
-        (
-            "WhyCaller",
-            json!({ "oneOf": [
-            tagged("service", of_type("Name")),
-            tagged("node", of_type("Name")),
-            tagged("spiffe", of_type("text")),
-        ] }),
-        ),
-        (
-            "TapTold",
-            json!({ "oneOf": [
-            tagged("call", of_type("TappedCall")),
-            tagged("left_out", of_type("int")),
-            { "type": "string", "enum": ["begun"] },
-            tagged("missing", of_type("text")),
-        ] }),
-        ),
-        (
-            "LimitScope",
-            json!({ "oneOf": [
-            { "type": "string", "enum": ["host"] },
-            tagged("mesh", json!({ "type": "string", "enum": ["share", "open", "closed"] })),
-        ] }),
-        ),
-        (
-            "Reason",
-            json!({ "oneOf": [
-            tagged("rule", of_type("RuleRef")),
-            { "type": "string", "enum": ["no_rule", "audit_only"] },
-        ] }),
-        ),
-    ]
+/// Rewrites a `oneOf` of string constants as an `enum`, which client generators handle better.
+/// The descriptions of the variants become a list in the description of the enum.
+fn merge_string_variants(schema: &mut Schema) {
+    let Some(Value::Array(variants)) = schema.get("oneOf") else { return };
+    let description =
+        |value: &Value| value["description"].as_str().unwrap_or("").replace('\n', " ");
+    let (mut names, mut text) = (Vec::new(), description(schema.as_value()) + "\n");
+    for variant in variants {
+        let Some(name) = variant["const"].as_str() else { return };
+        text += &format!("\n- `{name}`: {}", description(variant));
+        names.push(name.to_owned());
+    }
+    schema.remove("oneOf");
+    schema.insert("type".to_owned(), "string".into());
+    schema.insert("enum".to_owned(), names.into());
+    schema.insert("description".to_owned(), text.into());
 }
 
-fn tagged(tag: &str, body: Value) -> Value {
-    json!({ "type": "object", "properties": { tag: body }, "required": [tag],
-        "additionalProperties": false })
-}
-
-fn pair(first: &str, second: &str) -> Value {
-    json!({ "type": "array", "items": { "type": "string" }, "minItems": 2, "maxItems": 2,
-        "description": format!("{first} and {second}") })
+/// Replaces rustdoc links in a description with their text, because they lead nowhere in OpenAPI.
+fn strip_doc_links(schema: &mut Schema) {
+    let Some(Value::String(text)) = schema.get_mut("description") else { return };
+    while let Some((before, link)) = text.split_once("[`")
+        && let Some((name, after)) = link.split_once("`]")
+    {
+        let target = after.strip_prefix('(').and_then(|target| target.split_once(')'));
+        *text = format!("{before}`{name}`{}", target.map_or(after, |(_, rest)| rest));
+    }
 }
 
 /// Whether `value` is as `schema` says, of those that this file makes; or where it is not.
 #[cfg(test)]
 pub(super) fn check(value: &Value, schema: &Value, at: &str) -> Result<(), String> {
+    static ALL: std::sync::LazyLock<Map<String, Value>> = std::sync::LazyLock::new(schemas);
     if let Some(name) = schema["$ref"].as_str() {
         let name = name.rsplit('/').next().unwrap_or("");
-        let all = schemas();
-        let schema = all.get(name).ok_or_else(|| format!("{at}: no schema {name}"))?;
+        let schema = ALL.get(name).ok_or_else(|| format!("{at}: no schema {name}"))?;
         return check(value, schema, at);
     }
     for any in ["anyOf", "oneOf"] {
@@ -436,16 +152,19 @@ pub(super) fn check(value: &Value, schema: &Value, at: &str) -> Result<(), Strin
             };
         }
     }
-    let kind_fits = match schema["type"].as_str() {
+    let is_kind = |kind: &Value| match kind.as_str() {
         Some("object") => value.is_object(),
         Some("array") => value.is_array(),
         Some("string") => value.is_string(),
-        Some("integer") => value.is_u64(),
+        Some("integer") => value.is_u64() || (value.is_i64() && schema["minimum"].is_null()),
         Some("boolean") => value.is_boolean(),
         Some("null") => value.is_null(),
         _ => false,
     };
-    let listed = schema["enum"].as_array().is_none_or(|values| values.contains(value));
+    let kinds = &schema["type"];
+    let kind_fits = kinds.as_array().map_or(is_kind(kinds), |kinds| kinds.iter().any(is_kind));
+    let listed = schema["enum"].as_array().is_none_or(|values| values.contains(value))
+        && schema.get("const").is_none_or(|only| only == value);
     if !kind_fits || !listed {
         return Err(format!("{at}: {value} is not {schema}"));
     }
@@ -459,7 +178,10 @@ pub(super) fn check(value: &Value, schema: &Value, at: &str) -> Result<(), Strin
             continue;
         }
         let of_map = Some(&schema["additionalProperties"]).filter(|schema| schema.is_object());
-        let inner = known.or(of_map).ok_or_else(|| format!("{at}: unknown {name}"))?;
+        let by_pattern =
+            schema["patternProperties"].as_object().and_then(|all| all.values().next());
+        let inner =
+            known.or(of_map).or(by_pattern).ok_or_else(|| format!("{at}: unknown {name}"))?;
         check(item, inner, &format!("{at}.{name}"))?;
     }
     for name in schema["required"].as_array().into_iter().flatten() {

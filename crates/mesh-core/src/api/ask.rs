@@ -11,6 +11,7 @@ use crate::name::NodeName;
 /// in them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Report"))]
 pub struct Report {
     /// Such as `status.json` and `log.txt`.
     pub files: BTreeMap<String, String>,
@@ -19,6 +20,7 @@ pub struct Report {
 /// The slowest calls of the mesh.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "SlowAnswer"))]
 pub struct SlowAnswer {
     /// Slowest first, at most [`SLOW_CALLS_MAX`](crate::limits::SLOW_CALLS_MAX).
     pub calls: Vec<SlowCall>,
@@ -31,6 +33,7 @@ pub struct SlowAnswer {
 /// Asks to see the calls of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "TapRequest"))]
 pub struct TapRequest {
     /// Which.
     pub filter: TapFilter,
@@ -44,6 +47,7 @@ pub struct TapRequest {
 /// One line of the answer: what one host tells.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "TapLine"))]
 pub struct TapLine {
     /// The host.
     pub node: NodeName,
@@ -54,6 +58,7 @@ pub struct TapLine {
 /// See [`TapLine::told`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "TapTold"))]
 pub enum TapTold {
     /// A call.
     Call(Box<TappedCall>),

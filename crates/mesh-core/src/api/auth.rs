@@ -11,10 +11,12 @@ use crate::trust::Role;
 /// What a new token is for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "snake_case")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "TokenPurpose"))]
 pub enum TokenPurpose {
     /// Enrols one node.
     Node {
         /// The only node that may use it; `None`: any name not taken.
+        #[cfg_attr(feature = "schema", schemars(default))]
         name: Option<NodeName>,
         /// The node policy that the node gets.
         policy: NodePolicy,
@@ -22,6 +24,7 @@ pub enum TokenPurpose {
     /// Adds one server.
     Server {
         /// The only server that may use it; `None`: any name not taken.
+        #[cfg_attr(feature = "schema", schemars(default))]
         name: Option<ServerName>,
     },
     /// Uses the API.
@@ -34,6 +37,11 @@ pub enum TokenPurpose {
 /// `POST /v1/tokens`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(
+    feature = "schema",
+    derive(schemars::JsonSchema),
+    schemars(rename = "CreateTokenRequest")
+)]
 pub struct CreateTokenRequest {
     /// What it is for.
     pub purpose: TokenPurpose,
@@ -45,6 +53,11 @@ pub struct CreateTokenRequest {
 
 /// The answer: the only place where the secret is ever shown.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(
+    feature = "schema",
+    derive(schemars::JsonSchema),
+    schemars(rename = "CreateTokenAnswer")
+)]
 pub struct CreateTokenAnswer {
     /// The token's public id.
     pub id: TokenId,
@@ -58,6 +71,7 @@ pub struct CreateTokenAnswer {
 
 /// One of `GET /v1/tokens`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "TokenInfo"))]
 pub struct TokenInfo {
     /// Its public id.
     pub id: TokenId,
@@ -76,6 +90,7 @@ pub struct TokenInfo {
 /// `POST /v1/login`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "LoginRequest"))]
 pub struct LoginRequest {
     /// The name wanted; it belongs to one token at a time.
     pub operator: OperatorName,
@@ -87,6 +102,7 @@ pub struct LoginRequest {
 
 /// One of `GET /v1/logins`: a certificate of an operator that counts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "LoginInfo"))]
 pub struct LoginInfo {
     /// Whom it names.
     pub operator: OperatorName,

@@ -9,6 +9,7 @@ use crate::time::UnixMillis;
 
 /// `GET /v1/ca`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "CaStatus"))]
 pub struct CaStatus {
     /// The trust anchor below which leaves are issued.
     pub anchor: CertInfo,
@@ -39,6 +40,7 @@ pub struct CaStatus {
 
 /// A certificate of the CA.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "CertInfo"))]
 pub struct CertInfo {
     /// `root`, or the role of an intermediate.
     pub what: String,
@@ -60,6 +62,7 @@ pub struct CertInfo {
 
 /// A rotation under way.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "RotationInfo"))]
 pub struct RotationInfo {
     /// Its number.
     pub number: u64,
@@ -87,6 +90,7 @@ pub struct RotationInfo {
 
 /// A node that a rotation waits for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "WaitingNode"))]
 pub struct WaitingNode {
     /// The node.
     pub node: NodeName,
@@ -96,6 +100,7 @@ pub struct WaitingNode {
 
 /// An anchor that is trusted no more.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "FormerInfo"))]
 pub struct FormerInfo {
     /// The anchor.
     pub anchor: CertInfo,
@@ -109,6 +114,7 @@ pub struct FormerInfo {
 
 /// An anchor that waits for somebody else's signature.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "RequestInfo"))]
 pub struct RequestInfo {
     /// The request (PKCS#10 in PEM).
     pub csr_pem: String,
@@ -119,6 +125,7 @@ pub struct RequestInfo {
 /// `POST /v1/ca/rotate`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "RotateRequest"))]
 pub struct RotateRequest {
     /// What to replace.
     pub scope: Scope,
@@ -131,6 +138,7 @@ pub struct RotateRequest {
 /// `POST /v1/ca/step`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "CaStepRequest"))]
 pub struct CaStepRequest {
     /// The rotation it is about.
     pub number: u64,
@@ -141,6 +149,7 @@ pub struct CaStepRequest {
 /// What an operator may do with a rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "CaStepAsked"))]
 pub enum CaStepAsked {
     /// Not to wait any longer.
     Force,
@@ -150,6 +159,7 @@ pub enum CaStepAsked {
 
 /// What began, or was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "CaWritten"))]
 pub struct CaWritten {
     /// The rotation.
     pub number: u64,
@@ -159,6 +169,7 @@ pub struct CaWritten {
 
 /// The answer to `POST /v1/ca/csr`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "CsrAnswer"))]
 pub struct CsrAnswer {
     /// The request (PKCS#10 in PEM).
     pub csr_pem: String,
@@ -169,6 +180,7 @@ pub struct CsrAnswer {
 /// `POST /v1/ca/import`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ImportRequest"))]
 pub struct ImportRequest {
     /// The certificate made from the request, in PEM; those above it may come along.
     pub cert_pem: String,

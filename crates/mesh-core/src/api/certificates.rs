@@ -12,6 +12,7 @@ use crate::trust::Revoked;
 
 /// `GET /v1/bundle`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "BundleAnswer"))]
 pub struct BundleAnswer {
     /// The trust domain.
     pub trust_domain: TrustDomain,
@@ -28,6 +29,7 @@ pub struct BundleAnswer {
 /// `POST /v1/enrol`: sent over TLS pinned to the CA named in the token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "EnrolRequest"))]
 pub struct EnrolRequest {
     /// The join token's id.
     pub token: TokenId,
@@ -45,6 +47,7 @@ pub struct EnrolRequest {
 
 /// The answer: the node's certificate, and what it verifies others against.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "EnrolAnswer"))]
 pub struct EnrolAnswer {
     /// Certificate and intermediate, as PEM.
     pub chain_pem: String,
@@ -63,6 +66,7 @@ pub struct EnrolAnswer {
 /// `POST /v1/renew`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "RenewRequest"))]
 pub struct RenewRequest {
     /// A certificate request (PKCS#10 in PEM) by the node's enrolled key.
     pub csr_pem: String,
@@ -71,6 +75,7 @@ pub struct RenewRequest {
 /// `POST /v1/issue`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "IssueRequest"))]
 pub struct IssueRequest {
     /// A service that the calling node hosts.
     pub service: ServiceName,
@@ -80,6 +85,7 @@ pub struct IssueRequest {
 
 /// A new certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "LeafAnswer"))]
 pub struct LeafAnswer {
     /// Whom it names.
     pub id: SpiffeId,
@@ -94,6 +100,7 @@ pub struct LeafAnswer {
 /// `POST /v1/revocations`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "RevokeRequest"))]
 pub struct RevokeRequest {
     /// What to refuse.
     pub what: Revoked,

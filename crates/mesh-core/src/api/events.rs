@@ -10,6 +10,7 @@ use crate::time::UnixMillis;
 /// A part of the audit log, in order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "AuditAnswer"))]
 pub struct AuditAnswer {
     /// The last entry that the log has no more; number 0 if it has all.
     pub dropped: Mark,
@@ -24,6 +25,7 @@ pub struct AuditAnswer {
 /// Something that happened. In the order in which they are made by the state, if they are.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Event"))]
 pub struct Event {
     /// When, by the mesh's clock.
     pub at: UnixMillis,
@@ -44,6 +46,7 @@ pub struct Event {
 /// What a server knows of it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "EventsAnswer"))]
 pub struct EventsAnswer {
     /// Who tells it.
     pub server: ServerName,

@@ -8,6 +8,7 @@ use crate::time::UnixMillis;
 
 /// Of which time an answer is, and what is missing from it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Window"))]
 pub struct Window {
     /// It holds what was counted from here ...
     pub from: UnixMillis,
@@ -28,6 +29,7 @@ impl Window {
 
 /// A time in which more was called than is known.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "NodeGap"))]
 pub struct NodeGap {
     /// The host that counted.
     pub node: NodeName,
@@ -37,6 +39,7 @@ pub struct NodeGap {
 
 /// The answer to `GET /v1/flows`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "FlowsAnswer"))]
 pub struct FlowsAnswer {
     /// Of which time.
     pub window: Window,
@@ -47,6 +50,7 @@ pub struct FlowsAnswer {
 
 /// One flow.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "FlowSums"))]
 pub struct FlowSums {
     /// What its calls have in common.
     pub flow: FlowKey,
@@ -56,6 +60,7 @@ pub struct FlowSums {
 
 /// The answer to `GET /v1/edges`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "EdgesAnswer"))]
 pub struct EdgesAnswer {
     /// Of which time.
     pub window: Window,
@@ -67,6 +72,7 @@ pub struct EdgesAnswer {
 
 /// The calls of one caller to one service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Edge"))]
 pub struct Edge {
     /// Who calls.
     pub src: String,
@@ -80,6 +86,7 @@ pub struct Edge {
 
 /// One step of a series.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Point"))]
 pub struct Point {
     /// When it begins.
     pub at: UnixMillis,

@@ -39,6 +39,7 @@ pub const REQUEST_ID_HEADER: &str = "x-mesh-request-id";
 
 /// The body of every answer that is not 2xx.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ApiError"))]
 pub struct ApiError {
     /// Stable, such as `not_found`; docs/api.md lists them.
     pub code: String,
@@ -54,6 +55,7 @@ pub struct ApiError {
 
 /// The answer to a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Written"))]
 pub struct Written {
     /// The state from which the write can be read.
     pub revision: Revision,

@@ -14,6 +14,7 @@ use crate::time::UnixMillis;
 /// `PUT /v1/node/instances`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "SyncRequest"))]
 pub struct SyncRequest {
     /// New or changed.
     pub upsert: Vec<InstanceSpec>,
@@ -24,17 +25,20 @@ pub struct SyncRequest {
 /// `PUT /v1/node/address`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "AddressRequest"))]
 pub struct AddressRequest {
     /// Where the agent is dialled by other agents.
     pub address: IpAddr,
     /// The agent's inbound port.
     pub port: u16,
     /// Where the node stands, if it says.
+    #[cfg_attr(feature = "schema", schemars(default))]
     pub zone: Option<ZoneName>,
 }
 
 /// `GET /v1/nodes/{node}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "NodeAnswer"))]
 pub struct NodeAnswer {
     /// The node.
     pub node: Node,
@@ -44,6 +48,7 @@ pub struct NodeAnswer {
 
 /// One of `GET /v1/agents`: what an agent last reported, as the leader knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "AgentStatus"))]
 pub struct AgentStatus {
     /// The node.
     pub node: NodeName,
@@ -68,6 +73,7 @@ pub struct AgentStatus {
 /// `PUT /v1/nodes/{node}/drain`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "DrainRequest"))]
 pub struct DrainRequest {
     /// Whether it is out of service.
     pub drained: bool,
@@ -78,6 +84,7 @@ pub struct DrainRequest {
 /// `POST /v1/prune`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "PruneRequest"))]
 pub struct PruneRequest {
     /// For how long they were silent: at least 25 hours.
     pub silent_seconds: u64,
@@ -87,6 +94,7 @@ pub struct PruneRequest {
 
 /// The nodes that a write was about.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "NodesWritten"))]
 pub struct NodesWritten {
     /// In order.
     pub nodes: Vec<NodeName>,
@@ -97,6 +105,7 @@ pub struct NodesWritten {
 /// `GET /v1/scrape`: one target of Prometheus, in the form of its `http_sd_configs`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ScrapeGroup"))]
 pub struct ScrapeGroup {
     /// One, as `host:port`.
     pub targets: Vec<String>,

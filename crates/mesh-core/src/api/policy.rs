@@ -9,6 +9,7 @@ use crate::time::UnixMillis;
 
 /// `GET /v1/policy`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "PolicyList"))]
 pub struct PolicyList {
     /// The version in force.
     pub version: u64,
@@ -18,6 +19,7 @@ pub struct PolicyList {
 
 /// One object of policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "PolicyEntry"))]
 pub struct PolicyEntry {
     /// `service.orders`, `allow.orders/readers`.
     pub id: String,
@@ -31,6 +33,7 @@ pub struct PolicyEntry {
 
 /// `GET /v1/policy/object`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "PolicyText"))]
 pub struct PolicyText {
     /// What was asked.
     pub id: String,
@@ -43,10 +46,13 @@ pub struct PolicyText {
 /// `POST /v1/policy/apply`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ApplyRequest"))]
 pub struct ApplyRequest {
     /// Refuse unless this is the version in force.
+    #[cfg_attr(feature = "schema", schemars(default))]
     pub expected: Option<u64>,
     /// The files: name and text.
+    #[cfg_attr(feature = "schema", schemars(with = "Vec<crate::schema::PolicyFilePair>"))]
     pub files: Vec<(String, String)>,
     /// Remove files that are in force and not given here.
     pub prune: bool,
@@ -62,8 +68,10 @@ pub struct ApplyRequest {
 /// `POST /v1/policy/delete`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "DeleteRequest"))]
 pub struct DeleteRequest {
     /// Refuse unless this is the version in force.
+    #[cfg_attr(feature = "schema", schemars(default))]
     pub expected: Option<u64>,
     /// Object ids, or names of files.
     pub ids: Vec<String>,
@@ -71,6 +79,7 @@ pub struct DeleteRequest {
 
 /// What an apply did.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ApplyAnswer"))]
 pub struct ApplyAnswer {
     /// The version in force.
     pub version: u64,
@@ -92,6 +101,7 @@ pub struct ApplyAnswer {
 /// `POST /v1/policy/confirm`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ConfirmRequest"))]
 pub struct ConfirmRequest {
     /// The version on trial; without, the one in force.
     #[serde(default)]
@@ -103,6 +113,7 @@ pub struct ConfirmRequest {
 /// `POST /v1/policy/rollback`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "RollbackRequest"))]
 pub struct RollbackRequest {
     /// The version whose files come back, as a new version.
     pub version: u64,
@@ -120,6 +131,7 @@ pub struct RollbackRequest {
 
 /// `GET /v1/policy/versions`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "PolicyHistory"))]
 pub struct PolicyHistory {
     /// The version in force.
     pub version: u64,
@@ -131,6 +143,7 @@ pub struct PolicyHistory {
 
 /// One version of policy, and how it differs from the one before.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "VersionInfo"))]
 pub struct VersionInfo {
     /// Its number.
     pub version: u64,
@@ -154,16 +167,19 @@ pub struct VersionInfo {
 
 /// `GET /v1/policy/versions/{version}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "VersionTexts"))]
 pub struct VersionTexts {
     /// Its number.
     pub version: u64,
     /// All files that were in force: name and text.
+    #[cfg_attr(feature = "schema", schemars(with = "Vec<crate::schema::PolicyFilePair>"))]
     pub files: Vec<(String, String)>,
 }
 
 /// `PUT /v1/access`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "SetAccessRequest"))]
 pub struct SetAccessRequest {
     /// What happens to calls that no rule allows, unless a service says otherwise.
     pub mode: AccessMode,
@@ -173,6 +189,7 @@ pub struct SetAccessRequest {
 
 /// The answer to it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "SetAccessAnswer"))]
 pub struct SetAccessAnswer {
     /// The mode in force.
     pub mode: AccessMode,

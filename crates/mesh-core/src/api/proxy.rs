@@ -11,6 +11,7 @@ use crate::revision::Revision;
 
 /// The answer to `mesh proxy`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ProxyView"))]
 pub struct ProxyView {
     /// The host.
     pub node: NodeName,
@@ -21,6 +22,7 @@ pub struct ProxyView {
     /// Connections and exchanges open now, of both sides.
     pub open: u64,
     /// How the services are called that this host may call.
+    #[cfg_attr(feature = "schema", schemars(with = "Vec<crate::schema::OpaqueObject>"))]
     pub routes: Vec<ServiceRoutes>,
     /// Where they are.
     pub endpoints: Vec<SeenEndpoint>,
@@ -37,6 +39,7 @@ pub struct ProxyView {
 
 /// The TCP sockets of a host that say who calls whom.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "HostSockets"))]
 pub struct HostSockets {
     /// Those that listen.
     pub listening: Vec<OwnedSocket>,
@@ -46,6 +49,7 @@ pub struct HostSockets {
 
 /// A socket, and whose it is.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "OwnedSocket"))]
 pub struct OwnedSocket {
     /// The cgroup path of the unit whose process made it, such as `/system.slice/web.service`; `None`
     /// if it is in none.
@@ -58,6 +62,7 @@ pub struct OwnedSocket {
 
 /// A service that is called by name, and where that leads on this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "SeenName"))]
 pub struct SeenName {
     /// The service.
     pub service: ServiceName,
@@ -71,6 +76,7 @@ pub struct SeenName {
 
 /// An endpoint, and what this host learned of it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "SeenEndpoint"))]
 pub struct SeenEndpoint {
     /// The service.
     pub service: ServiceName,
@@ -93,6 +99,7 @@ pub struct SeenEndpoint {
 
 /// What this host may still send again to a service. Each call earns a part of a retry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "RetriesLeft"))]
 pub struct RetriesLeft {
     /// The service.
     pub service: ServiceName,
@@ -104,6 +111,7 @@ pub struct RetriesLeft {
 
 /// A service, and what this host asks of it at once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "SeenCircuit"))]
 pub struct SeenCircuit {
     /// The service.
     pub service: ServiceName,
@@ -120,6 +128,7 @@ pub struct SeenCircuit {
 /// Whether calls of a service pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "CircuitState"))]
 pub enum CircuitState {
     /// They do.
     Closed,
@@ -131,6 +140,7 @@ pub enum CircuitState {
 
 /// A limit, as this host counts it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "HeldLimit"))]
 pub struct HeldLimit {
     /// Its id.
     pub id: LimitId,

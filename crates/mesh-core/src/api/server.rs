@@ -10,6 +10,7 @@ use crate::time::UnixMillis;
 
 /// `GET /v1/ready`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Ready"))]
 pub struct Ready {
     /// Whether this server has caught up and can serve.
     pub ready: bool,
@@ -19,6 +20,7 @@ pub struct Ready {
 
 /// `GET /v1/status`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ServerStatus"))]
 pub struct ServerStatus {
     /// Who answers.
     pub server: ServerName,
@@ -70,6 +72,7 @@ pub struct ServerStatus {
 
 /// One of `GET /v1/servers`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ServerInfo"))]
 pub struct ServerInfo {
     /// Its name.
     pub name: ServerName,
@@ -93,6 +96,11 @@ pub struct ServerInfo {
 /// `POST /v1/servers/join`: sent over TLS pinned to the CA named in the token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(
+    feature = "schema",
+    derive(schemars::JsonSchema),
+    schemars(rename = "JoinServerRequest")
+)]
 pub struct JoinServerRequest {
     /// The join token's id.
     pub token: TokenId,
@@ -114,6 +122,7 @@ pub struct JoinServerRequest {
 
 /// The answer: everything a server needs to start as a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "JoinServerAnswer"))]
 pub struct JoinServerAnswer {
     /// Its Raft id.
     pub id: u64,
@@ -136,13 +145,16 @@ pub struct JoinServerAnswer {
 /// `POST /v1/servers/transfer`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "TransferRequest"))]
 pub struct TransferRequest {
     /// The new leader; `None` lets the leader choose.
+    #[cfg_attr(feature = "schema", schemars(default))]
     pub to: Option<ServerName>,
 }
 
 /// How a server fares, by the leader's word.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ServerHealth"))]
 pub struct ServerHealth {
     /// Whether it answers, keeps up, and speaks the feature level in force.
     pub well: bool,
@@ -162,6 +174,7 @@ pub struct ServerHealth {
 
 /// What autopilot goes by while this server leads.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "AutopilotInfo"))]
 pub struct AutopilotInfo {
     /// After how many seconds of silence a server is removed; none never.
     pub dead_after_seconds: Option<u64>,
@@ -173,6 +186,7 @@ pub struct AutopilotInfo {
 
 /// The scheduled backups of one server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "BackupInfo"))]
 pub struct BackupInfo {
     /// Where they lie, on that server.
     pub folder: String,
@@ -188,6 +202,7 @@ pub struct BackupInfo {
 
 /// A backup that was made.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "BackupDone"))]
 pub struct BackupDone {
     /// When.
     pub at: UnixMillis,

@@ -11,6 +11,7 @@ use crate::revision::Revision;
 
 /// One of `GET /v1/services`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ServiceSummary"))]
 pub struct ServiceSummary {
     /// The service.
     pub service: ServiceName,
@@ -33,6 +34,7 @@ pub struct ServiceSummary {
 
 /// An instance that takes no new calls though it may work.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "OutOfService"))]
 pub struct OutOfService {
     /// Where it runs.
     pub node: NodeName,
@@ -44,6 +46,7 @@ pub struct OutOfService {
 
 /// `GET /v1/services/{service}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ServiceAnswer"))]
 pub struct ServiceAnswer {
     /// In short.
     pub summary: ServiceSummary,
@@ -59,6 +62,7 @@ pub struct ServiceAnswer {
 
 /// One of `GET /v1/health/{service}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "InstanceHealth"))]
 pub struct InstanceHealth {
     /// The instance as registered.
     pub instance: Instance,

@@ -18,6 +18,7 @@ pub struct SlowFilter {
 /// A request that took long, as its caller's agent saw it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "SlowCall"))]
 pub struct SlowCall {
     /// When its answer had ended.
     pub at: UnixMillis,
@@ -47,6 +48,7 @@ pub struct SlowCall {
 /// Where the time of a call went, in microseconds. What they leave of all of it is rounding.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Stages"))]
 pub struct Stages {
     /// It waited for a place among the calls that policy lets the host make.
     pub place_us: u64,

@@ -14,6 +14,7 @@ use crate::time::UnixMillis;
 /// Which calls somebody wants to see: those that a service gets and makes, on the hosts that run it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "TapFilter"))]
 pub struct TapFilter {
     /// Whose.
     pub service: ServiceName,
@@ -106,6 +107,7 @@ impl fmt::Display for TapFilter {
 /// One status, such as `503`, or a hundred of them: `5xx`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
 pub enum TapCodes {
     /// This one.
     One(u16),
@@ -187,6 +189,7 @@ impl TappedCalls {
 /// What is told of a call: no body, no query and no header. Words as in docs/attributes.md.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "TappedCall"))]
 pub struct TappedCall {
     /// When it ended; for a request that is not of gRPC, when its answer began.
     pub at: UnixMillis,

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 /// Each doubling has two buckets, from 64 µs to 8.4 s; the last one ends at [`u32::MAX`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
 pub struct Latency(BTreeMap<u32, u64>);
 
 /// The power of two at which the second bucket begins, in microseconds.

@@ -28,6 +28,7 @@ pub struct FlowReport1 {
 /// A time in which a host counted calls that it then lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Gap"))]
 pub struct Gap {
     /// What was counted before is known.
     pub from: UnixMillis,

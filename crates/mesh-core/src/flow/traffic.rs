@@ -9,6 +9,7 @@ use super::{FlowKey, Latency, Outcome, Sums, Verdict, Wire};
 /// Sums of calls, by what became of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Traffic"))]
 pub struct Traffic {
     /// All of them.
     pub calls: u64,

@@ -13,6 +13,7 @@ use crate::path::host_and_port;
 /// A host outside of the mesh, with its port: `api.example.com:443`, `192.0.2.7:25` or `[::1]:80`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
 pub struct OutsideHost {
     name: String,
     port: u16,
@@ -78,6 +79,7 @@ impl From<OutsideHost> for String {
 /// How a host outside is spoken to by TLS. It is always verified.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "OutsideTls"))]
 pub struct OutsideTls {
     /// The name that its certificate must have; `None` is the host's own.
     pub name: Option<String>,

@@ -12,6 +12,7 @@ use crate::name::{RuleName, ServiceName};
 /// The stable id of a limit: `limit.orders/api`. Unnamed ones are named as rules are.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
 pub struct LimitId {
     /// The service called.
     pub service: ServiceName,
@@ -28,6 +29,7 @@ impl fmt::Display for LimitId {
 /// How many calls in which time, such as `100/s`: 1 to 1,000,000 in a second, minute or hour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
 pub struct Rate {
     count: u32,
     seconds: u32,
@@ -107,6 +109,7 @@ impl fmt::Display for Rate {
 /// What calls are counted apart by.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
 pub enum LimitKey {
     /// The caller's identity.
     Identity,
@@ -165,6 +168,7 @@ as_text!(LimitId, Rate, LimitKey);
 /// Over what a limit holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "LimitScope"))]
 pub enum LimitScope {
     /// Each host that runs the service, by itself.
     #[default]
@@ -176,6 +180,7 @@ pub enum LimitScope {
 /// What holds on a host that no server gave a share of a limit for some time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
 pub enum OnLoss {
     /// Its last share goes on.
     #[default]

@@ -11,6 +11,7 @@ use crate::name::ServiceName;
 /// without policy: what surely nobody saw is tried elsewhere, and nothing else is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Resilience"))]
 pub struct Resilience {
     /// Longest time for one try of a request, in milliseconds; `None` is that of the request.
     pub per_try_timeout_ms: Option<u64>,
@@ -22,12 +23,16 @@ pub struct Resilience {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stream_timeout_ms: Option<u64>,
     /// When a request is sent again.
+    #[cfg_attr(feature = "schema", schemars(with = "Option<crate::schema::PolicyKeys>"))]
     pub retry: Option<Box<Retry>>,
     /// When a request is sent a second time while the first is under way.
+    #[cfg_attr(feature = "schema", schemars(with = "Option<crate::schema::PolicyKeys>"))]
     pub hedge: Option<Hedge>,
     /// When an endpoint is left out for a while.
+    #[cfg_attr(feature = "schema", schemars(with = "Option<crate::schema::PolicyKeys>"))]
     pub outlier: Option<Box<Outlier>>,
     /// When the service is left alone.
+    #[cfg_attr(feature = "schema", schemars(with = "Option<crate::schema::PolicyKeys>"))]
     pub circuit: Option<Box<Circuit>>,
     /// Whether the number of requests at once follows what the service bears.
     pub adaptive: bool,

@@ -35,6 +35,7 @@ impl RuleKind {
 /// id does not move with the line and two equal rules have one id.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
 pub struct RuleId {
     /// Grants or refuses.
     pub kind: RuleKind,

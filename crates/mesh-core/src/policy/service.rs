@@ -15,6 +15,7 @@ use crate::path::Spellings;
 /// The protocol a service speaks. Undeclared services are opaque TCP.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Protocol"))]
 pub enum Protocol {
     /// Opaque bytes.
     #[default]
@@ -59,6 +60,7 @@ impl fmt::Display for Protocol {
 /// What happens to a call that no rule allows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "AccessMode"))]
 pub enum AccessMode {
     /// It is denied.
     #[default]

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 /// Where an object stands: the file as applied, and the line of its header, counted from 1.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Origin"))]
 pub struct Origin {
     /// The name of the policy file, such as `orders.toml`.
     pub file: String,

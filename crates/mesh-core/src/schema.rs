@@ -1,0 +1,33 @@
+//! Stand-in types for the OpenAPI components that have no Rust type of their own.
+//!
+//! Component names are part of the HTTP API, because generated clients name their types after
+//! them. Every type that derives `JsonSchema` therefore pins its name with `schemars(rename)`, or
+//! is `inline`.
+#![expect(dead_code, reason = "these types only describe schemas and are never constructed")]
+
+use schemars::JsonSchema;
+
+/// A lowercase RFC 1123 label of 1 to 63 characters.
+#[derive(JsonSchema)]
+#[schemars(rename = "Name")]
+pub(crate) struct Name(#[schemars(pattern(r"^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$"))] String);
+
+/// An HTTP header, as its name and its value.
+#[derive(JsonSchema)]
+#[schemars(rename = "Header")]
+pub(crate) struct HeaderPair([String; 2]);
+
+/// A policy file, as its name and its content.
+#[derive(JsonSchema)]
+#[schemars(rename = "PolicyFile")]
+pub(crate) struct PolicyFilePair([String; 2]);
+
+/// The settings of the policy table with the same name, with defaults filled in.
+#[derive(JsonSchema)]
+#[schemars(rename = "Keys", extend("additionalProperties" = true))]
+pub(crate) struct PolicyKeys {}
+
+/// An object in the agent's internal format, which may change between releases.
+#[derive(JsonSchema)]
+#[schemars(inline, extend("additionalProperties" = true))]
+pub(crate) struct OpaqueObject {}
