@@ -15,6 +15,9 @@ use crate::policy::{
 };
 use crate::resource::{CompiledLimit, CompiledRule, ServiceAccess};
 
+#[doc(hidden)]
+pub use crate::policy::HttpRequest;
+
 /// What is asked, as the callee's agent received it.
 #[derive(Clone, Copy, Debug)]
 pub struct AccessRequest<'a> {
@@ -24,20 +27,10 @@ pub struct AccessRequest<'a> {
     pub http: Option<HttpRequest<'a>>,
 }
 
-/// The parts of a request that rules and routes look at.
-#[derive(Clone, Copy, Debug)]
-pub struct HttpRequest<'a> {
-    /// Upper case as received.
-    pub method: &'a str,
-    /// In canonical form ([`crate::path`]), without the query.
-    pub path: &'a str,
-    /// All headers, names in lower case, a name once per value.
-    pub headers: &'a [(&'a str, &'a [u8])],
-}
-
 /// The answer, with its reasons.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Decision"))]
 pub struct Decision {
     /// Whether the call passes.
     pub allowed: bool,
@@ -51,6 +44,7 @@ pub struct Decision {
 /// Why a call passes or not.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "snake_case")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Reason"))]
 pub enum Reason {
     /// This rule decided.
     Rule(RuleRef),
@@ -63,6 +57,7 @@ pub enum Reason {
 /// A rule, as named in logs and answers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "RuleRef"))]
 pub struct RuleRef {
     /// Its stable id.
     pub id: RuleId,

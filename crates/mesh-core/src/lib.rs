@@ -9,11 +9,8 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
-// so that one file of helpers serves unit and integration tests
-#[cfg(test)]
-extern crate self as mesh_core;
-#[cfg(test)]
-mod testing;
+#[cfg(feature = "schema")]
+mod schema;
 
 pub mod name;
 
@@ -47,7 +44,11 @@ pub mod audit;
 
 pub mod command;
 
+mod replicated;
+
 pub mod state;
+
+pub mod rotation_plan;
 
 pub mod resource;
 
@@ -80,3 +81,6 @@ pub mod attribute;
 pub mod filter;
 
 pub mod redact;
+
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;

@@ -15,8 +15,6 @@
 //!
 //! A rotation of the intermediates alone goes the same way, without what concerns anchors.
 
-mod next;
-
 use serde::{Deserialize, Serialize};
 
 use crate::name::NodeName;
@@ -24,7 +22,8 @@ use crate::revision::Revision;
 use crate::time::UnixMillis;
 use crate::trust::{CertAuthority, CertDer, SealedKey};
 
-pub use next::{Lives, Next, Rules, Waiting, Why, due, next, waiting};
+#[doc(hidden)]
+pub use crate::rotation_plan::{Lives, Next, Rules, Waiting, Why, due, next, waiting};
 
 /// What became of the CA since `mesh init`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,6 +63,7 @@ pub struct Rotation {
 /// What a rotation replaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Scope"))]
 pub enum Scope {
     /// The anchor, and with it the intermediates.
     Root,
@@ -103,6 +103,7 @@ pub enum Phase {
 /// Nodes that did not acknowledge: some names, and how many there were.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Missing"))]
 pub struct Missing {
     /// The first of them, at most [`crate::limits::CA_MISSING_MAX`].
     pub nodes: Vec<NodeName>,
@@ -189,6 +190,3 @@ impl Missing {
         Self { nodes: named, count: nodes.len() as u64 }
     }
 }
-
-#[cfg(test)]
-mod tests;

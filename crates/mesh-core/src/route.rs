@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::access::{HttpRequest, any_value_is, is_caller};
+use crate::access::{any_value_is, is_caller};
 use crate::identity::SpiffeId;
-use crate::policy::{Fault, Origin, Resilience, RouteMatch, Steering, preflight};
+use crate::policy::{Fault, HttpRequest, Origin, Resilience, RouteMatch, Steering, preflight};
 use crate::resource::{Backend, CompiledRoute, ServiceRoutes};
 
 /// What routes look at.
@@ -30,6 +30,7 @@ pub enum Found<'a> {
 /// A route, as named in logs and answers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "RouteRef"))]
 pub struct RouteRef {
     /// `service.orders/route[0]`, or `service.orders/default`.
     pub id: String,

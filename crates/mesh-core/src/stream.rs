@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::ask::{Ask1, Told1, Unask1};
-use crate::command::HealthChange;
+use crate::catalog::HealthChange;
 use crate::flow::{FlowReport1, FlowsTaken1};
 use crate::limits::STREAM_MESSAGE_BYTES_MAX;
 use crate::name::{InstanceId, NodeName, ServerName};
@@ -333,6 +333,7 @@ pub struct Leave1 {
 /// See [`ToServer::Heartbeat`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Heartbeat"))]
 pub struct Heartbeat1 {
     /// In force.
     pub applied: Revision,
@@ -347,6 +348,7 @@ pub struct Heartbeat1 {
 /// A service's own port that answers without the agent.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ExposedPort"))]
 pub struct ExposedPort {
     /// The instance.
     pub instance: InstanceId,
