@@ -1,4 +1,4 @@
-//! Three faults, found and mended by who has nothing but `mesh`, by the steps of docs/troubleshooting.md.
+//! Three faults, found and mended by who has nothing but `mesh`, by the steps of docs/how-to/troubleshooting.md.
 
 use std::fs;
 use std::thread::sleep;
@@ -130,9 +130,9 @@ impl Hunt {
         });
         let told = told.unwrap_or_else(|| panic!("{command} does not tell {texts:?}: {last:#?}"));
         println!("$ {command}\n{told}");
-        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/troubleshooting.md");
+        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/how-to/troubleshooting.md");
         let page = fs::read_to_string(page).unwrap();
-        assert!(page.contains(command), "{command} is not in docs/troubleshooting.md");
+        assert!(page.contains(command), "{command} is not in docs/how-to/troubleshooting.md");
         told
     }
 

@@ -1,4 +1,4 @@
-//! The real Prometheus, set up as docs/metrics.md says, before a real mesh: it finds all of it, what it
+//! The real Prometheus, set up as docs/how-to/prometheus.md says, before a real mesh: it finds all of it, what it
 //! scrapes is documented, dashboards have something to show, and alerts tell of what was broken.
 
 mod documented;
@@ -390,12 +390,12 @@ fn certificate(mesh: &Mesh, dir: &Path) {
     });
 }
 
-/// The settings in docs/metrics.md, for this mesh, and faster.
+/// The settings in docs/how-to/prometheus.md, for this mesh, and faster.
 fn settings(mesh: &Mesh, dir: &Path) -> String {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/metrics.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/how-to/prometheus.md");
     let page = fs::read_to_string(page).unwrap();
     let lines = page.lines().skip_while(|line| line.trim() != "global:");
-    let lines = lines.map_while(|line| line.strip_prefix("       "));
+    let lines = lines.take_while(|line| *line != "```");
     let text = lines.fold(String::new(), |text, line| text + line + "\n");
     let changed = [
         ("/var/lib/mesh-certificates/prometheus", path(dir)),
@@ -404,7 +404,7 @@ fn settings(mesh: &Mesh, dir: &Path) -> String {
         ("15s", "1s"),
     ];
     changed.iter().fold(text, |text, (from, to)| {
-        assert!(text.contains(from), "docs/metrics.md has no {from} in:\n{text}");
+        assert!(text.contains(from), "the Prometheus guide has no {from} in:\n{text}");
         text.replace(from, to)
     })
 }

@@ -1,5 +1,5 @@
-//! The README's five minutes as they stand there: its commands typed, its files written, on hosts
-//! with names, files and a `/run` of their own. What the page says of the outcome is held as well.
+//! Follows the tutorial: runs its `sh` blocks and writes its `toml` blocks, on hosts with their own
+//! names, files and `/run`. Also checks the outcomes that the pages promise.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -40,10 +40,8 @@ fn the_five_minutes_of_the_readme_work_as_written() {
         return;
     }
     let _turn = crate::turn();
-    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../README.md")).unwrap();
-    let (_, tour) = page.split_once("\n## Five minutes\n").unwrap();
-    let (two, three) = tour.split_once("\n### Three servers\n").unwrap();
-    let (three, _) = three.split_once("\n## ").unwrap();
+    let two = tutorial("two-hosts") + &tutorial("first-policy");
+    let three = tutorial("three-servers");
     let Some(units) = Units::make() else { return };
     let mut lab = Lab::new(units);
     let orders = lab.home.path().join("orders");
@@ -51,7 +49,7 @@ fn the_five_minutes_of_the_readme_work_as_written() {
     let _orders = nginx(&lab.at("ctl-1").host, &orders, "orders", 8081);
 
     lab.follow(
-        two,
+        &two,
         &[
             Step::Type("ctl-1"),
             Step::Type("ctl-1"),
@@ -65,7 +63,7 @@ fn the_five_minutes_of_the_readme_work_as_written() {
     );
     lab.only_web_gets_through();
 
-    lab.follow(three, &[Step::Each(&["ctl-2", "ctl-3"]), Step::Each(&["ctl-2", "ctl-3"])]);
+    lab.follow(&three, &[Step::Each(&["ctl-2", "ctl-3"]), Step::Each(&["ctl-2", "ctl-3"])]);
     lab.any_server_may_be_lost();
 }
 
@@ -112,8 +110,8 @@ impl Lab {
                     }
                 }
                 Step::File(host, file) => {
-                    let named =
-                        [host, file].iter().all(|name| before.contains(&format!("`{name}`")));
+                    let named = before.contains(&format!("`{host}`"))
+                        && block.starts_with(&format!("# {file}\n"));
                     assert!(named, "{file} on {host} is not what the page says: {before}");
                     self.at(host).write(file, block);
                 }
@@ -123,7 +121,7 @@ impl Lab {
 
     /// The block of `first`, on `host` under its name. Tokens are made where the admin's is.
     fn typed_as(&mut self, first: &str, host: &str, block: &str) {
-        if block.starts_with("mesh token create") {
+        if block.starts_with("mesh server add") {
             return self.typed("ctl-1", &block.replace(first, host));
         }
         let file = format!("/root/{host}.token");
@@ -202,20 +200,21 @@ fn hosts_file(net: &Net, own: &str) -> String {
     format!("127.0.0.1 localhost\n{}", names.concat())
 }
 
-/// The indented blocks of a page, each with the text before it.
+/// Reads one page of the tutorial.
+fn tutorial(name: &str) -> String {
+    fs::read_to_string(format!("{}/../docs/tutorial/{name}.md", env!("CARGO_MANIFEST_DIR")))
+        .unwrap()
+}
+
+/// The `sh` and `toml` blocks of a page, each with the paragraph before it. Other blocks show output
+/// or need systemd, and are skipped.
 fn blocks(page: &str) -> Vec<(String, String)> {
-    let mut all: Vec<(String, String)> = Vec::new();
-    let (mut before, mut block) = (String::new(), String::new());
-    for line in page.lines().chain(["end"]) {
-        match line.strip_prefix("    ") {
-            Some(line) => block.push_str(&format!("{line}\n")),
-            None if line.is_empty() && !block.is_empty() => block.push('\n'),
-            None if block.is_empty() => before.push_str(line),
-            None => {
-                let text = format!("{}\n", block.trim_end());
-                all.push((std::mem::replace(&mut before, line.to_owned()), text));
-                block.clear();
-            }
+    let parts: Vec<&str> = page.split("```").collect();
+    let mut all = Vec::new();
+    for at in (1..parts.len()).step_by(2) {
+        if let Some(("sh" | "toml", block)) = parts[at].split_once('\n') {
+            let before = parts[at - 1].trim_end().rsplit("\n\n").next().unwrap();
+            all.push((before.to_owned(), block.to_owned()));
         }
     }
     all

@@ -1,10 +1,10 @@
-"""README's five minutes, typed on bare hosts as a new user would: two, then three servers."""
+"""The tutorial, typed on bare hosts as a new user would: two, then three servers."""
 
 import re
 
 from fleet import ROOT, Failed, Fleet, eventually, expect, install
 
-PAGE = ROOT / "README.md"
+PAGES = ROOT / "docs/tutorial"
 # What the page takes for granted: two applications that are units.
 ORDERS = """
     mkdir -p /srv/orders/v2; echo fine >/srv/orders/health; echo 'an order' >/srv/orders/v2/x
@@ -15,7 +15,7 @@ WEB = "systemd-run --quiet --pipe --wait --unit=web curl -s -m 5"
 
 
 def newcomer(fleet: Fleet) -> None:
-    """Each step of the README works as written: web reads orders on another host, nobody else does, and a server may be lost."""
+    """Each step of the tutorial works as written: web reads orders on another host, nobody else does, and a server may be lost."""
     lab = Fleet(fleet.home / "newcomer", "mn")
     # What the agent keeps is on a disk of its own, which can lose what was not flushed.
     lab.lab_env |= {"LAB_DISK": "96M", "LAB_DISK_AT": "/var/lib/mesh-agent"}
@@ -27,11 +27,11 @@ def newcomer(fleet: Fleet) -> None:
         for host in SERVERS[1:]:
             install(fleet, lab, host, "mesh", "meshd")
         lab.sh("ctl-1", ORDERS)
-        two, three = re.search(r"### Two real hosts\n(.*?)### Three servers\n(.*?)\n## ", PAGE.read_text(), re.DOTALL).groups()
-        for words, block in steps(two):
-            place = re.search(r"[Ii]n `([^`]+)` on `([^`]+)`", words)
-            if block.startswith("["):
-                lab.sh(place[2], f"cd; mkdir -p $(dirname {place[1]}); cat >{place[1]} <<'END'\n{block}\nEND")
+        two, policy, three = ((PAGES / f"{name}.md").read_text() for name in ("two-hosts", "first-policy", "three-servers"))
+        for words, block in steps(two + policy):
+            if block.startswith("# "):
+                host, file = re.search(r"On\s+`([^`]+)`", words)[1], block.split()[1]
+                lab.sh(host, f"cd; mkdir -p $(dirname {file}); cat >{file} <<'END'\n{block}\nEND")
             else:
                 for line in block.splitlines():
                     typed(lab, *re.match(r"(.*?)(?: +# (.*))?$", line).groups(default=""))
@@ -81,15 +81,12 @@ def bring(lab: Fleet, file: str, host: str) -> None:
 
 
 def steps(page: str) -> list[tuple[str, str]]:
-    """Each block of the page, with what is said before it."""
-    found, words = [], ""
-    for part in page.strip().split("\n\n"):
-        if not part.startswith("    "):
-            words = part
-        elif found and found[-1][0] == words:
-            found[-1] = (words, found[-1][1] + "\n\n" + re.sub("^    ", "", part, flags=re.MULTILINE))
-        else:
-            found.append((words, re.sub("^    ", "", part, flags=re.MULTILINE)))
+    """Each sh or toml block of the page, with what is said before it."""
+    parts, found = page.split("```"), []
+    for before, fenced in zip(parts[::2], parts[1::2]):
+        language, _, block = fenced.partition("\n")
+        if language in ("sh", "toml"):
+            found.append((before.strip().split("\n\n")[-1], block.strip()))
     return found
 
 

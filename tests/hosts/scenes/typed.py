@@ -1,11 +1,37 @@
-"""docs/operations.md, typed on bare hosts: every command as it stands there, in its order."""
+"""The operator's guides in docs/how-to, typed on bare hosts: every command of the sections in SECTIONS."""
 
 import re
 import shlex
 
 from fleet import ROOT, Fleet, eventually, expect, install
 
-PAGE = ROOT / "docs/operations.md"
+GUIDES = ROOT / "docs/how-to"
+# Pages and headings, in an order in which each section leaves the mesh as the next one needs it.
+SECTIONS = (
+    ("manage-servers", "Create the first server"),
+    ("manage-servers", "Add a server"),
+    ("manage-hosts", "Add a host"),
+    ("check-health", "Check the whole mesh"),
+    ("check-health", "Check one host"),
+    ("audit-to-enforce", "Enforce the whole mesh"),
+    ("manage-hosts", "Accept the loss of many hosts"),
+    ("drain-and-maintenance", "Drain a host"),
+    ("upgrade", "Reload or restart an agent"),
+    ("manage-hosts", "Prune dead hosts"),
+    ("manage-hosts", "Rejoin a host"),
+    ("manage-servers", "Replace a server that lost its disk"),
+    ("recover-quorum", "Continue with one server"),
+    ("audit-log", "List and verify entries"),
+    ("backup-and-restore", "Save and verify a backup"),
+    ("backup-and-restore", "Restore into a running cluster"),
+    ("backup-and-restore", "Restore when no server is left"),
+    ("tokens", "Create and renew tokens"),
+    ("tokens", "Recover admin access"),
+    ("revoke-certificates", "Revoke"),
+    ("rotate-ca", "Start a rotation"),
+    ("rotate-ca", "Replace a compromised CA"),
+    ("rotate-ca", "Use a root signed by your own CA"),
+)
 PROGRAMS = ("mesh", "systemctl", "journalctl", "curl", "install", "openssl")
 # What the page says in words, or needs from elsewhere, before a command is typed: on which host, and what.
 BEFORE = {
@@ -36,10 +62,16 @@ BEFORE = {
 ASKING = ("mesh access audit", "mesh access enforce", "mesh server recover", "mesh snapshot restore", "mesh ca rotate --compromised")
 
 
+def sections() -> str:
+    """The text of all SECTIONS. A missing page or heading raises an error."""
+    pages = (((GUIDES / f"{name}.md").read_text(), heading) for name, heading in SECTIONS)
+    return "\n".join(page.split(f"\n## {heading}\n")[1].split("\n## ")[0] for page, heading in pages)
+
+
 def blocks(page: str) -> list[list[tuple[str, str]]]:
     """The commands of each block of the page, with their comments. What is shown of a session, or of a file, is none."""
     found = []
-    for block in re.findall(r"(?:^    .*\n)+", page, re.MULTILINE):
+    for block in re.findall(r"^```sh\n(.*?)^```", page, re.MULTILINE | re.DOTALL):
         found.append([])
         for line in re.sub(r" +\\\n +", " ", block).splitlines():
             command, _, comment = line.strip().partition(" # ")
@@ -57,7 +89,7 @@ def typed(fleet: Fleet) -> None:
     try:
         for host, package in (("ctl-1", "meshd"), ("ctl-2", "meshd"), ("web-7", "mesh-agent")):
             install(fleet, lab, host, "mesh", package)
-        for block in blocks(PAGE.read_text()):
+        for block in blocks(sections()):
             host = "ctl-1"
             for command, comment in block:
                 host = where(command, comment, host)
@@ -96,8 +128,8 @@ def ready(lab: Fleet, command: str, comment: str) -> None:
             elif step == "leads":
                 eventually("the server leads", 20, lambda: lab.mesh("server list"))
             elif step == "extensions":
-                lines = re.search(r"^    basicConstraints.*\n(?:    .*\n)+", PAGE.read_text(), re.MULTILINE)[0]
-                lab.sh(host, f"cd; echo {shlex.quote(lines)} | sed 's/^ *//' >mesh.ext")
+                lines = re.search(r"^basicConstraints[^`]+", sections(), re.MULTILINE)[0]
+                lab.sh(host, f"cd; echo {shlex.quote(lines)} >mesh.ext")
             elif step == "well":
                 lab.well()
             elif step == "votes":
