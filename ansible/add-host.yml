@@ -1,11 +1,11 @@
 ---
-# Takes further hosts of the inventory into the mesh, and waits until they are there:
+# Adds hosts from the inventory to the mesh, and waits until they have joined:
 #   ansible-playbook add-host.yml --limit web-9
-- name: See what is asked for
+- name: Validate the arguments
   hosts: all
   gather_facts: false
   tasks:
-    - name: See that hosts are named
+    - name: Require --limit
       ansible.builtin.assert:
         that: ansible_limit is defined
         fail_msg: "name the hosts: ansible-playbook add-host.yml --limit web-9"
@@ -30,5 +30,5 @@
   roles:
     - role: mesh_agent
   post_tasks:
-    - name: Wait until the servers have it
+    - name: Wait until the host is registered
       ansible.builtin.include_tasks: tasks/agent-is-back.yml

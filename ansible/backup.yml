@@ -1,5 +1,5 @@
 ---
-# Brings a backup of the whole state to this machine. The key-encryption key is not in it: keep that apart.
+# Fetches a backup to this machine. It does not contain the key-encryption key; store that separately.
 - name: Backup
   hosts: meshd[0]
   gather_facts: false
@@ -8,21 +8,21 @@
     backup_name: "mesh-{{ now(utc=true, fmt='%Y%m%dT%H%M%SZ') }}.snap"
     backup_folder: "{{ mesh_backups | default(playbook_dir ~ '/backups') }}"
   tasks:
-    - name: Make a folder for it there
+    - name: Create a temporary directory on the server
       ansible.builtin.tempfile:
         state: directory
       check_mode: false
       register: backup_there
       changed_when: false
 
-    - name: Bring it here
+    - name: Fetch the backup
       block:
-        - name: Save it, and read it back
+        - name: Save and verify the backup
           ansible.builtin.command: "mesh snapshot {{ item }} {{ backup_there.path }}/mesh.snap"
           loop: [save, inspect]
           changed_when: item == 'save'
 
-        - name: Make a folder for it here
+        - name: Create the local backup directory
           ansible.builtin.file:
             path: "{{ backup_folder }}"
             state: directory
@@ -36,7 +36,7 @@
             dest: "{{ backup_folder }}/{{ backup_name }}"
             flat: true
       always:
-        - name: Leave nothing there
+        - name: Remove the temporary directory
           ansible.builtin.file:
             path: "{{ backup_there.path }}"
             state: absent

@@ -1,6 +1,6 @@
 ---
-# The whole mesh: the first control server, the others one at a time, then hosts. Run it as often as
-# you like: it installs what is missing and never another version; that is what upgrade.yml is for.
+# Sets up the first control server, the others one at a time, and then the agents. It is idempotent.
+# It installs missing packages but never changes their version; use upgrade.yml for that.
 - name: The first control server
   hosts: meshd[0]
   gather_facts: false

@@ -1,5 +1,5 @@
 ---
-# Takes hosts out of service, or back:
+# Drains or undrains hosts:
 #   ansible-playbook drain.yml --limit web-7 -e mesh_reason="new disk"
 #   ansible-playbook drain.yml --limit web-7 -e mesh_drain=false
 - name: Drain
@@ -7,20 +7,20 @@
   gather_facts: false
   become: true
   tasks:
-    - name: See that hosts are named
+    - name: Require --limit
       ansible.builtin.assert:
         that: ansible_limit is defined
         fail_msg: "name the hosts: ansible-playbook drain.yml --limit web-7"
         quiet: true
 
-    - name: See whether it is drained
+    - name: Check whether it is drained
       ansible.builtin.command: "mesh node show --output=json {{ mesh_own_name }}"
       delegate_to: "{{ groups['meshd'] | first }}"
       check_mode: false
       changed_when: false
       register: drain_node
 
-    - name: Take no new calls
+    - name: Drain the node
       ansible.builtin.command:
         argv: [mesh, node, drain, "--reason={{ mesh_reason | default('ansible') }}", "{{ mesh_own_name }}"]
       delegate_to: "{{ groups['meshd'] | first }}"
@@ -29,7 +29,7 @@
         - mesh_drain | default(true) | bool
         - (drain_node.stdout | from_json).node.drained is not defined
 
-    - name: Take calls again
+    - name: Undrain the node
       ansible.builtin.command:
         argv: [mesh, node, undrain, "{{ mesh_own_name }}"]
       delegate_to: "{{ groups['meshd'] | first }}"
@@ -38,7 +38,7 @@
         - not (mesh_drain | default(true) | bool)
         - (drain_node.stdout | from_json).node.drained is defined
 
-    - name: Wait until the callers know
+    - name: Wait until all agents have the change
       ansible.builtin.command: mesh wait
       delegate_to: "{{ groups['meshd'] | first }}"
       changed_when: false

@@ -1,20 +1,20 @@
 ---
-# Begins to replace the mesh's CA and waits until every live agent trusts the new one. The rest goes by
-# itself within a day or so. While a rotation is under way this tells how far it is, and so it does while hosts
-# that were off may still come back by the former anchor. To begin another one within those 90 days:
+# Starts a root CA rotation and waits until every live agent trusts the new root. The rest happens
+# automatically in about a day. During a rotation, and for the 90 days in which offline hosts can
+# still use the old root, this only reports progress. To start another rotation in that time:
 #   ansible-playbook rotate-root.yml -e mesh_rotate_again=true
 - name: Rotate the CA
   hosts: meshd[0]
   gather_facts: false
   become: true
   tasks:
-    - name: See whether a rotation is under way
+    - name: Check whether a rotation is in progress
       ansible.builtin.command: mesh ca status --output=json
       check_mode: false
       changed_when: false
       register: rotate_before
 
-    - name: See that it is one of the root
+    - name: Require that no intermediate rotation is in progress
       ansible.builtin.assert:
         that: rotate_scope in ['none', 'root']
         fail_msg: "the CA's {{ rotate_scope }} are being replaced, which takes a day at most: run this again then. See `mesh ca status`"
@@ -22,7 +22,7 @@
       vars:
         rotate_scope: "{{ ((rotate_before.stdout | from_json).rotation | default({}, true)).scope | default('none') }}"
 
-    - name: Begin
+    - name: Start the rotation
       ansible.builtin.command: mesh ca rotate
       changed_when: true
       when:
@@ -31,7 +31,7 @@
       vars:
         rotate_ca: "{{ rotate_before.stdout | from_json }}"
 
-    - name: Wait until every live agent trusts the new anchor
+    - name: Wait until every live agent trusts the new root
       ansible.builtin.command: mesh ca status --output=json
       check_mode: false
       changed_when: false
@@ -44,7 +44,7 @@
       vars:
         rotate_phase: "{{ ((rotate_now.stdout | from_json).rotation | default({}, true)).phase | default('active') }}"
 
-    - name: Tell how far it is
+    - name: Read the rotation's progress
       ansible.builtin.command: mesh ca status
       check_mode: false
       changed_when: false

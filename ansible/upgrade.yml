@@ -1,23 +1,23 @@
 ---
-# Brings every host to the version in `mesh_packages`, one after the other: servers that follow, the one
-# that leads, then agents. It ends at the first that does not come back; run it again once that is mended.
-- name: Control servers, as they are
+# Upgrades every host to the version in `mesh_packages`, one at a time: followers, the leader, then
+# agents. It stops at the first host that does not recover. Fix that host and run it again.
+- name: Check the control servers
   hosts: meshd
   gather_facts: false
   become: true
   any_errors_fatal: true
   tasks:
-    - name: Ask who leads
+    - name: Find the leader
       ansible.builtin.command: mesh server list --output=json
       delegate_to: "{{ groups['meshd'] | first }}"
       check_mode: false
       changed_when: false
       register: upgrade_servers
 
-    - name: See that all are well
+    - name: Require that all servers are healthy
       ansible.builtin.assert:
         that: upgrade_sick | length == 0
-        fail_msg: "not well, and so nothing was touched: {{ upgrade_sick | join(', ') }}. See `mesh server list`"
+        fail_msg: "nothing was upgraded, because these servers are unhealthy: {{ upgrade_sick | join(', ') }}. See `mesh server list`"
         quiet: true
       vars:
         upgrade_sick: >-
@@ -31,7 +31,7 @@
         upgrade_leads: >-
           {{ upgrade_servers.stdout | from_json | selectattr('leader') | selectattr('name', 'equalto', mesh_own_name) | list }}
 
-- name: Control servers that follow
+- name: Upgrade the followers
   hosts: mesh_followers
   gather_facts: false
   become: true
@@ -42,11 +42,11 @@
   roles:
     - role: meshd
   post_tasks:
-    - name: Wait until it is well
+    - name: Wait until it is healthy
       ansible.builtin.include_tasks: tasks/server-is-back.yml
 
-# As it stops it hands leadership over.
-- name: The control server that leads
+# The leader transfers leadership when it stops.
+- name: Upgrade the leader
   hosts: mesh_leader
   gather_facts: false
   become: true
@@ -56,7 +56,7 @@
   roles:
     - role: meshd
   post_tasks:
-    - name: Wait until it is well
+    - name: Wait until it is healthy
       ansible.builtin.include_tasks: tasks/server-is-back.yml
 
 - name: Agents
@@ -68,7 +68,7 @@
   vars:
     mesh_upgrade: true
   pre_tasks:
-    - name: See how its instances fare
+    - name: Record the health of its instances
       ansible.builtin.command: "mesh node show --output=json {{ mesh_own_name }}"
       delegate_to: "{{ groups['meshd'] | first }}"
       check_mode: false
@@ -77,7 +77,7 @@
   roles:
     - role: mesh_agent
   post_tasks:
-    - name: Wait until it is back, and as well as before
+    - name: Wait until it has recovered
       ansible.builtin.include_tasks: tasks/agent-is-back.yml
       vars:
         agent_well_before: >-

@@ -1,4 +1,4 @@
-# packaging/build gives the macros staged, mesh_version, mesh_release and mesh_packager.
+# packaging/build defines the macros staged, mesh_version, mesh_release and mesh_packager.
 %global debug_package %{nil}
 %global __os_install_post %{nil}
 %global _build_id_links none
@@ -9,41 +9,41 @@
 Name:     mesh
 Version:  %{mesh_version}
 Release:  %{mesh_release}
-Summary:  Command line of a service mesh for hosts with systemd
+Summary:  Command-line tool of a service mesh for hosts with systemd
 License:  Apache-2.0
 Packager: %{mesh_packager}
 Requires: systemd >= 250
 Requires(post): systemd
 
 %description
-One proxy per host carries the calls of all services of that host over mutual
-TLS, and decides who may call whom.
+One proxy per host carries the traffic of all its services over mutual TLS
+and enforces authorization policy.
 
-This package holds the command mesh, by which operators set up hosts, apply
-policy and see how the mesh fares, and the users and folders that both daemons
-need.
+This package contains the mesh command, which sets up hosts, applies policy
+and shows the status of the mesh. It also creates the users and directories
+that both daemons need.
 
 %package -n meshd
 Summary:  Control server of a service mesh for hosts with systemd
 Requires: mesh >= %{mesh_version}
 
 %description -n meshd
-One, three or five control servers keep the catalog, the policy and the
-certificate authority of a mesh, and tell each host what it needs to know.
+One, three or five control servers store the service catalog, policy and
+certificate authority of a mesh, and distribute configuration to each host.
 
-It starts once the host was set up by "mesh init" or "mesh server join".
+Before starting it, set up the host with "mesh init" or "mesh server join".
 
 %package -n mesh-agent
-Summary:  Agent and proxy of a host in a service mesh
+Summary:  Agent and proxy of a service mesh for hosts with systemd
 Requires: mesh >= %{mesh_version}
 Requires: iproute
 Recommends: nftables
 
 %description -n mesh-agent
-One agent per host registers the services of that host, checks their health,
-holds an identity for each and carries their calls over mutual TLS.
+The agent registers the services of its host, checks their health, holds
+their certificates and proxies their traffic over mutual TLS.
 
-It starts once the host was set up by "mesh join".
+Before starting it, set up the host with "mesh join".
 
 %install
 for name in mesh meshd mesh-agent; do
@@ -64,10 +64,10 @@ done
 systemd-sysusers mesh.conf
 systemd-tmpfiles --create mesh.conf
 
-# $1: 1 at an installation, 2 at an upgrade; for preun and postun 0 at a removal.
+# $1 is 1 on install and 2 on upgrade. In preun and postun it is 0 on removal.
 
 %post -n meshd
-# Settings are no file of the package: they outlast it.
+# The package does not own the configuration file, so that the file survives removal.
 [ -e /etc/mesh/meshd.toml ] || install -D -m 644 /usr/share/meshd/meshd.toml /etc/mesh/meshd.toml
 if [ "$1" -gt 1 ] && [ -d /run/systemd/system ]; then
     systemctl daemon-reload
@@ -95,7 +95,7 @@ if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
 fi
 
 %postun -n mesh-agent
-# Rules of interception go with what they lead to: installed again, a host begins without.
+# Remove the saved nftables rules with the agent, so that a reinstall starts without them.
 if [ "$1" = 0 ]; then
     rm -f /var/lib/mesh-net/rules.nft /etc/systemd/system/*.d/50-mesh-intercept.conf
     if [ -d /run/systemd/system ]; then systemctl daemon-reload || :; fi

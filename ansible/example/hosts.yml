@@ -1,7 +1,7 @@
-# Who is who. `cp -r example inventory`, and put your hosts in place of these.
+# Example inventory. Run `cp -r example inventory`, and replace these hosts with yours.
 all:
   children:
-    # One, three or five control servers. The first makes the mesh and keeps the admin token: keep it first.
+    # One, three or five control servers. The first creates the mesh and holds the admin token, so keep it first.
     meshd:
       hosts:
         ctl-1:
@@ -10,7 +10,7 @@ all:
           ansible_host: 10.0.0.2
         ctl-3:
           ansible_host: 10.0.0.3
-    # Hosts that run services. One that is a control server too may stand in both groups.
+    # Hosts that run services. A control server may be in both groups.
     agents:
       hosts:
         web-1:

@@ -1,3 +1,3 @@
 ---
-# What the mesh calls a host: its name in the inventory without the domain, unless `mesh_name` says otherwise.
+# The host's name in the mesh: `mesh_name`, or its inventory name without the domain.
 mesh_own_name: "{{ mesh_name | default(inventory_hostname_short | lower) }}"

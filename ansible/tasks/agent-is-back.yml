@@ -1,6 +1,6 @@
 ---
-# As many of its instances must be well as before: agent_well_before.
-- name: Wait until the servers have this host, as well as before
+# At least agent_well_before of the host's instances must be healthy.
+- name: Wait until the host is alive and its instances are healthy
   ansible.builtin.command: "mesh node show --output=json {{ mesh_own_name }}"
   delegate_to: "{{ groups['meshd'] | first }}"
   check_mode: false
@@ -16,7 +16,7 @@
     agent_well: >-
       {{ (agent_node.stdout | from_json).instances | selectattr('spec.health', 'equalto', 'passing') | length }}
 
-- name: Wait until the agents have what is new
+- name: Wait until all agents have the latest revision
   ansible.builtin.command: mesh wait
   delegate_to: "{{ groups['meshd'] | first }}"
   check_mode: false

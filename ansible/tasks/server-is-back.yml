@@ -1,5 +1,5 @@
 ---
-- name: Wait until the leader says that this server votes and is well
+- name: Wait until this server is a healthy voter
   ansible.builtin.command: mesh server list --output=json
   delegate_to: "{{ groups['meshd'] | first }}"
   check_mode: false

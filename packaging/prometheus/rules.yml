@@ -1,14 +1,15 @@
-# Recording and alert rules of the mesh, for Prometheus. What each alert means and what to do stands in
-# docs/troubleshooting.md#alerts, under its name.
+# Prometheus recording and alerting rules. Each alert has a runbook under its name in
+# docs/how-to/troubleshooting.md#alerts.
 #
-# They go by the labels that `GET /v1/scrape` gives: `node` of agents, `server` of control servers.
+# The rules use the target labels from `GET /v1/scrape`: `node` for agents and `server` for control
+# servers.
 groups:
   - name: mesh-recording
     rules:
       - record: mesh:requests:rate5m
         expr: sum by (src, dst) (rate(mesh_requests_total{side="outbound"}[5m]))
-      # Clients that are no agents are counted by the agent that they call: services that have no other callers
-      # are judged by that side.
+      # Clients without an agent are counted only on the inbound side, so that side is used for
+      # services that have no other callers.
       - record: mesh:errors:ratio5m
         expr: >-
           sum by (dst) (rate(mesh_requests_total{side="outbound",code=~"5.."}[5m]) or
@@ -57,55 +58,55 @@ groups:
 
   - name: mesh-services
     rules:
-      # The budget is 0.1 % of a month's calls; change 0.001 to what you promise.
+      # The error budget is 0.1% of a month's requests. Change 0.001 to match your SLO.
       - alert: MeshErrorBudgetBurnsFast
         expr: mesh:errors:ratio5m > 14.4 * 0.001 and mesh:errors:ratio1h > 14.4 * 0.001
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.dst }} fails {{ $value | humanizePercentage }} of its calls"
-          description: "A month's budget of errors is gone in two days. Look at what fails: mesh tap {{ $labels.dst }} --status 5xx; of gRPC, mesh top {{ $labels.dst }}"
-          runbook_url: docs/troubleshooting.md#mesherrorbudgetburnsfast
+          summary: "{{ $value | humanizePercentage }} of requests to {{ $labels.dst }} fail"
+          description: "At this rate a month's error budget lasts two days. Run: mesh tap {{ $labels.dst }} --status 5xx; for gRPC: mesh top {{ $labels.dst }}"
+          runbook_url: docs/how-to/troubleshooting.md#mesherrorbudgetburnsfast
       - alert: MeshErrorBudgetBurns
         expr: mesh:errors:ratio30m > 6 * 0.001 and mesh:errors:ratio6h > 6 * 0.001
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.dst }} has failed {{ $value | humanizePercentage }} of its calls for hours"
-          description: "A month's budget of errors is gone in five days. Look at what fails: mesh tap {{ $labels.dst }} --status 5xx; of gRPC, mesh top {{ $labels.dst }}"
-          runbook_url: docs/troubleshooting.md#mesherrorbudgetburns
+          summary: "{{ $value | humanizePercentage }} of requests to {{ $labels.dst }} have been failing for hours"
+          description: "At this rate a month's error budget lasts five days. Run: mesh tap {{ $labels.dst }} --status 5xx; for gRPC: mesh top {{ $labels.dst }}"
+          runbook_url: docs/how-to/troubleshooting.md#mesherrorbudgetburns
       - alert: MeshCallersGiveUp
         expr: mesh:abandoned:ratio5m > 0.05
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the calls to {{ $labels.dst }} are given up before an answer"
-          description: "It hangs, or its callers are impatient. See where: mesh slow {{ $labels.dst }}; mesh proxy endpoints HOST --to {{ $labels.dst }}"
-          runbook_url: docs/troubleshooting.md#meshcallersgiveup
+          summary: "Clients cancel {{ $value | humanizePercentage }} of requests to {{ $labels.dst }}"
+          description: "The service hangs or is slower than its clients' timeouts. Run: mesh slow {{ $labels.dst }}; mesh proxy endpoints HOST --to {{ $labels.dst }}"
+          runbook_url: docs/how-to/troubleshooting.md#meshcallersgiveup
       - alert: MeshServiceDown
         expr: sum by (service) (mesh_agent_instances{health="passing"}) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.service }} has no instance that passes its checks"
-          description: "Every call to it fails. See why: mesh service show {{ $labels.service }}"
-          runbook_url: docs/troubleshooting.md#meshservicedown
+          summary: "{{ $labels.service }} has no healthy instance"
+          description: "All requests to it fail. Run: mesh service show {{ $labels.service }}"
+          runbook_url: docs/how-to/troubleshooting.md#meshservicedown
       - alert: MeshInstanceCritical
         expr: sum by (service, node) (mesh_agent_instances{health="critical"}) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "An instance of {{ $labels.service }} on {{ $labels.node }} fails its checks"
-          description: "It gets no calls. See which check: mesh service show {{ $labels.service }}"
-          runbook_url: docs/troubleshooting.md#meshinstancecritical
+          summary: "An instance of {{ $labels.service }} on {{ $labels.node }} fails its health checks"
+          description: "It gets no traffic. To see the failing check, run: mesh node show {{ $labels.node }}"
+          runbook_url: docs/how-to/troubleshooting.md#meshinstancecritical
       - alert: MeshCircuitOpen
         expr: max by (dst, node) (mesh_circuit_open) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} leaves {{ $labels.dst }} alone"
-          description: "Its calls get the fallback or 503. See how it fares: mesh proxy endpoints {{ $labels.node }} --to {{ $labels.dst }}"
-          runbook_url: docs/troubleshooting.md#meshcircuitopen
+          summary: "The circuit breaker for {{ $labels.dst }} is open on {{ $labels.node }}"
+          description: "Requests get the fallback or 503. Run: mesh proxy endpoints {{ $labels.node }} --to {{ $labels.dst }}"
+          runbook_url: docs/how-to/troubleshooting.md#meshcircuitopen
 
   - name: mesh-agents
     rules:
@@ -114,25 +115,25 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "The agent of {{ $labels.node }} does not answer"
-          description: "The host, its network or its agent is gone or hangs: mesh status; on the host, systemctl status mesh-agent"
-          runbook_url: docs/troubleshooting.md#meshagentdown
+          summary: "The agent on {{ $labels.node }} is unreachable"
+          description: "The host, its network or its agent is down. Run: mesh status; on the host: systemctl status mesh-agent"
+          runbook_url: docs/how-to/troubleshooting.md#meshagentdown
       - alert: MeshAgentStale
         expr: mesh_agent_connected == 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The agent of {{ $labels.node }} has no server"
-          description: "Calls go on by what it last knew, until its certificates end. On the host, mesh doctor says why"
-          runbook_url: docs/troubleshooting.md#meshagentstale
+          summary: "The agent on {{ $labels.node }} is not connected to a control server"
+          description: "It serves its cached configuration until its certificates expire. On the host, run: mesh doctor"
+          runbook_url: docs/how-to/troubleshooting.md#meshagentstale
       - alert: MeshAgentCertificateEnds
         expr: 0 < mesh_agent_certificate_late_timestamp_seconds < time()
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "A certificate of {{ $labels.node }} was not renewed and ends soon"
-          description: "Then calls of and to its services fail. The agent's log says why: journalctl -u mesh-agent -p warning"
-          runbook_url: docs/troubleshooting.md#meshagentcertificateends
+          summary: "A certificate on {{ $labels.node }} was not renewed and expires soon"
+          description: "When it expires, traffic to and from its service fails. On the host, run: journalctl -u mesh-agent -p warning"
+          runbook_url: docs/how-to/troubleshooting.md#meshagentcertificateends
       - alert: MeshAgentSaturated
         expr: >-
           process_open_fds{node!="",service=""} / process_max_fds > 0.8
@@ -140,25 +141,25 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The agent of {{ $labels.node }} is near its limits"
-          description: "It begins to refuse calls. Raise LimitNOFILE, or spread its services over more hosts"
-          runbook_url: docs/troubleshooting.md#meshagentsaturated
+          summary: "The agent on {{ $labels.node }} is near its resource limits"
+          description: "It is shedding load, or soon will. Raise LimitNOFILE, or spread its services over more hosts"
+          runbook_url: docs/how-to/troubleshooting.md#meshagentsaturated
       - alert: MeshPortExposed
         expr: mesh_agent_exposed_ports > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} ports on {{ $labels.node }} can be reached around the agent"
-          description: "No rule holds there. mesh status names them: have the applications listen on 127.0.0.1"
-          runbook_url: docs/troubleshooting.md#meshportexposed
+          summary: "{{ $value }} service ports on {{ $labels.node }} can be reached without the agent"
+          description: "Direct connections bypass mTLS and authorization. Find the ports with mesh status, and bind them to 127.0.0.1"
+          runbook_url: docs/how-to/troubleshooting.md#meshportexposed
       - alert: MeshHostFileWrong
         expr: mesh_agent_host_file_problems + mesh_agent_instances_refused > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "What {{ $labels.node }} declares is wrong or refused"
-          description: "Some of its instances are not in the mesh. On the host, mesh service list says which and why"
-          runbook_url: docs/troubleshooting.md#meshhostfilewrong
+          summary: "{{ $labels.node }} has an invalid service file or a rejected instance"
+          description: "Some of its instances are not registered. On the host, run: mesh service list; mesh doctor"
+          runbook_url: docs/how-to/troubleshooting.md#meshhostfilewrong
 
   - name: mesh-servers
     rules:
@@ -168,32 +169,32 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The control servers have no leader"
-          description: "Calls go on; nothing can be changed, registered or renewed. Bring a majority of servers back: mesh status"
-          runbook_url: docs/troubleshooting.md#meshnoquorum
+          description: "Traffic continues, but nothing can be changed, registered or renewed. Restore a majority of servers. Run: mesh status"
+          runbook_url: docs/how-to/troubleshooting.md#meshnoquorum
       - alert: MeshServerDown
         expr: up{server!=""} == 0
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "The control server {{ $labels.server }} does not answer"
-          description: "Start it again or replace it, before a majority is gone: mesh server list"
-          runbook_url: docs/troubleshooting.md#meshserverdown
+          summary: "The control server {{ $labels.server }} is unreachable"
+          description: "Restart or replace it before the cluster loses quorum. Run: mesh server list"
+          runbook_url: docs/how-to/troubleshooting.md#meshserverdown
       - alert: MeshServersDiffer
         expr: max(meshd_servers_parted) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} control servers have another state than the leader"
-          description: "mesh status says which: take it out, and join it anew"
-          runbook_url: docs/troubleshooting.md#meshserversdiffer
+          summary: "The state of {{ $value }} control servers has diverged from the leader's"
+          description: "Find them with mesh status, and replace them"
+          runbook_url: docs/how-to/troubleshooting.md#meshserversdiffer
       - alert: MeshClockOff
         expr: abs(meshd_clock_off_seconds) > 10
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The clock of {{ $labels.server }} is off by {{ $value }} s"
-          description: "Above 30 s it issues no certificates. See why chrony or systemd-timesyncd does not set it"
-          runbook_url: docs/troubleshooting.md#meshclockoff
+          description: "Above 30 s the server stops issuing certificates. Check chrony or systemd-timesyncd"
+          runbook_url: docs/how-to/troubleshooting.md#meshclockoff
       - alert: MeshServerCertificateEnds
         expr: >-
           meshd_certificate_end_timestamp_seconds{certificate="own"} < time() + 6 * 3600
@@ -201,44 +202,44 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "The certificate {{ $labels.certificate }} that {{ $labels.server }} knows nears its end"
-          description: "Own: its log says why it was not renewed. Any other: mesh ca status says what to rotate"
-          runbook_url: docs/troubleshooting.md#meshservercertificateends
+          summary: "The certificate {{ $labels.certificate }} on {{ $labels.server }} expires soon"
+          description: "For the server's own certificate, check its log. For a CA certificate, run: mesh ca status"
+          runbook_url: docs/how-to/troubleshooting.md#meshservercertificateends
       - alert: MeshCertificatesLate
         expr: max(meshd_certificates_late) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} certificates of agents should have been renewed long ago"
-          description: "mesh status names the hosts; the log of each agent says why"
-          runbook_url: docs/troubleshooting.md#meshcertificateslate
+          summary: "The renewal of {{ $value }} agent certificates is overdue"
+          description: "Find the hosts with mesh status, and check their agents' logs"
+          runbook_url: docs/how-to/troubleshooting.md#meshcertificateslate
       - alert: MeshAdminTokenEnds
         expr: max(meshd_admin_token_end_timestamp_seconds) < time() + 14 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "The last token of an admin ends within two weeks"
-          description: "Renew it: mesh token renew"
-          runbook_url: docs/troubleshooting.md#meshadmintokenends
+          summary: "The last admin token expires within two weeks"
+          description: "Run: mesh token renew"
+          runbook_url: docs/how-to/troubleshooting.md#meshadmintokenends
       - alert: MeshChangesSlow
         expr: histogram_quantile(0.99, sum by (le) (rate(mesh_config_propagation_seconds_bucket[10m]))) > 10
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "Changes take {{ $value | humanizeDuration }} to reach the agents"
-          description: "mesh wait names the agents that are behind"
-          runbook_url: docs/troubleshooting.md#meshchangesslow
+          description: "To list the agents that are behind, run: mesh wait"
+          runbook_url: docs/how-to/troubleshooting.md#meshchangesslow
       - alert: MeshChangeRefused
         expr: sum by (server) (increase(meshd_batches_refused_total[15m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "Agents refuse config of {{ $labels.server }}"
-          description: "They go on by what they had. mesh status names them with the reason: an older agent, mostly"
-          runbook_url: docs/troubleshooting.md#meshchangerefused
+          summary: "Agents reject configuration from {{ $labels.server }}"
+          description: "They keep their previous configuration, usually because they need an upgrade. Run: mesh status"
+          runbook_url: docs/how-to/troubleshooting.md#meshchangerefused
       - alert: MeshBackupFailed
         expr: sum by (server) (increase(meshd_backups_failed_total[1d])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.server }} could not make its scheduled backup"
-          description: "mesh status says why: most likely the folder is full or gone"
-          runbook_url: docs/troubleshooting.md#meshbackupfailed
+          summary: "A scheduled backup failed on {{ $labels.server }}"
+          description: "The backup directory is probably full or missing. Run: mesh status"
+          runbook_url: docs/how-to/troubleshooting.md#meshbackupfailed

@@ -1,3 +1,3 @@
-# Further keys of /etc/mesh/agent.toml.
+# Additional keys for /etc/mesh/agent.toml.
 mesh_agent_settings:
   access_log: failed

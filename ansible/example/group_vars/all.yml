@@ -1,5 +1,5 @@
 # How Ansible reaches the hosts: as root, or as a user who may become root.
 ansible_user: root
 
-# The folder of packages on this machine, made by `packaging/build`. Empty: the hosts' own repositories.
+# The local package directory, from `packaging/build`. Leave it empty to use the hosts' repositories.
 mesh_packages: "{{ playbook_dir }}/../target/packages"

@@ -1,7 +1,7 @@
-# What the node may host. The playbooks keep it so: change it here, and not by `mesh node policy`.
+# The services that the node may host. The playbooks overwrite changes made with `mesh node policy`.
 mesh_node_services: [web]
 
-# What runs there: files of /etc/mesh/services.d, by name (docs/hosts.md).
+# Files for /etc/mesh/services.d, by name. See docs/reference/service-files.md.
 mesh_host_files:
   web.toml: |
     [instance.web]

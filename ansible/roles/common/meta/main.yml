@@ -1,7 +1,7 @@
 ---
 galaxy_info:
   author: The mesh's authors
-  description: Packages that a host of the mesh needs
+  description: Installs the mesh packages
   license: Apache-2.0
   min_ansible_version: "2.15"
 dependencies: []

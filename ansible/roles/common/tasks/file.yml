@@ -1,5 +1,5 @@
 ---
-# Installs the package common_name from a file of the machine that runs Ansible.
+# Installs the package common_name from a file on the Ansible controller.
 - name: Find its file
   ansible.builtin.set_fact:
     common_files: "{{ lookup('ansible.builtin.fileglob', common_packages ~ '/' ~ common_pattern, wantlist=true) }}"
@@ -7,12 +7,12 @@
   vars:
     common_pattern: "{{ common_name ~ common_dash ~ (common_version or '[0-9]*') ~ common_suffix }}"
 
-- name: See that there is one
+- name: Require exactly one file
   ansible.builtin.assert:
     that: common_files | length == 1
     fail_msg: >-
       {{ common_packages }} has {{ common_files | length }} packages of {{ common_name }} for this host, expected one:
-      make them by packaging/build, or name one by mesh_version
+      build them with packaging/build, or select one with mesh_version
     quiet: true
 
 - name: Install the file
@@ -45,7 +45,7 @@
       changed_when: false
       when: not common_rpm
 
-    - name: Leave it to DNF
+    - name: Queue it for DNF
       ansible.builtin.set_fact:
         common_rpms: "{{ common_rpms + [common_there] }}"
       when: common_rpm
@@ -53,7 +53,7 @@
 - name: Install all files at once
   when: common_rpm and ansible_loop.last and common_rpms | length > 0 and not ansible_check_mode
   block:
-    - name: Install them by DNF
+    - name: Install them with DNF
       ansible.builtin.dnf:
         name: "{{ common_rpms }}"
         disable_gpg_check: true

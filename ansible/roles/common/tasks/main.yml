@@ -1,17 +1,17 @@
 ---
-# Of an address its first number would be left: a letter has to be there.
-- name: See that the mesh can call it by its name
+# The name must contain a letter, because the short name of an IP address is just its first number.
+- name: Validate the host's mesh name
   ansible.builtin.assert:
     that: mesh_own_name is match('(?=.*[a-z])[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$')
     fail_msg: >-
-      {{ inventory_hostname }} would be "{{ mesh_own_name }}" in the mesh, whose names are of a-z, 0-9 and, inside, hyphens: give it another
-      one by mesh_name
+      {{ inventory_hostname }} would be "{{ mesh_own_name }}" in the mesh, but a name needs a letter and may contain only a-z, 0-9 and inner hyphens: set another
+      with mesh_name
     quiet: true
 
-- name: See what is installed
+- name: List the installed packages
   ansible.builtin.package_facts:
 
-- name: Install what is missing, or to be upgraded
+- name: Install or upgrade packages
   ansible.builtin.include_tasks:
     file: "{{ 'repository.yml' if common_packages == '' else 'file.yml' }}"
   loop: "{{ common_wanted | unique | reject('in', [] if common_upgrade else ansible_facts.packages) | list }}"
@@ -19,8 +19,8 @@
     loop_var: common_name
     extended: true
 
-# Without the packages there is nothing that the other tasks could be checked against.
-- name: End here if this is a check of a fresh host
+# The remaining tasks cannot run in check mode without the packages.
+- name: Stop here in check mode on a new host
   ansible.builtin.meta: end_host
   when:
     - ansible_check_mode

@@ -1,6 +1,6 @@
 ---
-# Installs the package common_name from where the host gets its packages.
-- name: Ask what packages there are
+# Installs the package common_name from the host's repositories.
+- name: Update the package index
   ansible.builtin.apt:
     update_cache: true
   changed_when: false

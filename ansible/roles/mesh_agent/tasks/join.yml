@@ -1,11 +1,11 @@
 ---
-- name: See that the node may host something
+- name: Require at least one service
   ansible.builtin.assert:
     that: mesh_agent_services | length > 0
-    fail_msg: "mesh_node_services of {{ inventory_hostname }} is empty: name what the node may host"
+    fail_msg: "mesh_node_services of {{ inventory_hostname }} is empty: list the services that the node may host"
     quiet: true
 
-- name: Make a join token
+- name: Create a join token
   ansible.builtin.command:
     argv: "{{ mesh_agent_token_command + (mesh_agent_services | map('regex_replace', '^', '--service=') | list) }}"
   vars:
@@ -21,8 +21,8 @@
   changed_when: true
   no_log: true
 
-# The unit hands it to the agent, and removes it once the agent has joined.
-- name: Hand the token over
+# The unit passes the token to the agent, and deletes it after enrollment.
+- name: Copy the token to the host
   ansible.builtin.copy:
     content: "{{ mesh_agent_token.stdout | trim }}\n"
     dest: /etc/mesh/join.token

@@ -9,12 +9,12 @@
   check_mode: false
   changed_when: false
 
-- name: See whether this host has joined
+- name: Check whether this host has joined
   ansible.builtin.stat:
     path: /var/lib/mesh-agent/identity/node
   register: mesh_agent_identity
 
-- name: See what this host may host
+- name: Read the node policy
   ansible.builtin.command:
     argv: [mesh, node, show, "{{ mesh_own_name }}", --output=json]
   delegate_to: "{{ groups['meshd'] | first }}"
@@ -23,7 +23,7 @@
   check_mode: false
   changed_when: false
 
-- name: Change what it may host
+- name: Update the node policy
   ansible.builtin.command:
     argv: "{{ ['mesh', 'node', 'policy', mesh_own_name] + (mesh_agent_services | map('regex_replace', '^', '--service=') | list) }}"
   delegate_to: "{{ groups['meshd'] | first }}"
@@ -59,9 +59,9 @@
     state: started
     enabled: true
 
-# Another process takes over, and no call is lost. Each run looks, also if it changed nothing: the one before may
-# have ended too early, and a package counts as upgraded also if its new process could not take over.
-- name: Replace its process if the program or the settings are newer
+# A reload drops no requests. Check on every run, even if nothing changed: an earlier run may have
+# been interrupted, and a package upgrade succeeds even if its reload fails.
+- name: Reload the agent if its binary or configuration is newer
   ansible.builtin.shell:
     cmd: |
       set -e
@@ -75,24 +75,24 @@
   register: mesh_agent_newer
   changed_when: mesh_agent_newer.stdout != ''
 
-# Names such as orders.mesh, and rules of interception that were confirmed.
-- name: Have the host know the mesh's names
+# Enables DNS names such as orders.mesh, and confirmed transparent proxy rules.
+- name: Enable mesh DNS names and nftables rules
   ansible.builtin.systemd_service:
     name: mesh-net
     state: started
     enabled: true
   when: mesh_agent_names
 
-- name: See whether the host has systemd-resolved
+- name: Check whether the host has systemd-resolved
   ansible.builtin.stat:
     path: /run/systemd/resolve
   register: mesh_agent_resolver
 
-- name: Tell that names do not work yet
+- name: Report that DNS names do not resolve yet
   ansible.builtin.debug:
     msg: >-
-      {{ inventory_hostname }} has no systemd-resolved, which could be told of the mesh's names: its own resolver has to send them to the
-      agent before orders.mesh and others work there. See docs/dns.md, "The host's resolver"
+      {{ inventory_hostname }} has no systemd-resolved. Configure its resolver to send mesh queries to the
+      agent, or names such as orders.mesh will not resolve. See docs/how-to/dns.md
   when:
     - mesh_agent_names
     - not mesh_agent_resolver.stat.exists

@@ -3,5 +3,5 @@
   ansible.builtin.systemd_service:
     name: meshd
     state: restarted
-  # One that was started just now has read them.
+  # A server that has just started already has the new settings.
   when: meshd_started is not changed

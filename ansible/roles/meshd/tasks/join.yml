@@ -1,5 +1,5 @@
 ---
-- name: Make a join token
+- name: Create a join token
   ansible.builtin.command:
     argv: [mesh, server, add, "{{ mesh_own_name }}", --ttl=10m]
   delegate_to: "{{ meshd_first }}"
@@ -7,9 +7,9 @@
   changed_when: true
   no_log: true
 
-- name: Join, and forget the token
+- name: Join and remove the token
   block:
-    - name: Hand the token over
+    - name: Copy the token to the host
       ansible.builtin.copy:
         content: "{{ meshd_token.stdout | trim }}\n"
         dest: /etc/mesh/server-join.token

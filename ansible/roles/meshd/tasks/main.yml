@@ -8,12 +8,12 @@
     mode: "0644"
   notify: Restart meshd
 
-- name: See whether this server was set up
+- name: Check whether this server was set up
   ansible.builtin.stat:
     path: /var/lib/meshd/server.json
   register: meshd_identity
 
-- name: Make the mesh
+- name: Create the mesh
   ansible.builtin.include_tasks: init.yml
   when: inventory_hostname == meshd_first
 
@@ -33,10 +33,10 @@
 - name: Restart it now if its settings changed
   ansible.builtin.meta: flush_handlers
 
-- name: Wait until this server serves
+- name: Wait until this server is ready
   ansible.builtin.uri:
     url: "https://{{ meshd_api_address }}/v1/ready"
-    # Only readiness is asked, and nothing is sent: the mesh's certificates name identities, not hosts.
+    # Mesh certificates name identities, not hosts. This readiness probe sends no secret.
     validate_certs: false
   register: meshd_ready
   until: meshd_ready is succeeded
