@@ -17,7 +17,7 @@ from control import dig, lines_of
 
 ROOT = os.path.dirname(os.path.abspath(__file__))
 RESULTS = os.path.join(ROOT, "..", "results")
-PAGE = os.path.join(ROOT, "..", "..", "docs", "performance.md")
+PAGE = os.path.join(ROOT, "..", "..", "docs", "reference", "performance.md")
 BASELINES = ("direct", "floor")
 
 # label, test, column of its runs, whether more is better

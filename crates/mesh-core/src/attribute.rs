@@ -278,7 +278,7 @@ mod tests {
 
     #[test]
     fn the_page_has_each_with_its_type() {
-        let page = include_str!("../../../docs/attributes.md");
+        let page = include_str!("../../../docs/reference/attributes.md");
         for attribute in Attribute::ALL {
             let name = format!("`{}`", attribute.as_str());
             let rows = page.lines().filter_map(|line| line.strip_prefix("| ")?.split_once(" | "));

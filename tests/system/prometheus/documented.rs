@@ -70,7 +70,7 @@ fn of_server(mesh: &Mesh) -> String {
 
 /// The rows `| metric | type | unit | labels | meaning |`.
 fn tables() -> BTreeMap<String, Shape> {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/metrics.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/metrics.md");
     let page = fs::read_to_string(page).unwrap();
     let rows = page.lines().filter(|line| line.starts_with("| `"));
     rows.map(|row| {

@@ -89,7 +89,7 @@ fn table() -> String {
 
 /// The committed table.
 fn committed() -> String {
-    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/permissions.md");
+    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/permissions.md");
     if std::env::var("MESH_GOLDEN").is_ok_and(|how| how == "write") {
         std::fs::write(&path, table()).unwrap();
     }
