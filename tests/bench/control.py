@@ -4,28 +4,28 @@ import glob, json, os
 # label, path in the figures of scale.json
 SCALE = [
     ("Agents enrolled per second", ("join", "enrolled_per_s")),
-    ("First enrolment to all agents registered, certified and in sync, ms", ("join", "all_synced_ms")),
-    ("Servers' CPU for that, all together, ms per agent", ("join", "servers_cpu_ms_per_agent")),
-    ("Bytes on the wire for that, per agent", ("join", "bytes_per_agent")),
-    ("Servers' memory, all together, KiB per agent", ("join", "servers_rss_kib_per_agent")),
-    ("Idle: servers' CPU, all together, us per agent and second", ("idle", "servers_cpu_us_per_agent_s")),
-    ("Idle: bytes on the wire per agent and second", ("idle", "bytes_per_agent_s")),
-    ("Policy of all services, commit to an agent's acknowledgement, ms", ("policy_of_all_services", "commit_to_ack")),
-    ("Policy of all services, commit to the last acknowledgement, ms", ("policy_of_all_services", "commit_to_last_ack")),
-    ("Policy of one service, commit to its last acknowledgement, ms", ("policy_of_one_service", "commit_to_last_ack")),
-    ("Health changes at an agent, to the acknowledgement of each concerned, ms", ("endpoint_change_to_ack",)),
+    ("Time until all agents are enrolled, registered and in sync, ms", ("join", "all_synced_ms")),
+    ("... CPU of all servers, ms per agent", ("join", "servers_cpu_ms_per_agent")),
+    ("... network bytes per agent", ("join", "bytes_per_agent")),
+    ("Memory of all servers, KiB per agent", ("join", "servers_rss_kib_per_agent")),
+    ("Idle: CPU of all servers, us per agent per second", ("idle", "servers_cpu_us_per_agent_s")),
+    ("Idle: network bytes per agent per second", ("idle", "bytes_per_agent_s")),
+    ("Policy change for all services: commit to an agent's acknowledgement, ms", ("policy_of_all_services", "commit_to_ack")),
+    ("Policy change for all services: commit to the last acknowledgement, ms", ("policy_of_all_services", "commit_to_last_ack")),
+    ("Policy change for one service: commit to its last acknowledgement, ms", ("policy_of_one_service", "commit_to_last_ack")),
+    ("Health change to each subscriber's acknowledgement, ms", ("endpoint_change_to_ack",)),
     ("200 instances flap ten times a second: log entries per second", ("flap", "entries_per_s")),
-    ("An agent reads nothing: it is given up after, ms", ("slow_reader", "given_up_ms")),
-    ("An agent reads nothing: its server kept for it, KiB", ("slow_reader", "kept_kib")),
-    ("An agent reads nothing: a change reaches all others after, ms", ("slow_reader", "change_to_all_others")),
-    ("All streams lost at once: an agent is back after, ms", ("all_streams_lost", "agents_back")),
-    ("All streams lost at once: settled after, ms", ("all_streams_lost", "all_back_ms")),
+    ("Stalled agent: disconnected after, ms", ("slow_reader", "given_up_ms")),
+    ("Stalled agent: buffered on its server, KiB", ("slow_reader", "kept_kib")),
+    ("Stalled agent: a change reaches all others after, ms", ("slow_reader", "change_to_all_others")),
+    ("All streams lost at once: an agent reconnects after, ms", ("all_streams_lost", "agents_back")),
+    ("All streams lost at once: all in sync after, ms", ("all_streams_lost", "all_back_ms")),
     ("All streams lost at once: elections", ("all_streams_lost", "elections")),
-    ("Leader killed: an agent of it is on another server after, ms", ("leader_killed", "agents_back")),
-    ("Leader killed: a write is taken again after, ms", ("leader_killed", "written_again_ms")),
+    ("Leader killed: its agents reconnect after, ms", ("leader_killed", "agents_back")),
+    ("Leader killed: writes resume after, ms", ("leader_killed", "written_again_ms")),
     ("Leader killed: every agent has that write after, ms", ("leader_killed", "all_in_sync_ms")),
-    ("All servers killed and started: an agent is back after, ms", ("all_servers_killed", "agents_back")),
-    ("All servers killed and started: every agent has a new write after, ms", ("all_servers_killed", "all_in_sync_ms")),
+    ("All servers restarted: an agent reconnects after, ms", ("all_servers_killed", "agents_back")),
+    ("All servers restarted: every agent has a new write after, ms", ("all_servers_killed", "all_in_sync_ms")),
 ]
 
 def recorded(stem):
@@ -64,9 +64,9 @@ def scale_table(result):
     if not figures: return [f"{run_of(result)}. Verdict: {verdict(result)}."]
     rows = [[label, show(dig(figures, path))] for label, path in SCALE if dig(figures, path) is not None]
     about = f"{run_of(result)}: {parameters['agents']} agents, {parameters['services']} services, {instances(parameters)} instances, {parameters['upstreams']} upstreams for each agent, {parameters['servers']} servers, {parameters['rounds']} changes of each kind. Verdict: {verdict(result)}."
-    table = [about, ""] + lines_of(["", "figure, or p50 / p99 / max"], rows + list(zip(PER_1000, per_1000(figures))))
+    table = [about, ""] + lines_of(["", "Value, or p50 / p99 / max"], rows + list(zip(PER_1000, per_1000(figures))))
     rates = [[show(of[key]) for key in ("asked_per_s", "made_per_s", "seconds", "change_to_applied", "servers_cores")] for of in figures.get("rates", [])]
-    if rates: table += [""] + lines_of(["endpoint changes/s, asked", "made", "for, s", "change to applied, p50 / p99 / max, ms", "servers' CPU, cores"], rates)
+    if rates: table += [""] + lines_of(["Endpoint changes/s, target", "Achieved", "Duration, s", "Propagation, p50 / p99 / max, ms", "Servers' CPU, cores"], rates)
     return table
 
 def curves_table(results):
@@ -74,12 +74,12 @@ def curves_table(results):
     change = lambda result: show(dig(result, ("figures", "endpoint_change_to_ack")), ("p50_ms", "p99_ms"))
     rows = [[*map(show, size(r)), change(r), *per_1000(r["figures"]), verdict(r)] for r in sorted(results, key=size)]
     where = sorted({f"{r['commit']}, {r['profile']} build, {r['cores']} cores" for r in results})
-    return [f"One run a row, at {'; '.join(where)}.", ""] + lines_of(["Agents", "Services", "Instances", "Endpoint change, p50 / p99, ms", *PER_1000, "Verdict"], rows)
+    return [f"One run per row, at {'; '.join(where)}.", ""] + lines_of(["Agents", "Services", "Instances", "Endpoint change, p50 / p99, ms", *PER_1000, "Verdict"], rows)
 
 def leaders_table(result):
     again = dig(result, ("figures", "written_again"))
     about = f"{run_of(result)}. Verdict: {verdict(result)}."
-    return [about, ""] + lines_of(["leaders killed and followed by a write", "that write is taken after, p50 / p99 / max, ms"], [[show(dig(again, ("count",))), show(again)]])
+    return [about, ""] + lines_of(["Leaders killed", "Time until the next write succeeds, p50 / p99 / max, ms"], [[show(dig(again, ("count",))), show(again)]])
 
 def writes_table(result):
     rows = []
@@ -89,8 +89,8 @@ def writes_table(result):
         ratio = lambda what: [f"{of[what]['ratio']:.2f}", "{:.2f}-{:.2f}".format(*of[what]["etcd_to_itself"])]
         rows.append([str(clients), both("writes_per_s"), *ratio("writes_per_s"), both("p50_ms"), both("p99_ms"), *ratio("p99_ms")])
     parameters = result["parameters"]
-    least = f" and {parameters['writes']:,} writes at least" if parameters.get("writes") else ""
-    about = f"Run of {result['date']} at {result['commit']}, {result['profile']} build, {result['cores']} cores, Linux {result['kernel']}: {parameters['servers']} servers of each, values of {parameters['value_bytes']} bytes, medians of {parameters['rounds']} rounds of {parameters['seconds']} s{least} in turns, {parameters['etcd'].replace('Version: ', '')}."
-    return [about, ""] + lines_of(["clients", "writes/s, ours / etcd", "ratio", "etcd to itself", "p50, ms", "p99, ms", "ratio", "etcd to itself"], rows)
+    least = f" and {parameters['writes']:,} writes or more" if parameters.get("writes") else ""
+    about = f"Run of {result['date']} at {result['commit']}, {result['profile']} build, {result['cores']} cores, Linux {result['kernel']}: {parameters['servers']} servers of each, values of {parameters['value_bytes']} bytes, medians of {parameters['rounds']} rounds of {parameters['seconds']} s{least}, interleaved, {parameters['etcd'].replace('Version: ', '')}."
+    return [about, ""] + lines_of(["clients", "writes/s, ours / etcd", "ratio", "etcd vs. etcd", "p50, ms", "p99, ms", "ratio", "etcd vs. etcd"], rows)
 
 TABLES = [("scale", scale_table), ("curves", curves_table), ("leaders", leaders_table), ("writes", writes_table)]

@@ -1,13 +1,14 @@
 #!/usr/bin/env python3
-"""Writes the tables of docs/performance.md from results, so that no figure is typed by hand.
+"""Writes the tables of docs/reference/performance.md from results, so that no figure is typed by hand.
 
     ./tables.py digest PIN1.jsonl [FREE2.jsonl]      results of run.py, by profile -> tests/results/bench.json
     ./tables.py features results/RUN.jsonl...        what its phase `instructions` counted -> tests/results/features.json
     ./tables.py telemetry results/RUN.jsonl          ours beside ours-telemetry -> tests/results/telemetry.json
     ./tables.py before results/RUN.jsonl             ours beside the subject `before` -> tests/results/before.json
     ./tables.py tunnels results/RUN.jsonl            ours beside the subject `tunnels` -> tests/results/tunnels.json
-    ./tables.py write                                tests/results -> docs/performance.md
+    ./tables.py write                                tests/results -> docs/reference/performance.md
     ./tables.py check                                whether the page says what the results say
+    ./tables.py show goals|before                    prints a table that is not on the page
 """
 import json, os, re, subprocess, sys
 
@@ -33,57 +34,57 @@ ROWS = [
     ("HTTP/2, 4 connections of 32 streams: requests/s per proxy core", "h2_4x32", "rps_core", True),
     ("gRPC, 4 connections of 32 streams: calls/s per proxy core", "grpc_4x32", "rps_core", True),
     ("gRPC, 2,000 calls/s: p50, us", "grpc_r2000", "p50", False),
-    ("TCP, 64 bytes there and back: p50, us", "tcp_pp1", "p50", False),
-    ("... beside an upload to the same service: p50, us", "tcp_beside", "p50", False),
-    ("TCP, the same on 64 connections: per second and proxy core", "tcp_pp64", "rps_core", True),
+    ("TCP, 64-byte round trip: p50, us", "tcp_pp1", "p50", False),
+    ("... during an upload to the same service: p50, us", "tcp_beside", "p50", False),
+    ("TCP, 64 connections: round trips/s per proxy core", "tcp_pp64", "rps_core", True),
     ("TCP, upload, 1 stream: Gb/s per proxy core", "tcp_up1", "gbps_core", True),
     ("TCP, upload, 8 streams: Gb/s per proxy core", "tcp_up8", "gbps_core", True),
     ("TCP, download, 1 stream: Gb/s per proxy core", "tcp_down1", "gbps_core", True),
-    ("A new connection for each HTTP request: per second and proxy core", "conn_http", "rps_core", True),
-    ("New TCP connections: per second and proxy core", "conn_tcp", "rps_core", True),
+    ("HTTP/1.1 without keep-alive: requests/s per proxy core", "conn_http", "rps_core", True),
+    ("New TCP connections/s per proxy core", "conn_tcp", "rps_core", True),
 ]
 # label, path in a "mem" record
 MEMORY = [
-    ("Memory of both, idle, MiB", ("idle_pss",)),
-    ("... for each of 1,000 idle HTTP connections, KiB", ("c1000_http", "per_conn_kb")),
-    ("... for each of 1,000 idle TCP connections, KiB", ("c1000_tcp", "per_conn_kb")),
+    ("Memory of both proxies, idle, MiB", ("idle_pss",)),
+    ("... per idle HTTP connection (of 1,000), KiB", ("c1000_http", "per_conn_kb")),
+    ("... per idle TCP connection (of 1,000), KiB", ("c1000_tcp", "per_conn_kb")),
     ("... with 1,000 services, MiB", ("svc1000_pss",)),
-    ("Start, 10 services, s", ("start_s10",)),
-    ("Start, 1,000 services, s", ("start_s1000",)),
+    ("Startup, 10 services, s", ("start_s10",)),
+    ("Startup, 1,000 services, s", ("start_s1000",)),
 ]
 # adapter, what its services have
 FEATURES = [
-    ("ours", "nothing of the below"),
+    ("ours", "None (baseline)"),
     ("ours-timeouts", "`per_try_timeout`, `idle_timeout`"),
-    ("ours-retry", "`retry` for resets, time-outs and 503"),
-    ("ours-hedge", "`hedge`, of which no call needs one"),
+    ("ours-retry", "`retry` on resets, timeouts and 503"),
+    ("ours-hedge", "`hedge`, never triggered"),
     ("ours-outlier", "`outlier`"),
     ("ours-circuit", "`circuit` with `open_at` and a fallback"),
     ("ours-adaptive", "`concurrency = \"adaptive\"`"),
-    ("ours-limit", "a `[[limit]]` by identity, with its headers in each answer"),
-    ("ours-regex", "a route that looks at path by a pattern and at query"),
-    ("ours-many", "three instances of each service, and nothing else"),
-    ("ours-sticky", "... chosen by `maglev` and a cookie, given anew with each answer"),
-    ("ours-ring", "... by `ring_hash` and the caller"),
-    ("ours-random", "... by `random`"),
-    ("ours-weights", "... of unequal `weight`"),
-    ("ours-turns", "... by `round_robin`"),
-    ("ours-least", "... by `least_request`"),
+    ("ours-limit", "Rate limit by identity, with response headers"),
+    ("ours-regex", "Route with a path regex and a query match"),
+    ("ours-many", "Three instances per service"),
+    ("ours-sticky", "... with `maglev` and a new cookie in each response"),
+    ("ours-ring", "... with `ring_hash` by caller"),
+    ("ours-random", "... with `random`"),
+    ("ours-weights", "... with unequal `weight`"),
+    ("ours-turns", "... with `round_robin`"),
+    ("ours-least", "... with `least_request`"),
     ("ours-zones", "... with `slow_start` and `locality`"),
-    ("ours-split", "a route to two services by weight"),
-    ("ours-cors", "a route with `cors`"),
-    ("ours-redirect", "a route that redirects other calls"),
-    ("ours-respond", "a route that answers by itself: no call"),
-    ("ours-shared", "a `[[limit]]` over the mesh"),
-    ("ours-slowed", "a `bandwidth` that is never reached"),
-    ("ours-fault", "a `fault` that befalls nobody"),
-    ("ours-routes", "20 routes that look at path and header, none of which match"),
-    ("ours-steer", "a route that rewrites the path and changes headers"),
-    ("ours-mirror", "`mirror` of every call: a second call"),
-    ("ours-outside", "an `[external]` for each: the caller's agent alone, and no TLS"),
-    ("ours-outside-tls", "the same with `tls`"),
-    ("ours-telemetry", "an access log of every call, which each agent writes to a file, and 1 % of traces recorded"),
-    ("ours-rules", "20 `[[deny]]` that look at method and path"),
+    ("ours-split", "Weighted split over two services"),
+    ("ours-cors", "Route with `cors`"),
+    ("ours-redirect", "Route with `redirect`, not matched"),
+    ("ours-respond", "Direct response (no upstream request)"),
+    ("ours-shared", "Global rate limit"),
+    ("ours-slowed", "`bandwidth` throttle, never reached"),
+    ("ours-fault", "`fault` configured, no request affected"),
+    ("ours-routes", "20 routes on path and header, none matched"),
+    ("ours-steer", "Path rewrite and header changes"),
+    ("ours-mirror", "`mirror` of every request"),
+    ("ours-outside", "External service without TLS (one agent only)"),
+    ("ours-outside-tls", "External service with TLS (one agent only)"),
+    ("ours-telemetry", "Every request logged to a file, 1 % traced"),
+    ("ours-rules", "20 deny rules on method and path"),
 ]
 
 def three(values):
@@ -137,13 +138,13 @@ def features_table(result):
         if adapter not in counted: continue
         of = harness.med(counted[adapter])
         rows.append([label, f"{of:,.0f}", "" if adapter == "ours" else f"{of - plain:+,.0f}", "" if adapter == "ours" else f"{(of / plain - 1) * 100:+.1f} %"])
-    about = f"Run of {result['meta']['time']} at {result['commit']}: instructions in user space for each call of HTTP/1.1, on 64 connections, of both agents together."
-    table = [about, ""] + lines_of(["the services have", "instructions a call", "more", ""], rows)
+    about = f"Run of {result['meta']['time']} at {result['commit']}: user-space instructions per HTTP/1.1 request in both agents together, on 64 connections."
+    table = [about, ""] + lines_of(["Feature", "Instructions per request", "Added", "Change"], rows)
     made = {peer: harness.med(counts) for peer, counts in result["tests"].get("conn_tcp", {}).items()}
     found = [(label, made[peer]) for peer, label in STREAMS if peer in made]
     if "ours" in made and found:
         more = [f"{of:,.0f} ({(of / made['ours'] - 1) * 100:+.1f} %) with {label}" for label, of in found]
-        table += ["", f"TCP pays once a connection: {made['ours']:,.0f} instructions, {', '.join(more)}."]
+        table += ["", f"A TCP connection costs {made['ours']:,.0f} instructions, or {', '.join(more)}."]
     return table
 
 # adapter, what its service of TCP has
@@ -156,7 +157,7 @@ STREAMS = [
 
 # result: the subject that is compared with and the one that is judged, each with its heading
 PAIRS = {
-    "telemetry": {"ours": "metrics and flows, as always", "ours-telemetry": "and every call logged, 1 % traced"},
+    "telemetry": {"ours": "Default telemetry", "ours-telemetry": "Every request logged, 1 % traced"},
     "before": {"before": "without the features", "ours": "with all of them, none configured"},
     "tunnels": {"ours": "streams", "tunnels": "reused tunnels"},
 }
@@ -182,8 +183,8 @@ def pair_table(result):
     for label, of in result.get("memory", []):
         base, subject = (of[peer] for peer in heads)
         rows.append([label, cell(base), cell(subject), "3", f"{subject[0] / base[0]:.2f}"])
-    how = "with both loaded at once; at fixed rates five times that, in turns" if meta.get("together") else "in turns, five times that at fixed rates"
-    about = f"Run of {meta['time']} at {result['commit']}, rounds of {meta['secs']} s {how}. Median (least-most); the ratio is the median of the rounds' ratios (its 95 % interval)."
+    how = "with both under load at once (fixed-rate tests: five times as long, interleaved)" if meta.get("together") else "interleaved (fixed-rate tests: five times as long)"
+    about = f"Run of {meta['time']} at {result['commit']}, rounds of {meta['secs']} s {how}. Median (min-max). The ratio is the median of the per-round ratios, with its 95 % confidence interval."
     return [about, ""] + lines_of(["", *heads.values(), "rounds", "ratio"], rows)
 
 def cell(three_, entry=None):
@@ -212,12 +213,12 @@ def bench_table(result):
     for label, path in MEMORY:
         values = {p: result["memory"].get(p, {}).get(" ".join(path)) for p in peers}
         if any(values.values()): rows.append(row(label, values, None, peers, subject, False))
-    for label, key in (("Requests/s with 1,000 services, as a share of those with 10", "kept_with_1000_services"), ("Requests/s per core with two workers and nothing pinned, as a share of those with one", "kept_with_two_workers")):
+    for label, key in (("Throughput with 1,000 services, relative to 10", "kept_with_1000_services"), ("Throughput per core with two unpinned workers, relative to one", "kept_with_two_workers")):
         kept = {p: [share] * 3 for p, share in result[key].items()}
         if kept: rows.append(row(label, kept, None, peers, subject, True))
     about = [
         f"Run of {meta['time']} at {result['commit']}: {meta.get('cpu', '?')}, {meta.get('cores', '?')} cores, {meta.get('memory_gib', '?')} GiB, {meta.get('os', '?')}, Linux {meta['kernel'].split('-')[0]}, congestion control {meta['cc']}.",
-        f"Profile `{meta['profile']}`, {meta['rounds']} round(s) of {meta['secs']} s, five times that at fixed rates. Median (least-most). The ratio is {subject} to the best peer: for rates more is better, for times, CPU and memory less.",
+        f"Profile `{meta['profile']}`, {meta['rounds']} round(s) of {meta['secs']} s (fixed-rate tests: five times as long). Median (min-max). The ratio is {subject} divided by the best peer. Higher is better for throughput; lower is better for latency, CPU and memory.",
     ]
     versions = [f"- `{name}`: {text}" for name, text in meta["versions"].items()]
     return about + [""] + versions + [""] + lines_of(["", subject] + others + ["best peer", "ratio"], rows)
@@ -225,8 +226,8 @@ def bench_table(result):
 def page():
     """the page as the results have it"""
     text = open(PAGE).read()
-    for name, table in (("bench", bench_table), ("goals", goals.table), ("features", features_table), *((name, pair_table) for name in PAIRS), *control.TABLES):
-        result = control.recorded(os.path.join(RESULTS, "bench" if name == "goals" else name))
+    for name, table in (("bench", bench_table), ("features", features_table), ("telemetry", pair_table), ("tunnels", pair_table), *control.TABLES):
+        result = control.recorded(os.path.join(RESULTS, name))
         body = "\n".join(table(result)) if result else "No run is recorded yet."
         text, found = re.subn(rf"(<!-- {name}: [^\n]*-->\n).*?(<!-- /{name} -->)", lambda m: m[1] + body + "\n" + m[2], text, flags=re.S)
         if found != 1: sys.exit(f"{PAGE} has {found} places for {name}, expected one")
@@ -237,11 +238,13 @@ def main():
     if what == "digest" and len(sys.argv) in (3, 4): digest(*sys.argv[2:])
     elif what == "features" and len(sys.argv) > 2: features(sys.argv[2:])
     elif what in PAIRS and len(sys.argv) == 3: pair(what, sys.argv[2])
+    elif sys.argv[1:] == ["show", "goals"]: print("\n".join(goals.table(control.recorded(os.path.join(RESULTS, "bench")))))
+    elif sys.argv[1:] == ["show", "before"]: print("\n".join(pair_table(control.recorded(os.path.join(RESULTS, "before")))))
     elif what == "write":
         text = page()
         open(PAGE, "w").write(text)
     elif what == "check":
-        if open(PAGE).read() != page(): sys.exit("docs/performance.md is not what the results say: run tests/bench/tables.py write")
+        if open(PAGE).read() != page(): sys.exit("docs/reference/performance.md is not what the results say: run tests/bench/tables.py write")
     else: sys.exit(__doc__)
 
 if __name__ == "__main__": main()

@@ -285,10 +285,10 @@ mod tests {
             let mut rows = rows.filter(|(names, _)| names.split(", ").any(|one| one == name));
             let (_, rest) = rows.next().unwrap_or_else(|| panic!("{name} is not on the page"));
             let types: &[&str] = match attribute.kind() {
-                Kind::Moment => &["moment"],
+                Kind::Moment => &["timestamp"],
                 Kind::Number => &["number"],
-                Kind::Span => &["span"],
-                Kind::Text => &["name", "word", "words", "text"],
+                Kind::Span => &["duration"],
+                Kind::Text => &["name", "enum", "list", "string"],
             };
             let found = rest.split([' ', ',']).next().unwrap();
             assert!(types.contains(&found), "{name} is a {found}, expected one of {types:?}");

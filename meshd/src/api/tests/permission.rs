@@ -64,15 +64,20 @@ fn operator() -> Role {
 
 /// The table as the routes and the roles make it.
 fn table() -> String {
-    let mut text = "# Who may do what\n\n\
-        Every route of the API with the permission it declares, and who has it. Made of the table of\n\
-        routes; a test asks every route as each of these callers over the network.\n\n\
-        The first five show a token, but for `anonymous`; `login` is an admin who logged in, and shows a\n\
-        certificate. `expired` is a node whose certificate ended, within its grace: it may renew. An operator\n\
-        writes policy of its services only, a node acts for itself only. Of services, `prometheus` alone\n\
-        reads metrics.\n\n"
+    let mut text = "# API permissions (RBAC)\n\n\
+        Each API route requires one permission. This table is generated from the routes, and a test\n\
+        calls every route as every caller to confirm it.\n\n\
+        | Caller | Credential |\n\
+        |---|---|\n\
+        | anonymous | None. |\n\
+        | metrics, viewer, operator, admin | A token of that role. An operator can write policy and tap only its own services. |\n\
+        | login | The certificate that `mesh login` issued to an admin. |\n\
+        | node | A node's certificate. A node can act only for itself. |\n\
+        | expired | A node's certificate that expired within the last 90 days. |\n\
+        | service | A service's certificate. Only the service `prometheus` can read metrics. |\n\
+        | server | A control server's certificate. |\n\n"
         .to_owned();
-    writeln!(text, "| route | permission | {} |", CALLERS.join(" | ")).unwrap();
+    writeln!(text, "| Route | Permission | {} |", CALLERS.join(" | ")).unwrap();
     writeln!(text, "|---|---|{}", "---|".repeat(CALLERS.len())).unwrap();
     for route in ROUTES {
         let may = CALLERS.map(|caller| match permits(&principal(caller), route.permission) {
