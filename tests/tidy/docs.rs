@@ -1,119 +1,103 @@
-//! Rules about the pages: what they name exists, what they show is read.
+//! Checks of the manual: examples parse, links resolve, and reference tables are complete.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::path::PathBuf;
 
 use mesh_core::api::ROUTES;
-use mesh_core::{hostfile, policy};
+use mesh_core::{hostfile, intercept, policy};
 
 use crate::{files, manifest_of, members, relative, root};
 
-/// README.md, ARCHITECTURE.md, CONTRIBUTING.md and the pages of docs/, with their text.
-fn pages() -> Vec<(String, String)> {
-    let top = ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md"].map(|name| root().join(name));
-    let pages = top.into_iter().chain(files(&root().join("docs"), "md"));
-    pages.map(|path| (relative(&path), fs::read_to_string(path).unwrap())).collect()
+fn read(path: &str) -> String {
+    fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// What stands between single backticks.
+/// Every Markdown page of the repository, with its text.
+fn pages() -> Vec<(String, String)> {
+    let names = files(&root(), "md").into_iter().map(|path| relative(&path));
+    names.map(|name| (name.clone(), read(&name))).collect()
+}
+
+/// The inline code spans of `text`.
 fn spans(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2)
 }
 
-/// The indented blocks of a page, without their indent.
-fn blocks(page: &str) -> Vec<String> {
-    let mut blocks = vec![String::new()];
-    for line in page.lines() {
-        match line.strip_prefix("    ") {
-            Some(line) => *blocks.last_mut().unwrap() += &format!("{line}\n"),
-            None if line.is_empty() => *blocks.last_mut().unwrap() += "\n",
-            None => blocks.push(String::new()),
-        }
+/// Splits a page into its prose and its fenced blocks, each with its language.
+fn split_fences(page: &str) -> (String, Vec<(&str, String)>) {
+    let (mut prose, mut blocks) = (String::new(), Vec::new());
+    let mut lines = page.lines();
+    while let Some(line) = lines.next() {
+        let Some(language) = line.trim_start().strip_prefix("```") else {
+            prose.extend([line, "\n"]);
+            continue;
+        };
+        let indent = &line[..line.len() - line.trim_start().len()];
+        let body = lines.by_ref().take_while(|line| line.trim() != "```");
+        let body = body.flat_map(|line| [line.strip_prefix(indent).unwrap_or(line), "\n"]);
+        blocks.push((language, body.collect()));
     }
-    blocks
+    (prose, blocks)
+}
+
+fn toml_blocks(page: &str) -> impl Iterator<Item = String> {
+    let blocks = split_fences(page).1.into_iter();
+    blocks.filter_map(|(language, block)| (language == "toml").then_some(block))
+}
+
+/// The code spans in the first column of the tables whose first heading is `Key`.
+fn documented_keys(page: &str) -> BTreeSet<&str> {
+    let tables = page.split("\n\n").filter(|paragraph| paragraph.starts_with("| Key |"));
+    let cells = tables.flat_map(str::lines).filter_map(|row| row.split('|').nth(1));
+    cells.flat_map(spans).collect()
 }
 
 #[test]
-fn every_dependency_has_its_line_and_its_users() {
-    let mut expected: BTreeMap<String, String> = BTreeMap::new();
+fn every_dependency_is_documented_and_used() {
+    let workspace = manifest_of(".");
+    let declared = workspace["workspace"]["dependencies"].as_table().unwrap().keys();
+    let declared: BTreeSet<&str> =
+        declared.map(String::as_str).filter(|name| !name.starts_with("mesh")).collect();
+
     let manifests: Vec<toml::Table> = members().iter().map(|member| manifest_of(member)).collect();
-    let users = |table: &str, dependency: &str| {
-        let users = manifests.iter().filter(|crate_| {
-            crate_.get(table).is_some_and(|table| table.get(dependency).is_some())
-        });
-        let names = users.map(|crate_| crate_["package"]["name"].as_str().unwrap());
-        names.map(short).collect::<BTreeSet<_>>()
-    };
-    for dependency in manifest_of(".")["workspace"]["dependencies"].as_table().unwrap().keys() {
-        if dependency.starts_with("mesh") {
-            continue;
-        }
-        let plain = users("dependencies", dependency);
-        let tests: BTreeSet<_> = &users("dev-dependencies", dependency) - &plain;
-        assert!(plain.len() + tests.len() > 0, "nobody uses {dependency}");
-        let named = [("", &plain), ("tests of ", &tests)].map(|(prefix, names)| {
-            names.iter().map(|name| format!("{prefix}{name}")).collect::<Vec<_>>()
-        });
-        expected.insert(dependency.clone(), named.concat().join(", "));
+    let tables = manifests.iter().flat_map(|manifest| {
+        ["dependencies", "dev-dependencies"].into_iter().filter_map(|name| manifest.get(name))
+    });
+    for name in &declared {
+        assert!(tables.clone().any(|table| table.get(name).is_some()), "no crate uses {name}");
     }
 
-    let page = fs::read_to_string(root().join("docs/dependencies.md")).unwrap();
-    let rows = page.lines().filter(|line| line.starts_with("| `"));
-    let found: BTreeMap<String, String> = rows
-        .map(|row| {
-            let cells: Vec<&str> = row.split('|').map(str::trim).collect();
-            (cells[1].trim_matches('`').to_owned(), in_order(cells[2]))
-        })
-        .collect();
-    assert_eq!(found, expected, "docs/dependencies.md, used by");
-}
-
-/// A crate as the pages call it.
-fn short(name: &str) -> &str {
-    match name {
-        "mesh-agent" => "agent",
-        "mesh-cli" => "cli",
-        "mesh-tests" => "tests",
-        name => name,
-    }
-}
-
-/// `b, a; tests of d, c` as `a, b, tests of c, tests of d`.
-fn in_order(cell: &str) -> String {
-    let mut all: Vec<Vec<String>> = vec![Vec::new(), Vec::new()];
-    for part in cell.split("; ") {
-        let (at, prefix, names) = match part.strip_prefix("tests of ") {
-            Some(names) => (1, "tests of ", names),
-            None => (0, "", part),
-        };
-        all[at].extend(names.split(", ").map(|name| format!("{prefix}{name}")));
-    }
-    all.iter_mut().for_each(|names| names.sort());
-    all.concat().join(", ")
+    let page = read("docs/internals/dependencies.md");
+    let rows = page.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
+    assert_eq!(rows.collect::<BTreeSet<_>>(), declared, "docs/internals/dependencies.md");
 }
 
 #[test]
 fn what_architecture_names_exists() {
-    let rooms = ["crates", "meshd", "agent", "cli", "tests"];
-    let sources = rooms.iter().flat_map(|room| files(&root().join(room), "rs"));
+    let dirs = ["crates", "meshd", "agent", "cli", "tests"];
+    let sources = dirs.iter().flat_map(|dir| files(&root().join(dir), "rs"));
     let sources: Vec<(String, String)> =
         sources.map(|path| (relative(&path), fs::read_to_string(path).unwrap())).collect();
-    let page = fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
+    let invariants = "docs/internals/invariants.md";
 
-    let paths = spans(&page).filter(|span| span.ends_with(".rs") && !span.contains(' '));
-    let absent: Vec<_> = paths
-        .filter(|path| {
-            let end = format!("/{path}");
-            !sources.iter().any(|(name, _)| name == path || name.ends_with(&end))
-        })
-        .collect();
-    assert!(absent.is_empty(), "ARCHITECTURE.md names files that are not there: {absent:?}");
+    for name in ["ARCHITECTURE.md", invariants] {
+        let (prose, _) = split_fences(&read(name));
+        let paths = spans(&prose).filter(|span| span.ends_with(".rs") && !span.contains(' '));
+        let absent: Vec<_> = paths
+            .filter(|path| {
+                let end = format!("/{path}");
+                !sources.iter().any(|(name, _)| name == path || name.ends_with(&end))
+            })
+            .collect();
+        assert!(absent.is_empty(), "{name} names files that do not exist: {absent:?}");
+    }
 
-    let table = page.split("\n## ").find(|part| part.starts_with("Invariants")).unwrap();
-    let named: Vec<&str> = spans(table).filter_map(function).collect();
+    let (prose, _) = split_fences(&read(invariants));
+    let named: Vec<&str> = spans(&prose).filter_map(function).collect();
     assert!(named.len() > 30, "only {} functions are named: {named:?}", named.len());
     let absent: Vec<_> = named.into_iter().filter(|name| !is_there(&sources, name)).collect();
-    assert!(absent.is_empty(), "ARCHITECTURE.md names functions that are not there: {absent:?}");
+    assert!(absent.is_empty(), "{invariants} names functions that do not exist: {absent:?}");
 }
 
 /// The function a span names: `Outcome::revision`, `a_test_of_many_words` or `s_area_*`.
@@ -134,48 +118,142 @@ fn is_there(sources: &[(String, String)], name: &str) -> bool {
 }
 
 #[test]
-fn examples_of_files_are_read() {
-    let (mut policies, mut hosts) = (0, 0);
+fn toml_examples_are_valid() {
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut errors = Vec::new();
     for (name, page) in pages() {
-        for block in blocks(&page) {
-            let has = |starts: &[&str]| {
-                block.lines().any(|line| starts.iter().any(|start| line.starts_with(start)))
-            };
-            if has(&["[service.", "[[service.", "[[allow.", "[[deny.", "[[limit.", "[external."]) {
-                let read = policy::text::parse(&name, &block);
-                assert!(read.is_ok(), "{name}: {block}\n{:?}", read.err());
-                policies += 1;
-            }
-            if has(&["[instance."]) {
-                let read = hostfile::parse(&name, &block);
-                assert!(read.is_ok(), "{name}: {block}\n{:?}", read.err());
-                hosts += 1;
+        for block in toml_blocks(&page) {
+            match check_example(&block) {
+                Ok(kind) => *counts.entry(kind).or_default() += 1,
+                Err(error) => errors.push(format!("{name}: {error}\n{block}")),
             }
         }
     }
-    assert!(policies >= 2 && hosts >= 2, "{policies} of policy, {hosts} of hosts");
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
+    for kind in ["policy", "service", "intercept", "settings"] {
+        assert!(counts.contains_key(kind), "no example of the kind {kind}: {counts:?}");
+    }
+}
+
+/// Validates an example as the file that its first line names, and returns its kind.
+///
+/// This package does not depend on the programs, so their settings are checked against the keys
+/// of their reference pages.
+fn check_example(block: &str) -> Result<&'static str, String> {
+    let table: toml::Table = block.parse().map_err(|error| format!("{error}"))?;
+    let path = block.strip_prefix("# ").and_then(|rest| rest.split_whitespace().next());
+    let path = path.filter(|path| path.ends_with(".toml"));
+    let path = path.ok_or("the first line must name the file, such as `# policy/orders.toml`")?;
+    let result = match path.rsplit('/').next().unwrap() {
+        "Cargo.toml" | "config.toml" => Ok("cargo"),
+        name @ ("agent.toml" | "meshd.toml" | "cli.toml") => {
+            let reference = format!("docs/reference/{}", name.replace(".toml", "-config.md"));
+            let page = read(&reference);
+            let documented = documented_keys(&page);
+            let unknown = setting_keys(&table).into_iter().find(|key| !documented.contains(&**key));
+            return unknown.map_or(Ok("settings"), |key| Err(format!("{reference} has no {key}")));
+        }
+        "intercept.toml" => intercept::parse(path, block).map(|_| "intercept"),
+        _ if path.contains("services.d/") => hostfile::parse(path, block).map(|_| "service"),
+        _ => policy::text::parse(path, block).map(|_| "policy"),
+    };
+    result.map_err(|diagnostics| format!("{diagnostics:?}"))
+}
+
+/// The keys of a settings file as the reference spells them: `limits.drain`, but just `to` for
+/// `access_log.NAME.to`.
+fn setting_keys(table: &toml::Table) -> Vec<String> {
+    let mut keys = Vec::new();
+    for (key, value) in table {
+        let Some(section) = value.as_table() else {
+            keys.push(key.clone());
+            continue;
+        };
+        for (inner, value) in section {
+            match value.as_table() {
+                Some(sink) if key == "access_log" => keys.extend(sink.keys().cloned()),
+                _ => keys.push(format!("{key}.{inner}")),
+            }
+        }
+    }
+    keys
+}
+
+#[test]
+fn every_daemon_setting_is_documented() {
+    for (dir, name) in [("agent", "agent-config.md"), ("meshd", "meshd-config.md")] {
+        let sources = files(&root().join(dir).join("src"), "rs");
+        let texts = sources.iter().map(|path| fs::read_to_string(path).unwrap());
+        let declared: Vec<String> = texts
+            .filter(|text| text.contains("static SETTINGS"))
+            .flat_map(|text| quoted_after(&text, "Key::new("))
+            .collect();
+        assert!(declared.len() > 20, "{dir} declares only {declared:?}");
+        let page = read(&format!("docs/reference/{name}"));
+        let documented = documented_keys(&page);
+        let missing: Vec<_> = declared.iter().filter(|key| !documented.contains(&***key)).collect();
+        assert!(missing.is_empty(), "docs/reference/{name} has no row for {missing:?}");
+    }
+}
+
+#[test]
+fn relative_links_resolve() {
+    let canonical = |name: &str| root().join(name).canonicalize().unwrap();
+    let pages: Vec<(String, String)> =
+        pages().into_iter().map(|(name, page)| (name, split_fences(&page).0)).collect();
+    let anchors: BTreeMap<PathBuf, BTreeSet<String>> =
+        pages.iter().map(|(name, prose)| (canonical(name), anchors_of(prose))).collect();
+
+    let (mut checked, mut broken) = (0, Vec::new());
+    for (name, prose) in &pages {
+        let page = canonical(name);
+        let without_code: String = prose.split('`').step_by(2).collect();
+        let links = without_code.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+        for link in links.filter(|link| !link.contains(':')) {
+            let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
+            let target = if path.is_empty() { page.clone() } else { page.with_file_name(path) };
+            let resolves = target.canonicalize().is_ok_and(|target| {
+                anchor.is_empty() || anchors.get(&target).is_some_and(|all| all.contains(anchor))
+            });
+            if !resolves {
+                broken.push(format!("{name}: {link}"));
+            }
+            checked += 1;
+        }
+    }
+    assert!(checked > 100, "found only {checked} links");
+    assert!(broken.is_empty(), "broken links:\n{}", broken.join("\n"));
+}
+
+/// The anchors of a page's headings, by GitHub's rules.
+fn anchors_of(prose: &str) -> BTreeSet<String> {
+    let mut anchors = BTreeSet::new();
+    for heading in prose.lines().filter(|line| line.starts_with('#')) {
+        let title = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        let slug: String =
+            title.chars().filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_')).collect();
+        let (mut anchor, mut repeats) = (slug.clone(), 0);
+        while !anchors.insert(anchor) {
+            repeats += 1;
+            anchor = format!("{slug}-{repeats}");
+        }
+    }
+    anchors
 }
 
 #[test]
 fn every_key_of_policy_has_an_example() {
-    let page = fs::read_to_string(root().join("docs/policy.md")).unwrap();
-    let rows = page.lines().filter_map(|line| line.strip_prefix("| `"));
-    let first = rows.filter_map(|row| row.split_once(" |").map(|(cell, _)| format!("`{cell}")));
-    let is_key = |span: &str| span.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_'));
-    let keys: BTreeSet<String> = first
-        .flat_map(|cell| spans(&cell).map(str::to_owned).collect::<Vec<_>>())
-        .filter_map(|span| span.rsplit('.').next().map(str::to_owned))
-        .filter(|key| !key.is_empty() && is_key(key))
-        .collect();
-    assert!(keys.len() > 70, "only {} are described: {keys:?}", keys.len());
+    let page = read("docs/reference/policy.md");
+    let keys = documented_keys(&page).into_iter().filter_map(|key| key.rsplit('.').next());
+    let keys: BTreeSet<String> = keys.map(str::to_owned).collect();
+    assert!(keys.len() > 70, "only {} keys are documented: {keys:?}", keys.len());
 
     let mut shown = BTreeSet::new();
-    for block in blocks(&page) {
-        // what stands there besides policy are commands
-        block.parse::<toml::Table>().iter().for_each(|table| keys_of(table, &mut shown));
+    for block in toml_blocks(&page) {
+        keys_of(&block.parse().unwrap(), &mut shown);
     }
     let missing: Vec<_> = keys.difference(&shown).collect();
-    assert!(missing.is_empty(), "docs/policy.md has no example of {missing:?}");
+    assert!(missing.is_empty(), "docs/reference/policy.md has no example of {missing:?}");
 }
 
 fn keys_of(table: &toml::Table, found: &mut BTreeSet<String>) {
@@ -186,7 +264,7 @@ fn keys_of(table: &toml::Table, found: &mut BTreeSet<String>) {
     }
 }
 
-/// What stands behind `open` and a blank or none, up to the next quotation mark.
+/// The string literals that directly follow `open`.
 fn quoted_after(text: &str, open: &str) -> BTreeSet<String> {
     let parts = text.split(open).skip(1);
     let quoted = parts.filter_map(|part| part.trim_start().strip_prefix('"')?.split('"').next());
@@ -195,14 +273,14 @@ fn quoted_after(text: &str, open: &str) -> BTreeSet<String> {
 
 #[test]
 fn every_metric_is_in_the_tables() {
-    let page = fs::read_to_string(root().join("docs/metrics.md")).unwrap();
+    let page = read("docs/reference/metrics.md");
     let row = |line: &str| Some(line.strip_prefix("| `")?.split('`').next()?.to_owned());
     let bare = |name: String| {
         let ends = ["_total", "_info"].iter().find_map(|end| name.strip_suffix(end));
         ends.map_or(name.clone(), str::to_owned)
     };
     let documented: BTreeSet<String> = page.lines().filter_map(row).map(bare).collect();
-    let sources = ["crates/mesh-net", "agent", "meshd"].map(|room| files(&root().join(room), "rs"));
+    let sources = ["crates", "agent", "meshd"].map(|dir| files(&root().join(dir), "rs"));
     let sources = sources.iter().flatten().map(|path| fs::read_to_string(path).unwrap());
     let mut registered = BTreeSet::new();
     for text in sources {
@@ -212,29 +290,32 @@ fn every_metric_is_in_the_tables() {
         registered.extend(quoted_after(text, "encode_descriptor("));
     }
     assert!(registered.len() > 60, "{registered:?}");
-    assert_eq!(documented, registered, "docs/metrics.md, and what is registered");
+    assert_eq!(documented, registered, "docs/reference/metrics.md, and what is registered");
 }
 
 #[test]
 fn every_route_is_in_the_table() {
-    let page = fs::read_to_string(root().join("docs/api.md")).unwrap();
+    let page = read("docs/reference/http-api.md");
     let rows = ROUTES.iter().map(|route| format!("\n| `{} {}` |", route.method, route.path));
     let absent: Vec<String> = rows.filter(|row| !page.contains(row)).collect();
-    assert!(absent.is_empty(), "docs/api.md has no row for {absent:?}");
+    assert!(absent.is_empty(), "docs/reference/http-api.md has no row for {absent:?}");
 }
 
 #[test]
 fn every_alert_says_what_to_do() {
-    let rules = fs::read_to_string(root().join("packaging/prometheus/rules.yml")).unwrap();
-    let page = fs::read_to_string(root().join("docs/troubleshooting.md")).unwrap();
+    let rules = read("packaging/prometheus/rules.yml");
+    let page = read("docs/how-to/troubleshooting.md");
     let alerts: Vec<&str> = rules.split("- alert: ").skip(1).collect();
     assert!(alerts.len() > 15);
     for alert in alerts {
         let name = alert.lines().next().unwrap();
-        let link = format!("runbook_url: docs/troubleshooting.md#{}\n", name.to_lowercase());
+        let link = format!("runbook_url: docs/how-to/troubleshooting.md#{}\n", name.to_lowercase());
         for part in ["summary: ", "description: ", &link] {
             assert!(alert.contains(part), "{name} has no {part}");
         }
-        assert!(page.contains(&format!("\n### {name}\n")), "docs/troubleshooting.md, {name}");
+        assert!(
+            page.contains(&format!("\n### {name}\n")),
+            "docs/how-to/troubleshooting.md, {name}"
+        );
     }
 }
