@@ -392,10 +392,10 @@ fn certificate(mesh: &Mesh, dir: &Path) {
 
 /// The settings in docs/metrics.md, for this mesh, and faster.
 fn settings(mesh: &Mesh, dir: &Path) -> String {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/how-to/prometheus.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/metrics.md");
     let page = fs::read_to_string(page).unwrap();
     let lines = page.lines().skip_while(|line| line.trim() != "global:");
-    let lines = lines.take_while(|line| *line != "```");
+    let lines = lines.map_while(|line| line.strip_prefix("       "));
     let text = lines.fold(String::new(), |text, line| text + line + "\n");
     let changed = [
         ("/var/lib/mesh-certificates/prometheus", path(dir)),
