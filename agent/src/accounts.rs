@@ -70,5 +70,4 @@ mod tests {
         assert!(!lists_member(GROUPS, 990, "eve"));
         assert!(!lists_member(GROUPS, 0, ""), "an empty list has no members");
     }
-
 }

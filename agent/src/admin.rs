@@ -15,6 +15,8 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use mesh_net::metrics::{self, Format, Page, PageError};
+use mesh_proxy::Exemplars;
+use mesh_proxy::state::config_store::Live;
 use prometheus_client::registry::Registry;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -22,9 +24,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::app_metrics::Apps;
-use mesh_proxy::state::config_store::Live;
 use crate::metrics::ControlMetrics;
-use mesh_proxy::Exemplars;
 use crate::status::Board;
 
 const CONNECTIONS_MAX: usize = 64;
@@ -187,9 +187,9 @@ mod tests {
     use http_body_util::BodyExt;
     use mesh_core::revision::Revision;
     use mesh_core::time::UnixMillis;
+    use mesh_proxy::testing::empty;
 
     use super::*;
-    use mesh_proxy::testing::empty;
 
     fn admin() -> Admin {
         let mut registry = Registry::default();

@@ -15,10 +15,9 @@ use mesh_net::settings::{self, Key, Kind, Table};
 pub use mesh_net::settings::{Settings, SettingsError as ConfigError, Wrong};
 pub use mesh_net::telemetry::LogFormat;
 use mesh_net::token::JOIN_TOKEN_FILE;
-
+pub use mesh_proxy::config::LocalCallers;
 use mesh_telemetry::access_log;
 pub use mesh_telemetry::access_log::Sink;
-pub use mesh_proxy::config::LocalCallers;
 
 /// For one batch, unless set otherwise.
 const COLLECTOR_WITHIN: Duration = Duration::from_secs(10);

@@ -5,14 +5,17 @@
 //! [`address`] finds where this agent is dialled. [`answers`] has what people ask from afar.
 
 pub(crate) mod advertise;
-mod queries;
 pub mod cache;
 mod drains;
+mod queries;
 pub mod register;
 pub mod session;
 pub(crate) mod stream;
 pub mod subscriptions;
 
-pub(crate) use queries::Answers;
-pub(crate) use crate::api_clients::Clients;
+#[doc(hidden)]
+pub use crate::compat::control::*;
 pub(crate) use drains::Drains;
+pub(crate) use queries::Answers;
+
+pub(crate) use crate::api_clients::Clients;

@@ -7,8 +7,8 @@
 //! to the name servers that [`resolv_conf`] finds.
 
 mod consul;
-mod handler;
 mod forward;
+mod handler;
 mod limits;
 mod mesh;
 mod message;
@@ -23,20 +23,20 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use handler::{Desk, Zone};
 use forward::Forwarder;
 use futures_util::future::OptionFuture;
+use handler::{Desk, Zone};
 use limits::{FIRST_USE, FIRST_USES_MAX, RESOLV_CONF_INTERVAL};
 use mesh_net::listeners::Listeners;
+use mesh_proxy::listener::virtual_ip::NameStates;
+use mesh_proxy::state::config_store::Live;
 pub(crate) use names::Names;
 use resolv_conf::UpstreamWatcher;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::registry::HostState;
-use mesh_proxy::state::config_store::Live;
 use crate::metrics::ControlMetrics;
-use mesh_proxy::listener::virtual_ip::NameStates;
+use crate::registry::HostState;
 use crate::status::Board;
 
 /// What DNS is given.

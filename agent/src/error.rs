@@ -7,12 +7,12 @@ use std::path::PathBuf;
 use mesh_net::client::ClientError;
 use mesh_net::tasks::TaskError;
 use mesh_net::tls::TlsError;
-
 use mesh_proxy::attest::CallersError;
-use crate::hot_restart::HandoverError;
-use crate::admin::socket::SocketError;
-use crate::identity::{EnrolError, StoreError};
 use mesh_proxy::error::ProxyError;
+
+use crate::admin::socket::SocketError;
+use crate::hot_restart::HandoverError;
+use crate::identity::{EnrolError, StoreError};
 
 /// Why an agent did not start, or stopped by itself.
 #[derive(Debug, thiserror::Error)]

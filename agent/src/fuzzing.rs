@@ -4,7 +4,6 @@
 #[derive(Debug)]
 pub struct Fuzzing;
 
-
 use mesh_core::resource::FieldChanges;
 use mesh_http::message::{Fields, Request};
 pub use mesh_proxy::fuzzing::{Admitted, Hello};

@@ -9,6 +9,8 @@ mod schedule;
 mod state;
 mod store;
 
+#[doc(hidden)]
+pub use crate::compat::health::*;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;

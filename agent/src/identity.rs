@@ -21,14 +21,11 @@ use mesh_core::time::UnixMillis;
 use mesh_net::pem;
 use mesh_net::telemetry::Chain;
 use mesh_net::tls::{Svid, SvidSource, TlsError, TrustStore};
+pub use mesh_proxy::state::identities::Identities;
 pub use renew::{Inverted, renew_at};
 use serde::Serialize;
 pub(crate) use store::private_dir;
 pub use store::{Enrolled, IdentityStore, StoreError};
-
-pub use mesh_proxy::state::identities::Identities;
-
-
 
 /// The identity of a service as a program reads it that speaks TLS by itself. Not printed: it holds a
 /// key.

@@ -1,18 +1,16 @@
-//! The agent of a host: registers its services, holds their identities, and is their proxy.
+//! The per-host agent. It registers the host's services, holds their certificates and runs the proxy.
 //!
-//! Reading order: [`config`] and [`args`] say what it goes by; [`run()`] puts it together, and
-//! [`handover`] has another process go on; [`host`] is what the host declares and [`health`] how
-//! that fares; [`identity`] who it is; [`control`]
-//! what servers say; [`live`] what is in force; `dns` the names that applications call by; `limiter` what was counted for limits, `flows` what of all calls, `trace` which belong together, [`access_log`] where a line of each goes; [`proxy`] is the data path, with [`traffic`] to
-//! choose by, [`callers`] to tell local processes apart, [`edge`] to speak HTTP with them and
-//! [`link`] to carry calls to other agents; [`message`] is what all three pass on.
+//! [`run()`] assembles the daemon from [`config`] and [`args`]. [`registry`] loads the local service
+//! files, [`health`] checks the instances, and [`identity`] obtains their certificates. [`control`]
+//! keeps the stream to the servers and publishes their config to the proxy, which is the
+//! `mesh-proxy` crate. [`hot_restart`] passes the listening sockets to a new process.
 #![forbid(unsafe_code)]
 
 mod accounts;
-mod reconcile;
-pub mod backoff;
 mod api_clients;
+pub mod backoff;
 pub mod config;
+mod reconcile;
 
 pub mod args;
 
@@ -34,18 +32,7 @@ pub mod control;
 
 mod dns;
 
-
-
 mod flows;
-
-
-
-
-
-
-
-
-
 
 pub mod status;
 

@@ -5,9 +5,8 @@ use std::sync::Arc;
 
 use mesh_agent::args::{self, ArgsError};
 use mesh_agent::config::Config;
-use mesh_agent::hot_restart;
 use mesh_agent::hot_restart::{Handover, Predecessor, Role};
-use mesh_agent::{Deps, RunError};
+use mesh_agent::{Deps, RunError, hot_restart};
 use mesh_net::listeners::Listeners;
 use mesh_net::telemetry::{self, Chain};
 use prometheus_client::registry::Registry;

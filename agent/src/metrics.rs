@@ -3,13 +3,13 @@
 use std::sync::atomic::{AtomicI64, AtomicU64};
 
 use mesh_core::limits::LEAF_LATE_PART;
+use mesh_proxy::state::identities::Life;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use mesh_proxy::state::identities::Life;
 use crate::status::Status;
 
 /// How well the agent follows the servers.

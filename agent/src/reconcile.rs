@@ -12,15 +12,15 @@ use mesh_core::snapshot::{DialledUpstream, HostedInstance, UpstreamListener};
 use mesh_core::stream::ExposedPort;
 use mesh_core::unit::UnitPath;
 use mesh_net::telemetry::Chain;
+use mesh_proxy::attest::{CallerRule, Callers, Uid, UserError, uid_of};
+use mesh_proxy::state::config_store::{Hosted, Live};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::accounts::primary_group;
-use crate::registry::{Declared, HostState, Problem};
-use mesh_proxy::attest::{CallerRule, Callers, Uid, UserError, uid_of};
 use crate::health::Report;
-use mesh_proxy::state::config_store::{Hosted, Live};
+use crate::registry::{Declared, HostState, Problem};
 use crate::status::{Board, InstanceLine};
 
 /// How often users are looked up ...
@@ -280,8 +280,8 @@ mod tests {
 
     use std::io::ErrorKind;
 
-    use crate::registry::tests::host;
     use super::*;
+    use crate::registry::tests::host;
 
     #[test]
     fn instances_show_their_explicit_ports_and_health() {

@@ -16,17 +16,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use files::Loader;
+pub use maintenance::Change;
 use mesh_core::catalog::Out;
 use mesh_core::hostfile::InstanceFile;
 use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::resource::ResourceKey;
 use mesh_core::snapshot::ProxySnapshot;
-pub use maintenance::Change;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use watcher::Watcher;
-
 
 const RESCAN: Duration = Duration::from_secs(30);
 const DEBOUNCE: Duration = Duration::from_millis(100);
@@ -184,7 +183,6 @@ fn publish(state: &watch::Sender<Arc<HostState>>, found: HostState) {
     });
 }
 
-
 /// What a check may do besides opening connections to its instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exec {
@@ -197,7 +195,6 @@ pub enum Exec {
 /// What a refused command's check says.
 pub const EXEC_REFUSED: &str =
     "exec checks run only from files that are owned and writable by root alone";
-
 
 #[cfg(test)]
 pub(crate) mod tests;

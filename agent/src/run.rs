@@ -1,7 +1,7 @@
 //! Puts an agent together, runs it, and takes it apart again, or has another process take over.
 
-mod sd_notify;
 mod running;
+mod sd_notify;
 mod start;
 mod tasks;
 
@@ -12,14 +12,20 @@ use mesh_core::snapshot::ProxySnapshot;
 use mesh_net::listeners::Listeners;
 use mesh_net::open_files;
 use mesh_net::tls::{Svid, SvidSource, TrustStore};
+use mesh_proxy::attest::Callers;
+use mesh_proxy::config::{ProxyLimits, Redirected};
+use mesh_proxy::state::config_store::Live;
+use mesh_proxy::state::identities::Identities;
+use mesh_proxy::state::rate_limiter::Limiter;
+use mesh_proxy::{MakePage, Named, ProxyDeps, ProxyMetrics};
+use mesh_telemetry::access_log::AccessLog;
+use mesh_telemetry::trace::Tracer;
 use prometheus_client::registry::Registry;
 use running::{Process, Running};
 use start::{first_address, first_snapshot, lock, take_over};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use mesh_telemetry::access_log::AccessLog;
-use mesh_proxy::attest::Callers;
 use crate::config::{Config, InterceptOthers};
 use crate::control::cache::Cache;
 use crate::control::stream::Leaving;
@@ -27,20 +33,13 @@ use crate::control::{Clients, Drains};
 use crate::dns::Names;
 use crate::error::RunError;
 use crate::flows::{Outbox, PlainCalls};
-use crate::hot_restart::{Handover, Predecessor};
 use crate::health::Report;
-use crate::registry::HostState;
-use crate::reconcile::Local;
-use crate::identity;
+use crate::hot_restart::{Handover, Predecessor};
 use crate::identity::{Enrolled, IdentityStore, Join, load_or_enrol};
-use mesh_proxy::state::identities::Identities;
-use mesh_proxy::state::rate_limiter::Limiter;
-use mesh_proxy::state::config_store::Live;
-use mesh_proxy::{MakePage, Named, ProxyDeps, ProxyMetrics};
-use mesh_proxy::config::{ProxyLimits, Redirected};
+use crate::reconcile::Local;
+use crate::registry::HostState;
 use crate::status::Board;
-use mesh_telemetry::trace::Tracer;
-use crate::{Clock, generation};
+use crate::{Clock, generation, identity};
 
 /// What an agent is given by whoever runs it.
 pub struct Deps {

@@ -2,7 +2,6 @@
 //!
 //! Ephemeral: each part writes its own lines, the admin listener and the socket read them.
 
-pub use mesh_proxy::state::identities::Life;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -12,12 +11,12 @@ use mesh_core::name::{InstanceId, NodeName, ServiceName};
 use mesh_core::revision::Revision;
 use mesh_core::stream::ExposedPort;
 use mesh_core::time::UnixMillis;
+pub use mesh_proxy::state::identities::Life;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::registry::Problem;
-
 
 /// The agent's state, for people.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,10 +1,8 @@
 //! `agent.sock`: line-delimited JSON, one request and one answer a line.
 
-pub(crate) mod peer;
 mod instance_ops;
+pub(crate) mod peer;
 
-use crate::flows::plaintext::{PlainCall, PlainReport};
-use crate::accounts;
 use std::io;
 use std::net::IpAddr;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
@@ -16,6 +14,7 @@ use std::time::Duration;
 use mesh_core::api::ProxyView;
 use mesh_core::name::{InstanceId, ServiceName};
 use mesh_net::listeners::{Listeners, Listening};
+use peer::{Owner, Peer};
 use serde::{Deserialize, Serialize};
 use tokio::io::{
     AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader,
@@ -26,13 +25,14 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use peer::{Owner, Peer};
-use crate::registry::{Change, HostCommand, HostState, Problem};
+use crate::accounts;
 use crate::control::Drains;
 use crate::flows::PlainCalls;
-use crate::hot_restart::{Carried, Handover, HandoverError};
+use crate::flows::plaintext::{PlainCall, PlainReport};
 use crate::health::Word;
+use crate::hot_restart::{Carried, Handover, HandoverError};
 use crate::identity::Shown;
+use crate::registry::{Change, HostCommand, HostState, Problem};
 use crate::status::Board;
 
 const SOCKET_CONNECTIONS_MAX: usize = 32;
@@ -104,8 +104,6 @@ pub enum Request {
     /// What the packet filter counted of calls around the agent.
     PlainCalls(PlainReport),
 }
-
-
 
 /// What it is answered. `ok` tells the two apart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

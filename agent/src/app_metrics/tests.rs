@@ -9,8 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::registry::Exec;
-use crate::registry::Declared;
+use crate::registry::{Declared, Exec};
 
 /// An application that answers everything by `answer`, or never if that is empty.
 async fn app(answer: &'static str, tasks: &mut JoinSet<()>) -> u16 {

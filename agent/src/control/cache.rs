@@ -9,11 +9,10 @@ use std::time::Duration;
 use mesh_core::snapshot::{HostIdentity, ProxySnapshot};
 use mesh_net::telemetry::Chain;
 use mesh_net::{files, pack};
+use mesh_proxy::state::config_store::{Live, Options};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
-
-use mesh_proxy::state::config_store::{Live, Options};
 
 const CACHE_BYTES_MAX: u64 = 256 << 20;
 const WRITE_PAUSE: Duration = Duration::from_secs(1);
@@ -229,10 +228,10 @@ mod tests {
 
     use mesh_core::resource::ResourceKey;
     use mesh_core::revision::Revision;
-
-    use super::*;
     use mesh_proxy::state::config_store::MeshBatch;
     use mesh_proxy::testing::{empty, endpoints};
+
+    use super::*;
 
     fn at(index: u64) -> ProxySnapshot {
         let revision = Revision::new(1, index);

@@ -11,14 +11,14 @@ use mesh_core::limits::{
 };
 use mesh_net::report::Files;
 use mesh_net::telemetry::Chain;
+use mesh_proxy::Viewer;
+use mesh_proxy::attest::Sockets;
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout};
 
 use crate::admin::Admin;
-use mesh_proxy::attest::Sockets;
-use mesh_proxy::Viewer;
 
 /// Parts of answers that wait to be sent: what else is to be said goes between them.
 const PARTS_WAIT: usize = 4;

@@ -15,8 +15,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::advertise::Place;
 use super::Clients;
+use super::advertise::Place;
 use crate::backoff;
 use crate::health::Report;
 use crate::registry::{Declared, HostState};

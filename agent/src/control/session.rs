@@ -5,7 +5,6 @@ use mesh_core::ask::Ask1;
 use mesh_core::flow::FlowsTaken1;
 use mesh_core::limits::SUBSCRIPTIONS_MAX;
 use mesh_core::stream::{Batch1, Drained1, Left1, Redirect1, ServerHello1, Shares1, ToAgent};
-
 use mesh_proxy::state::config_store::MeshBatch;
 
 /// Three for each service, and the bundle.
@@ -141,9 +140,9 @@ mod tests {
     use mesh_core::resource::EndpointsDelta;
     use mesh_core::revision::Revision;
     use mesh_core::stream::{Goodbye1, Servers1};
+    use mesh_proxy::testing::endpoints;
 
     use super::*;
-    use mesh_proxy::testing::endpoints;
 
     fn hello() -> ToAgent {
         ToAgent::Hello(ServerHello1 {

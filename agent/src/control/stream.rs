@@ -13,6 +13,9 @@ use mesh_core::revision::Revision;
 use mesh_core::stream::{Ack1, AgentHello1, Leave1, Nack1, Redirect1, ServerHello1, ToServer};
 use mesh_net::client::{ClientError, StreamReceiver, StreamSender};
 use mesh_net::telemetry::Chain;
+use mesh_proxy::state::config_store::{Live, MeshBatch, Refused};
+use mesh_proxy::state::identities::Identities;
+use mesh_proxy::state::rate_limiter::Limiter;
 pub(crate) use report::Reports;
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior, timeout};
@@ -21,15 +24,11 @@ use tokio_util::sync::CancellationToken;
 use super::queries::{Answering, Answers};
 use super::session::{Event, ProtocolError, Session};
 use super::{Clients, Drains, subscriptions};
-use crate::backoff;
-use crate::Clock;
 use crate::flows::Outbox;
-use crate::registry::HostState;
-use mesh_proxy::state::identities::Identities;
-use mesh_proxy::state::rate_limiter::Limiter;
-use mesh_proxy::state::config_store::{Live, MeshBatch, Refused};
 use crate::metrics::{ControlMetrics, OutcomeLabels};
+use crate::registry::HostState;
 use crate::status::Board;
+use crate::{Clock, backoff};
 
 /// How often servers are told of calls that limits over the mesh count.
 const REPORT_EVERY: Duration = Duration::from_millis(500);

@@ -71,9 +71,9 @@ mod tests {
     use mesh_core::policy::{Origin, RouteMatch};
     use mesh_core::resource::{Backend, Circuit, CompiledRoute, ServiceRoutes};
     use mesh_core::revision::Revision;
+    use mesh_proxy::testing::empty;
 
     use super::*;
-    use mesh_proxy::testing::empty;
 
     fn name(text: &str) -> ServiceName {
         text.parse().unwrap()

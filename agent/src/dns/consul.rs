@@ -6,11 +6,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use mesh_core::name::{NodeName, ServiceName, SubsetName};
 use mesh_core::resource::{Endpoint, EndpointState};
 use mesh_core::snapshot::ProxySnapshot;
+use mesh_traffic::balance::split_mix;
 
 use super::limits::INSTANCES_MAX;
 use super::mesh::soa;
 use super::message::{Code, Data, Query, Record, Reply, kind};
-use mesh_traffic::balance::split_mix;
 
 /// What a question of Consul's zone is about.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,6 +7,9 @@ use std::time::Duration;
 
 use mesh_core::name::ServiceName;
 use mesh_core::snapshot::ProxySnapshot;
+use mesh_proxy::NameState;
+use mesh_proxy::listener::virtual_ip::NameStates;
+use mesh_proxy::state::config_store::Live;
 use tokio::sync::{Semaphore, watch};
 
 use super::consul;
@@ -14,10 +17,7 @@ use super::forward::Forwarder;
 use super::mesh::{self, Found};
 use super::message::{Code, Query, RECURSION_AVAILABLE, Reply, Transport, read};
 use super::names::Names;
-use mesh_proxy::state::config_store::Live;
 use crate::metrics::{ControlMetrics, OutcomeLabels};
-use mesh_proxy::NameState;
-use mesh_proxy::listener::virtual_ip::NameStates;
 
 /// The names that one listener answers for.
 #[derive(Clone, Debug)]

@@ -12,14 +12,14 @@ use mesh_core::resource::{Endpoint, EndpointState, ServiceEndpoints};
 use mesh_core::revision::Revision;
 use mesh_core::snapshot::{HostIdentity, ProxySnapshot};
 use mesh_core::trust::Bundle;
+use mesh_proxy::NameState;
+use mesh_proxy::listener::virtual_ip::NameStates;
+use mesh_proxy::state::config_store::Live;
 use tokio::sync::{Semaphore, watch};
 
 use super::handler::{Desk, Zone};
 use super::limits::FIRST_USES_MAX;
 use super::names::Names;
-use mesh_proxy::state::config_store::Live;
-use mesh_proxy::NameState;
-use mesh_proxy::listener::virtual_ip::NameStates;
 
 /// Nothing is waited for: `orders` is listened for, `db` is not, and `ghost` is nobody.
 pub(super) fn desk() -> Desk {

@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::name::ServiceName;
+use mesh_proxy::NameState;
+use mesh_proxy::listener::virtual_ip::NameStates;
 use reader::Message;
 use tokio::sync::watch;
 
 use super::handler::{Desk, Zone};
 use super::message::{Transport, kind};
 use super::sample;
-use mesh_proxy::NameState;
-use mesh_proxy::listener::virtual_ip::NameStates;
 
 /// A question for `name`, as `dig` sends it: with EDNS(0) if `size` is given.
 fn question(name: &str, kind: u16, size: Option<u16>) -> Vec<u8> {

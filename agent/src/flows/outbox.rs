@@ -14,12 +14,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{fs, io};
 
-use watermark::{Fate, Mark};
 use mesh_core::flow::{FlowKey, FlowReport1, Flows, FlowsTaken1, Gap, Sums, fold};
 use mesh_core::limits::{FLOW_GAPS_MAX, FLOWS_PER_REPORT_MAX};
 use mesh_core::time::UnixMillis;
 use mesh_net::{files, pack};
 use tokio::sync::Notify;
+use watermark::{Fate, Mark};
 
 /// Reports that wait for servers: one a minute while there are none, so six hours.
 const KEPT_MAX: usize = 360;

@@ -1,12 +1,12 @@
 //! [`PlainCalls`]: calls that came to services of this host around its agent. Only the packet filter sees
 //! them, which an agent may not ask: `mesh net count` does, and tells it.
 
-use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use mesh_core::flow::{Class, FlowKey, Flows, OTHER, Sums, Verdict, Wire, fold};
 use mesh_core::limits::FLOWS_PER_REPORT_MAX;
+use serde::{Deserialize, Serialize};
 
 use crate::registry::HostState;
 
@@ -63,7 +63,6 @@ fn flow(src: String, dst: String) -> FlowKey {
     }
 }
 
-
 /// Connections from one address to one port of this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -85,7 +84,6 @@ pub struct PlainReport {
     /// Who called.
     pub calls: Vec<PlainCall>,
 }
-
 
 #[cfg(test)]
 mod tests {

@@ -5,7 +5,6 @@ mod grpc;
 mod http;
 mod unit;
 
-use crate::registry::{EXEC_REFUSED, Exec};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,10 +15,9 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::state::Try;
-use crate::registry::Declared;
+use crate::registry::{Declared, EXEC_REFUSED, Exec};
 
 const BODY_BYTES_MAX: usize = 64 << 10;
-
 
 /// What is tried, and on whom.
 #[derive(Clone, Debug)]
@@ -66,7 +64,6 @@ pub(super) async fn probe(check: &CheckFile, target: &Target) -> Try {
         Err(output) => Try { good: false, output },
     }
 }
-
 
 async fn bounded(
     limit: Duration, attempt: impl Future<Output = Result<String, String>>,

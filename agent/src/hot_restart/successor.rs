@@ -176,8 +176,8 @@ mod tests {
     use futures_util::future::BoxFuture;
     use mesh_net::listeners::Listeners;
 
-    use crate::hot_restart::{Launch, Predecessor};
     use super::*;
+    use crate::hot_restart::{Launch, Predecessor};
 
     #[tokio::test]
     async fn a_socket_that_is_closed_while_the_new_process_starts_is_not_kept() {

@@ -14,18 +14,17 @@ use mesh_net::client::ClientError;
 use mesh_net::csr;
 use mesh_net::telemetry::Chain;
 use mesh_net::tls::Svid;
+use mesh_proxy::state::identities::Identities;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::revalidate::{Standing, Standings};
 use super::store::KeptSvid;
 use super::{Enrolled, IdentityStore, StoreError, leaf, naming, renew_at};
-use mesh_proxy::state::identities::Identities;
-use crate::Clock;
 use crate::api_clients::Clients;
-use crate::backoff;
 use crate::registry::HostState;
 use crate::status::Board;
+use crate::{Clock, backoff};
 
 const UNUSED_GRACE_MS: u64 = 10 * 60 * 1000;
 

@@ -115,8 +115,8 @@ async fn knock(address: SocketAddr) -> std::io::Result<TcpStream> {
 mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
-    use crate::registry::tests::host;
     use super::*;
+    use crate::registry::tests::host;
 
     #[test]
     fn ports_are_sorted_by_where_they_listen() {

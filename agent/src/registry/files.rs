@@ -172,7 +172,8 @@ impl Loader {
                 let mut file = file.clone();
                 state.problems.extend(take_listens(&mut listens, path, &mut file));
                 if held.exec == Exec::Refused && runs_commands(&file) {
-                    let message = format!("instance.{}: {}", file.id, crate::registry::EXEC_REFUSED);
+                    let message =
+                        format!("instance.{}: {}", file.id, crate::registry::EXEC_REFUSED);
                     state.problems.push(problem(path, message));
                 }
                 let (source, out) = (path.clone(), self.out.of(&file));

@@ -156,8 +156,8 @@ const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-    use crate::registry::tests::host;
     use super::*;
+    use crate::registry::tests::host;
 
     const FILES: &str = "[instance.web-1]\nservice = \"web\"\nport = 1\n\
                          [instance.web-2]\nservice = \"web\"\nport = 2\n\

@@ -12,28 +12,28 @@ use mesh_net::listeners::Listeners;
 use mesh_net::notify;
 use mesh_net::tasks::TaskError;
 use mesh_net::telemetry::Chain;
+use mesh_proxy::runtime::ProxyHandle;
+use mesh_proxy::runtime::drain::CLOSING;
+use mesh_proxy::{ListenerState, MakePage, NameState, ProxyMetrics};
+use mesh_telemetry::access_log::{AccessLog, AccessMetrics};
+use mesh_telemetry::trace::Tracer;
 use prometheus_client::registry::Registry;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::tasks::{self, Doors, Face, Files, Group};
 use super::{Cells, Parts};
-use mesh_telemetry::access_log::{AccessLog, AccessMetrics};
 use crate::admin::Admin;
 use crate::app_metrics::Apps;
 use crate::control::Answers;
 use crate::control::advertise::Place;
 use crate::error::RunError;
-use crate::hot_restart::{Carried, Handover, HandoverError, Over, Predecessor, Successor};
 use crate::health::{self, HealthStore};
-use crate::reconcile::Recognised;
+use crate::hot_restart::{Carried, Handover, HandoverError, Over, Predecessor, Successor};
 use crate::metrics::ControlMetrics;
-use mesh_proxy::runtime::drain::CLOSING;
-use mesh_proxy::{ListenerState, MakePage, NameState, ProxyMetrics};
-use mesh_proxy::runtime::ProxyHandle;
+use crate::reconcile::Recognised;
 use crate::run::sd_notify::SETTLED_WITHIN;
 use crate::status::{Board, ListenerLine, NameLine};
-use mesh_telemetry::trace::Tracer;
 
 const STATUS_EVERY: Duration = Duration::from_secs(1);
 

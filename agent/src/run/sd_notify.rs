@@ -68,10 +68,10 @@ mod tests {
 
     use mesh_core::revision::Revision;
     use mesh_core::time::UnixMillis;
+    use mesh_proxy::state::identities::Life;
 
     use super::*;
     use crate::status::InstanceLine;
-use mesh_proxy::state::identities::Life;
 
     /// A host that boots after its certificates ended, and is given none for a while.
     #[tokio::test(start_paused = true)]

@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
-mod queries;
 mod hot_restart;
+mod queries;
 mod server;
 mod stalled;
 use std::fs;

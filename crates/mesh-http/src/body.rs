@@ -22,7 +22,7 @@ pub struct RecvBody {
 }
 
 /// A connection that bodies are read from.
-pub(crate) trait Source: Send + Sync {
+pub trait Source: Send + Sync {
     /// The next part of the body of exchange `turn`.
     fn poll_part(&self, turn: u64, cx: &mut Context<'_>) -> Poll<Option<Result<Part, BodyError>>>;
 
@@ -95,16 +95,16 @@ impl RecvBody {
     }
 
     /// Whether the rest of it can be read without waiting for its sender.
-    pub(crate) fn has_arrived(&self) -> bool {
+    pub fn has_arrived(&self) -> bool {
         self.source.as_ref().is_none_or(|source| source.has_arrived(self.turn))
     }
 
-    pub(crate) fn new(source: Arc<dyn Source>, turn: u64, left: Option<u64>) -> Self {
+    pub fn new(source: Arc<dyn Source>, turn: u64, left: Option<u64>) -> Self {
         Self { source: Some(source), whole: Bytes::new(), turn, left }
     }
 
     /// A body of these bytes.
-    pub(crate) fn whole(whole: Bytes) -> Self {
+    pub fn whole(whole: Bytes) -> Self {
         let left = Some(whole.len() as u64);
         Self { source: None, whole, turn: 0, left }
     }

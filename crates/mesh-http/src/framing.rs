@@ -52,7 +52,7 @@ pub fn of_request(version: Version, fields: &Fields) -> Result<Framing, Reject> 
 }
 
 /// How long a head with `fields` says that its body is, if it says so in one way.
-pub(crate) fn declared_length(fields: &Fields) -> Option<u64> {
+pub fn declared_length(fields: &Fields) -> Option<u64> {
     length_of(fields.get(name::CONTENT_LENGTH)?)
 }
 

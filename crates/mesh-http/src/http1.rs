@@ -4,14 +4,14 @@
 //! was read and not yet taken; [`serve`] runs one connection of a caller, [`Client`] keeps the
 //! connections to applications. [`upgrade`] says which of them may leave HTTP, [`Raw`] is one that did.
 
-mod encode_response;
 mod chunked;
 mod client;
 mod conn;
+mod encode_response;
 mod head;
 mod linger;
-mod raw;
 mod parse_response;
+mod raw;
 mod server;
 mod writer;
 
@@ -19,8 +19,9 @@ pub use client::{Client, SendError, Sent, connect};
 pub use raw::Raw;
 pub(crate) use server::Kept;
 pub use server::{Config, Outcome, Places, Served, serve};
+
 pub use crate::message::upgrade::Upgrade;
-pub(crate) use crate::message::upgrade::{offered_protocols, protocols};
+pub use crate::message::upgrade::{offered_protocols, protocols};
 
 #[cfg(test)]
 mod tests;

@@ -5,19 +5,19 @@
 //! however many requests are on it.
 
 mod body;
-mod flood_guard;
-mod handlers;
 mod client;
-mod timeouts;
 mod conn;
+mod driver;
 mod error;
+mod flood_guard;
 mod frame;
+mod handlers;
 mod head;
 mod hpack;
 mod output;
-mod driver;
 mod server;
 mod stream;
+mod timeouts;
 
 pub use client::{Client, Connecting};
 pub use server::serve;

@@ -3,15 +3,15 @@
 //! [`framing`] says how a message's body ends, and takes one reading only; [`http1`] and
 //! [`http2`] put messages on and off a transport. None of them knows policy, routes or the link.
 
-pub mod message;
 pub mod framing;
 pub mod http1;
 pub mod http2;
+pub mod message;
 
 mod body;
+mod detect;
 mod half_close;
 mod limits;
-mod detect;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 mod trailers;
@@ -23,12 +23,12 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 pub use body::{BodyError, Fate, RecvBody, Uploading};
-pub(crate) use framing::declared_length;
-use http::StatusCode;
-pub(crate) use limits::{HEAD_BYTES_MAX, HEAD_BYTES_MIN, UPGRADE_BODY_MAX};
 pub use detect::{Spoken, sniff};
+pub use framing::declared_length;
+use http::StatusCode;
+pub use limits::{HEAD_BYTES_MAX, HEAD_BYTES_MIN, UPGRADE_BODY_MAX};
 use tokio::io::{AsyncRead, AsyncWrite};
-pub(crate) use upstream::{PoolKey, Upstream};
+pub use upstream::{PoolKey, Upstream};
 
 use crate::message::{Body, Fields, Request, Response};
 
@@ -85,7 +85,7 @@ pub trait Interim: Sync {
 
 /// An [`Interim`] that drops everything.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct NoInterim;
+pub struct NoInterim;
 
 impl Interim for NoInterim {
     fn send(&self, _status: StatusCode, _fields: Fields) {}
@@ -102,15 +102,15 @@ pub struct Reject {
 }
 
 impl Reject {
-    pub(crate) const fn bad(why: &'static str) -> Self {
+    pub const fn bad(why: &'static str) -> Self {
         Self { status: StatusCode::BAD_REQUEST, why }
     }
 
-    pub(crate) const fn too_large(why: &'static str) -> Self {
+    pub const fn too_large(why: &'static str) -> Self {
         Self { status: StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, why }
     }
 
-    pub(crate) const HEAD_TOO_LARGE: Self =
+    pub const HEAD_TOO_LARGE: Self =
         Self::too_large("headers are larger than the service's max_header_size (64KiB by default)");
     const TOO_MANY_FIELDS: Self = Self::too_large("more than 900 header fields");
     const VALUE_TOO_LARGE: Self = Self::too_large("a header's value has more than 65535 bytes");
@@ -132,7 +132,7 @@ pub trait Transport: AsyncRead + AsyncWrite + Send + Unpin + 'static {
 }
 
 /// Writes of `slices`. One alone leaves by send(2), which spares what writev(2) does for any file.
-pub(crate) fn poll_write_slices<W: AsyncWrite + Unpin + ?Sized>(
+pub fn poll_write_slices<W: AsyncWrite + Unpin + ?Sized>(
     to: &mut W, cx: &mut Context<'_>, slices: &[IoSlice<'_>],
 ) -> Poll<io::Result<usize>> {
     match slices {

@@ -5,10 +5,10 @@ use std::time::Duration;
 use mesh_core::resource::ProxyOptions;
 
 /// Bytes of a header section or of trailers, unless the service sets `max_header_size`.
-pub(crate) const HEAD_BYTES_MAX: usize = (ProxyOptions::HEADER_KIB as usize) << 10;
+pub const HEAD_BYTES_MAX: usize = (ProxyOptions::HEADER_KIB as usize) << 10;
 
 /// A header section of this size is within every `max_header_size`.
-pub(crate) const HEAD_BYTES_MIN: usize = (ProxyOptions::HEADER_KIB_MIN as usize) << 10;
+pub const HEAD_BYTES_MIN: usize = (ProxyOptions::HEADER_KIB_MIN as usize) << 10;
 
 /// Bytes of a request target: what a link can carry.
 pub(crate) const TARGET_BYTES_MAX: usize = u16::MAX as usize;
@@ -30,7 +30,7 @@ pub(crate) const CHUNK_LINE_FREE: u64 = 128;
 pub(crate) const CHUNK_LINES_EXCESS_MAX: u64 = 16 << 10;
 
 /// Bytes of the body of a request that asks for an upgrade.
-pub(crate) const UPGRADE_BODY_MAX: u64 = 64 << 10;
+pub const UPGRADE_BODY_MAX: u64 = 64 << 10;
 
 /// Bytes of further requests taken while one is answered.
 pub(crate) const PIPELINED_MAX: usize = 16 << 10;

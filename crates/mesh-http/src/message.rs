@@ -1,22 +1,24 @@
 //! Messages of HTTP as the proxy holds them, whatever they came by and go on with: HTTP/1.1,
 //! HTTP/2 or a link.
 
-pub(crate) mod upgrade;
-mod headers;
 mod fifo;
 mod header_case;
+mod headers;
+pub(crate) mod upgrade;
 
 use std::borrow::Cow;
 use std::fmt;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+pub use fifo::Fifo;
+pub(crate) use header_case::Style;
+pub use headers::{
+    FieldError, Fields, Iter, hyphenated, is_authority, is_name, is_path, is_value, name,
+};
+pub use headers::{alias_of, is_hop_by_hop, is_target, split};
 use http::{Method, StatusCode, Version};
 
-pub use headers::{FieldError, Fields, Iter, hyphenated, is_authority, is_name, is_path, is_value, name};
-pub(crate) use headers::{alias_of, is_hop_by_hop, is_target, split};
-pub(crate) use fifo::Fifo;
-pub(crate) use header_case::Style;
 use crate::http1::Upgrade;
 
 /// A request.
@@ -72,7 +74,7 @@ impl Target {
     }
 
     /// The inverse of [`Self::text_of`].
-    pub(crate) fn bytes_of(text: &str) -> Cow<'_, [u8]> {
+    pub fn bytes_of(text: &str) -> Cow<'_, [u8]> {
         if text.is_ascii() {
             return Cow::Borrowed(text.as_bytes());
         }

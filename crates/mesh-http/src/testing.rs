@@ -13,7 +13,7 @@ use crate::message::{Body, Fields, Part};
 
 /// A body of these parts, at once; or one that never ends.
 #[derive(Debug, Default)]
-pub(crate) struct Parts {
+pub struct Parts {
     parts: VecDeque<Result<Part, &'static str>>,
     /// Whether its length, and so its end, is known beforehand.
     sized: bool,
@@ -21,24 +21,24 @@ pub(crate) struct Parts {
 }
 
 impl Parts {
-    pub(crate) fn empty() -> Self {
+    pub fn empty() -> Self {
         Self { sized: true, ..Self::default() }
     }
 
-    pub(crate) fn full(data: impl Into<Bytes>) -> Self {
+    pub fn full(data: impl Into<Bytes>) -> Self {
         let data = Some(data.into()).filter(|data| !data.is_empty());
         let parts = data.into_iter().map(|data| Ok(Part::Data(data))).collect();
         Self { parts, sized: true, open: false }
     }
 
     /// A body whose length nobody knows beforehand.
-    pub(crate) fn stream(parts: impl IntoIterator<Item = Part>) -> Self {
+    pub fn stream(parts: impl IntoIterator<Item = Part>) -> Self {
         let parts = parts.into_iter().map(Ok).collect();
         Self { parts, sized: false, open: false }
     }
 
     /// One that gives nothing and does not end.
-    pub(crate) fn open() -> Self {
+    pub fn open() -> Self {
         Self { open: true, ..Self::default() }
     }
 
@@ -48,7 +48,7 @@ impl Parts {
     }
 
     /// The same that breaks off behind its parts.
-    pub(crate) fn broken(mut self, why: &'static str) -> Self {
+    pub fn broken(mut self, why: &'static str) -> Self {
         self.parts.push_back(Err(why));
         self
     }
@@ -151,13 +151,13 @@ impl Body for AppBody {
 
 /// All of a body.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Whole {
-    pub(crate) data: Vec<u8>,
-    pub(crate) trailers: Option<Fields>,
+pub struct Whole {
+    pub data: Vec<u8>,
+    pub trailers: Option<Fields>,
 }
 
 /// Reads `body` to its end.
-pub(crate) async fn collect<B: Body>(mut body: B) -> Result<Whole, B::Error> {
+pub async fn collect<B: Body>(mut body: B) -> Result<Whole, B::Error> {
     let mut whole = Whole::default();
     while let Some(part) = poll_fn(|cx| body.poll_part(cx)).await {
         assert!(whole.trailers.is_none(), "a part follows trailers");

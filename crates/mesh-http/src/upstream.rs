@@ -7,29 +7,29 @@ use crate::{HEAD_BYTES_MAX, Interim, NoInterim};
 
 /// Requests share a connection only if their keys are equal.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct PoolKey {
-    pub(crate) address: SocketAddr,
+pub struct PoolKey {
+    pub address: SocketAddr,
     /// The identity of the caller.
-    pub(crate) caller: Option<Arc<str>>,
+    pub caller: Option<Arc<str>>,
     /// The client connection that owns the connection, after NTLM or Negotiate authentication.
-    pub(crate) owner: Option<u128>,
+    pub owner: Option<u128>,
 }
 
 /// How one request is sent to an application.
-pub(crate) struct Upstream<'a> {
-    pub(crate) key: PoolKey,
+pub struct Upstream<'a> {
+    pub key: PoolKey,
     /// Whether the connection is closed after the response.
-    pub(crate) single_use: bool,
+    pub single_use: bool,
     /// The largest header section of the response.
-    pub(crate) max_header_bytes: usize,
+    pub max_header_bytes: usize,
     /// Whether to record how an HTTP/1.1 application spells its field names.
-    pub(crate) preserve_case: bool,
-    pub(crate) interim: &'a dyn Interim,
+    pub preserve_case: bool,
+    pub interim: &'a dyn Interim,
 }
 
 impl Upstream<'_> {
     /// The application on `address`, with defaults and no particular caller.
-    pub(crate) fn at(address: SocketAddr) -> Self {
+    pub fn at(address: SocketAddr) -> Self {
         Self {
             key: PoolKey { address, caller: None, owner: None },
             single_use: false,

@@ -4,12 +4,12 @@ use std::future::poll_fn;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use mesh_http::message::{Body, Fields, Part};
 use tokio::time::Instant;
 
 use crate::connection::Chunk;
 use crate::error::{Code, LinkError};
 use crate::handle::{RecvHalf, SendHalf};
-use mesh_http::message::{Body, Fields, Part};
 
 /// A body that arrives over the link. What is not read holds back its own sender only.
 ///
@@ -20,7 +20,7 @@ pub struct LinkBody {
 }
 
 impl LinkBody {
-    pub(crate) fn new(half: RecvHalf) -> Self {
+    pub fn new(half: RecvHalf) -> Self {
         Self { half }
     }
 
@@ -42,7 +42,7 @@ impl LinkBody {
     }
 
     /// The next head, on a TCP stream of the client.
-    pub(crate) async fn connected(&self) -> Result<(), LinkError> {
+    pub async fn connected(&self) -> Result<(), LinkError> {
         let Self { half } = self;
         poll_fn(|cx| half.shared.with(|connection| connection.poll_head(half.id, cx)))
             .await
@@ -87,7 +87,7 @@ pub enum SendBodyError<E> {
 }
 
 impl BodySink {
-    pub(crate) fn new(half: SendHalf) -> Self {
+    pub fn new(half: SendHalf) -> Self {
         Self { half }
     }
 
@@ -200,7 +200,7 @@ impl BodySink {
         self.end().map_err(SendBodyError::Link)
     }
 
-    pub(crate) fn end(&self) -> Result<(), LinkError> {
+    pub fn end(&self) -> Result<(), LinkError> {
         self.queue(Bytes::new(), true)
     }
 

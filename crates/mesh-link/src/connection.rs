@@ -3,9 +3,9 @@
 //! Ephemeral state. Whoever waits parks a waker here; everything else is plain data. Frames are
 //! taken in by `incoming`, put out by `outgoing`; this file holds the link as a whole.
 
+mod flood_guard;
 mod incoming;
 mod outgoing;
-mod flood_guard;
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -13,16 +13,16 @@ use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
-use hashbrown::HashMap;
-
 use flood_guard::Quiet;
+use hashbrown::HashMap;
+use mesh_http::message::{Fields, Fifo};
+
 use crate::error::{Code, LinkError};
 use crate::frame::{Decoder, Frame};
 use crate::head::Open;
 use crate::limits::{BUSY_STREAMS_MAX, HEADS_MAX, Limits, OWED_MAX, PINGS_MAX};
 use crate::settings::Settings;
 use crate::stream::{Stream, Tail};
-use mesh_http::message::{Fields, Fifo};
 
 /// Which end of the link this is. Only clients open streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -250,7 +250,7 @@ impl Connection {
     }
 
     /// Whether the peer has announced minor version 1 or later.
-    pub(crate) fn is_extended(&self) -> bool {
+    pub fn is_extended(&self) -> bool {
         self.theirs.is_extended()
     }
 

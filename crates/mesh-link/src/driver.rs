@@ -16,7 +16,10 @@ use tokio::time::{Instant, Sleep};
 use crate::connection::{Connection, Role};
 use crate::error::LinkError;
 use crate::handle::{LinkClient, LinkServer};
-use crate::limits::{CLOSE_TIMEOUT, IDLE_LOOK, LINGER_BYTES_MAX, LINGER_READ_LEAST, Limits, READ_PER_TURN, WRITES_PER_TURN};
+use crate::limits::{
+    CLOSE_TIMEOUT, IDLE_LOOK, LINGER_BYTES_MAX, LINGER_READ_LEAST, Limits, READ_PER_TURN,
+    WRITES_PER_TURN,
+};
 use crate::output::Slices;
 
 /// How a link is run.
@@ -82,7 +85,7 @@ fn start<IO>(io: IO, role: Role, config: Config) -> (Arc<Shared>, Driver<IO>) {
 
 /// What handles and driver share.
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub struct Shared {
     state: Mutex<State>,
 }
 
@@ -433,7 +436,7 @@ fn due(now: Instant, at: Instant, what: &'static str) -> Result<Instant, LinkErr
 #[cfg(test)]
 impl<IO> Driver<IO> {
     /// What it and its connection have memory for.
-    pub(crate) fn held(&self) -> usize {
+    pub fn held(&self) -> usize {
         self.out.held() + self.shared.lock().connection.held()
     }
 }

@@ -1,12 +1,12 @@
 //! Frames: the 8-byte header, the kinds, encoding, and a decoder that takes any chunking.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use mesh_http::message::Fields;
 
 use crate::error::{Code, LinkError};
 use crate::head::{Open, Opening, ResponseHead, decode_trailers, encode_trailers};
 use crate::limits::ENTRIES_MAX;
 use crate::settings::{ENTRY, Settings};
-use mesh_http::message::Fields;
 
 /// One frame. `end` says that its sender sends no more on the stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -320,7 +320,7 @@ impl Decoder {
 
     /// Bytes that it has memory for.
     #[cfg(test)]
-    pub(crate) fn held(&self) -> usize {
+    pub fn held(&self) -> usize {
         self.partial.capacity()
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use mesh_http::message::{Body, Part};
 
 use crate::body::{BodySink, LinkBody, SendBodyError};
 use crate::connection::Load;
@@ -14,7 +15,6 @@ use crate::error::{Code, LinkError};
 use crate::head::{Open, Opening, RequestHead, ResponseHead, TcpOpen};
 use crate::limits::WHOLE_MAX;
 use crate::tcp::LinkStream;
-use mesh_http::message::{Body, Part};
 
 /// The caller's side of a link. Clones share it; when the last one is dropped the link takes
 /// no new streams and closes once those that are open have finished.
@@ -31,7 +31,7 @@ impl Drop for ClientOwner {
 }
 
 impl LinkClient {
-    pub(crate) fn new(shared: Arc<Shared>) -> Self {
+    pub fn new(shared: Arc<Shared>) -> Self {
         Self(Arc::new(ClientOwner(shared)))
     }
 
@@ -69,12 +69,12 @@ impl LinkClient {
     }
 
     /// Whether the peer has announced that it takes what minor version 1 adds.
-    pub(crate) fn is_extended(&self) -> bool {
+    pub fn is_extended(&self) -> bool {
         self.shared().with(|connection| connection.is_extended())
     }
 
     /// Waits until the peer has said what it takes, or the link is over. Cancel safe.
-    pub(crate) async fn greeted(&self) {
+    pub async fn greeted(&self) {
         poll_fn(|cx| self.shared().with(|connection| connection.poll_greeted(cx))).await;
     }
 
@@ -123,7 +123,7 @@ impl Drop for ServerOwner {
 }
 
 impl LinkServer {
-    pub(crate) fn new(shared: Arc<Shared>) -> Self {
+    pub fn new(shared: Arc<Shared>) -> Self {
         Self(Arc::new(ServerOwner(shared)))
     }
 
@@ -192,7 +192,7 @@ impl Responder {
     }
 
     /// Whether the peer takes what minor version 1 adds.
-    pub(crate) fn is_extended(&self) -> bool {
+    pub fn is_extended(&self) -> bool {
         let half = self.half.as_ref();
         half.is_some_and(|half| half.shared.with(|connection| connection.is_extended()))
     }
@@ -221,7 +221,7 @@ impl Responder {
     }
 
     /// Like [`Self::send`]. If the peer would refuse `head`, another one may be tried.
-    pub(crate) async fn try_send<B: Body>(
+    pub async fn try_send<B: Body>(
         &mut self, head: &ResponseHead, mut body: B,
     ) -> Result<(), SendBodyError<B::Error>> {
         if body.is_end() {
@@ -260,7 +260,7 @@ impl Responder {
     }
 
     /// [`Self::cancelled`] for a responder that is shared.
-    pub(crate) fn poll_cancelled(&self, cx: &Context<'_>) -> Poll<LinkError> {
+    pub fn poll_cancelled(&self, cx: &Context<'_>) -> Poll<LinkError> {
         self.half.as_ref().map_or(Poll::Ready(ANSWERED), |half| half.poll_failed(cx))
     }
 }
@@ -292,7 +292,7 @@ impl ResponseFuture {
 
 impl ResponseFuture {
     /// Like awaiting it, but hands each informational head to `inform`.
-    pub(crate) fn poll_final(
+    pub fn poll_final(
         &mut self, cx: &Context<'_>, mut inform: impl FnMut(ResponseHead),
     ) -> Poll<Result<(ResponseHead, LinkBody), LinkError>> {
         loop {
@@ -317,14 +317,14 @@ impl Future for ResponseFuture {
 
 /// Holds the outgoing half of a stream; dropped unfinished it resets the stream.
 #[derive(Debug)]
-pub(crate) struct SendHalf {
+pub struct SendHalf {
     pub(crate) shared: Arc<Shared>,
     pub(crate) id: u32,
 }
 
 /// Holds the incoming half of a stream.
 #[derive(Debug)]
-pub(crate) struct RecvHalf {
+pub struct RecvHalf {
     pub(crate) shared: Arc<Shared>,
     pub(crate) id: u32,
 }

@@ -2,10 +2,12 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use http::{Method, StatusCode};
+use mesh_http::message::{
+    Fields, is_authority, is_name, is_path, is_target, is_value, name, split,
+};
 
 use crate::error::LinkError;
 use crate::settings::Settings;
-use mesh_http::message::{Fields, is_authority, is_name, is_path, is_target, is_value, name, split};
 
 /// Where at the destination service a stream goes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -91,7 +93,7 @@ impl Open {
     }
 
     /// About how many bytes it holds.
-    pub(crate) fn size(&self) -> usize {
+    pub fn size(&self) -> usize {
         let texts: usize = match self {
             Self::Http(head) => {
                 [&head.path, &head.authority].into_iter().flatten().map(String::len).sum()
@@ -110,7 +112,7 @@ impl Open {
     }
 
     /// Reads the payload of an OPEN frame of at most `ours.head_max` bytes.
-    pub(crate) fn decode(payload: &[u8], ours: &Settings) -> Result<Self, LinkError> {
+    pub fn decode(payload: &[u8], ours: &Settings) -> Result<Self, LinkError> {
         let mut reader = Reader(payload);
         let kind = reader.u8()?;
         let target = Target::decode(&mut reader)?;
@@ -176,14 +178,14 @@ impl ResponseHead {
     ///
     /// # Errors
     /// As [`Opening::put`].
-    pub(crate) fn put(&self, out: &mut BytesMut, to: &Settings) -> Result<(), LinkError> {
+    pub fn put(&self, out: &mut BytesMut, to: &Settings) -> Result<(), LinkError> {
         let begin = out.len();
         out.put_u16(self.status.as_u16());
         put_fields(out, &self.fields, Section::Response, to)?;
         bounded(out, begin, to)
     }
 
-    pub(crate) fn decode(payload: &[u8], ours: &Settings) -> Result<Self, LinkError> {
+    pub fn decode(payload: &[u8], ours: &Settings) -> Result<Self, LinkError> {
         let mut reader = Reader(payload);
         let status = StatusCode::from_u16(reader.u16()?)
             .map_err(|_| LinkError::Malformed("status is not 100 to 999"))?;

@@ -4,7 +4,6 @@
 //! service, so no frame carries identity. [`Connection`] is the protocol, free of I/O; [`client`]
 //! and [`server`] put it on a transport, with a [`Driver`] that the caller spawns and awaits.
 
-mod read_buffer;
 mod body;
 mod connection;
 mod driver;
@@ -14,12 +13,12 @@ mod handle;
 mod head;
 mod limits;
 mod output;
+mod read_buffer;
 mod settings;
 mod stream;
 mod tcp;
 pub mod tls;
 
-pub use read_buffer::ReadAhead;
 pub use body::{BodySink, LinkBody, SendBodyError};
 pub use connection::{Chunk, Connection, Load, Role};
 pub use driver::{Config, Driver, client, server};
@@ -29,6 +28,7 @@ pub use handle::{Incoming, LinkClient, LinkServer, Responder, ResponseFuture};
 pub use head::{Open, RequestHead, ResponseHead, Target, TcpOpen};
 pub use limits::Limits;
 pub use output::{Output, Slices};
+pub use read_buffer::ReadAhead;
 pub use settings::Settings;
 pub use tcp::LinkStream;
 

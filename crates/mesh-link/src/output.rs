@@ -95,7 +95,7 @@ impl Slices {
     }
 
     /// Takes the first part off, or so much of it.
-    pub(crate) fn pop(&mut self, max: usize) -> Option<Bytes> {
+    pub fn pop(&mut self, max: usize) -> Option<Bytes> {
         let Some(first) = self.parts.front_mut() else {
             let len = max.min(self.tail.len());
             return (len > 0).then(|| self.tail.split_to(len).freeze());
@@ -114,7 +114,7 @@ impl Slices {
 
     /// What it has memory for.
     #[cfg(test)]
-    pub(crate) fn held(&self) -> usize {
+    pub fn held(&self) -> usize {
         self.tail.capacity() + self.parts.capacity() * size_of::<Bytes>()
     }
 }

@@ -1,12 +1,12 @@
 //! [`ReadAhead`]: what a socket has, in one read.
 
-use mesh_http::Transport;
 use std::io;
 use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BytesMut};
+use mesh_http::Transport;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::io::poll_read_buf;
 
@@ -94,7 +94,6 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for ReadAhead<IO> {
         self.io.is_write_vectored()
     }
 }
-
 
 impl<T: Transport> Transport for ReadAhead<T> {
     fn abort(&self) {

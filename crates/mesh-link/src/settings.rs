@@ -30,7 +30,7 @@ impl Settings {
     pub const MINOR: u32 = 1;
 
     /// Whether the side takes what minor version 1 adds (docs/link.md §11).
-    pub(crate) fn is_extended(&self) -> bool {
+    pub fn is_extended(&self) -> bool {
         self.minor >= 1
     }
 
@@ -73,7 +73,7 @@ impl Settings {
     }
 
     /// Appends the payload: (id u16, value u32) for each setting, ids ascending from 1.
-    pub(crate) fn encode(&self, out: &mut BytesMut) {
+    pub fn encode(&self, out: &mut BytesMut) {
         for (id, value) in (1u16..).zip(self.pairs()) {
             out.put_u16(id);
             out.put_u32(value);
@@ -84,7 +84,7 @@ impl Settings {
     pub(crate) const LEN: usize = 7 * ENTRY;
 
     /// Reads a payload. Missing ids keep the floor, unknown ones are skipped.
-    pub(crate) fn decode(payload: &[u8]) -> Result<Self, LinkError> {
+    pub fn decode(payload: &[u8]) -> Result<Self, LinkError> {
         let (entries, rest) = payload.as_chunks::<ENTRY>();
         if !rest.is_empty() || entries.len() > ENTRIES_MAX {
             return Err(LinkError::Malformed("settings are not 0 to 32 entries of 6 bytes"));

@@ -4,12 +4,12 @@ use std::task::{Context, Waker};
 use std::time::Instant;
 
 use bytes::{Buf, Bytes, BytesMut};
+use mesh_http::message::{Fields, Fifo};
 
 use crate::error::{Code, LinkError};
 use crate::head::ResponseHead;
 use crate::limits::{BULK_BYTES, BULK_SPAN, CHUNK_COST, GIVEN_LEAST};
 use crate::output::Output;
-use mesh_http::message::{Fields, Fifo};
 
 #[derive(Debug)]
 pub(crate) struct Stream {

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use http::{Method, StatusCode};
+use mesh_http::message::{Fields, Part};
+use mesh_http::testing::{Parts, collect};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, DuplexStream, duplex};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, timeout};
 
 use super::limits::CLOSE_TIMEOUT;
 use super::{client as client_on, server as server_on, *};
-use mesh_http::testing::{Parts, collect};
-use mesh_http::message::{Fields, Part};
 
 fn client(io: DuplexStream, config: Config) -> (LinkClient, Driver<BufReader<DuplexStream>>) {
     client_on(BufReader::new(io), config)

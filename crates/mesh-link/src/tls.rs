@@ -16,11 +16,11 @@ use std::task::{Context, Poll, ready};
 use std::{fmt, io, mem};
 
 pub use handshake::{Shaken, accept, connect};
+use record::{Opened, Records};
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::rustls;
 use tokio_util::io::poll_read_buf;
 
-use record::{Opened, Records};
 use crate::limits::{BATCH_SIZE, SLOW_BATCH_SIZE, TLS_BUFFER_SIZE};
 
 /// An established session on `IO`. After an error of reading it gives that error for good.

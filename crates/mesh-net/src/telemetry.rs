@@ -81,7 +81,7 @@ pub fn init_at(format: LogFormat, level: &str) -> Result<(), TelemetryError> {
     let found = std::env::var(LEVEL_VARIABLE).ok().filter(|found| !found.is_empty());
     let found = found.unwrap_or_else(|| level.to_owned());
     let filter = EnvFilter::builder()
-        .parse(&found)
+        .parse(expand_targets(&found))
         .map_err(|source| TelemetryError::Level { found, source })?;
     let to_journal = is_journal(std::io::stderr());
     if to_journal && format == LogFormat::Text {
@@ -152,6 +152,46 @@ impl fmt::Debug for Chain<'_> {
     }
 }
 
+
+/// The library crates whose log targets a daemon's name stands for in a filter.
+const DAEMON_CRATES: [(&str, &[&str]); 2] = [
+    ("mesh_agent", &["mesh_proxy", "mesh_http", "mesh_link", "mesh_telemetry", "mesh_traffic"]),
+    ("meshd", &["mesh_raft"]),
+];
+
+/// Module paths of earlier releases, and the log targets that replace them.
+const MOVED_TARGETS: &[(&str, &str)] = &[
+    ("mesh_agent::access_log", "mesh_telemetry::access_log"),
+    ("mesh_agent::apps", "mesh_agent::app_metrics"),
+    ("mesh_agent::callers", "mesh_proxy::attest"),
+    ("mesh_agent::edge", "mesh_http"),
+    ("mesh_agent::handover", "mesh_agent::hot_restart"),
+    ("mesh_agent::host", "mesh_agent::registry"),
+    ("mesh_agent::link", "mesh_link"),
+    ("mesh_agent::proxy", "mesh_proxy"),
+    ("mesh_agent::trace", "mesh_telemetry::trace"),
+    ("meshd::ask", "meshd::query"),
+    ("meshd::lease", "meshd::liveness"),
+    ("meshd::raft", "mesh_raft"),
+    ("meshd::watch", "meshd::distribution"),
+];
+
+/// Adds the directives that make a filter such as `mesh_agent=debug` cover the whole daemon.
+///
+/// The added directives come first, so that an explicit one for the same target overrides them.
+fn expand_targets(filter: &str) -> String {
+    let mut expanded = String::new();
+    for directive in filter.split(',') {
+        let (target, rest) = directive.split_at(directive.find(['=', '[']).unwrap_or(directive.len()));
+        let crates = DAEMON_CRATES.iter().filter(|(daemon, _)| *daemon == target);
+        let moved = MOVED_TARGETS.iter().filter(|(old, _)| *old == target).map(|(_, new)| new);
+        for target in crates.flat_map(|(_, crates)| *crates).chain(moved) {
+            expanded.extend([target, rest, ","]);
+        }
+    }
+    expanded + filter
+}
+
 #[cfg(test)]
 mod tests {
     use std::io;
@@ -215,5 +255,19 @@ mod tests {
         assert!(matches!("json".parse(), Ok(LogFormat::Json)));
         assert!("xml".parse::<LogFormat>().is_err());
         assert!(init_at(LogFormat::Text, "no=such=level").is_err());
+    }
+
+    #[test]
+    fn daemon_name_in_filter_covers_its_crates() {
+        let filter = EnvFilter::builder()
+            .parse(expand_targets("warn,mesh_agent=debug,mesh_link=error,meshd::raft=trace"))
+            .unwrap();
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(filter), || {
+            use tracing::{Level, enabled};
+            assert!(enabled!(target: "mesh_proxy::outbound", Level::DEBUG));
+            assert!(enabled!(target: "mesh_raft::wal", Level::TRACE));
+            assert!(!enabled!(target: "mesh_link::driver", Level::WARN));
+            assert!(!enabled!(target: "meshd::api", Level::INFO));
+        });
     }
 }

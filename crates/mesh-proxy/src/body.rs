@@ -4,6 +4,7 @@ mod replay;
 
 use mesh_http::declared_length;
 use mesh_http::message::Response;
+
 use crate::error::BodyError;
 mod local_reply;
 pub(crate) mod tee;
@@ -13,24 +14,24 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use mesh_core::resource::Bandwidth;
+use mesh_http::RecvBody;
+use mesh_http::message::{Body, Fields, Part};
+use mesh_link::{Code, LinkBody, LinkError};
 use replay::Reading;
 pub(crate) use replay::Replay;
+use tee::Copying;
 
 use crate::connection::tracker::Registered;
-use crate::upstream::endpoints::{InFlight, Times};
-use crate::telemetry::flow::Weighed;
-use crate::telemetry::response_tracker::Followed;
-use crate::telemetry::grpc_status::Ending;
-use crate::upstream::resilience::Place;
+use crate::error::log_rejected_response;
 use crate::http::headers;
-use tee::Copying;
 use crate::tcp::throttle::Gate;
 use crate::tcp::tunnel::Switched;
-use crate::error::log_rejected_response;
 use crate::tcp::{Ended, Lasting, Moved};
-use mesh_http::RecvBody;
-use mesh_link::{Code, LinkBody, LinkError};
-use mesh_http::message::{Body, Fields, Part};
+use crate::telemetry::flow::Weighed;
+use crate::telemetry::grpc_status::Ending;
+use crate::telemetry::response_tracker::Followed;
+use crate::upstream::endpoints::{InFlight, Times};
+use crate::upstream::resilience::Place;
 
 /// A body on its way through the proxy, with what ends when it does. `None` is no body, and nothing that
 /// ends.
@@ -101,8 +102,6 @@ struct Declared {
     /// Bytes still owed, if a length was declared.
     left: Option<u64>,
 }
-
-
 
 impl ProxyBody {
     /// A body from a local caller.
@@ -493,5 +492,3 @@ pub(crate) fn is_long(answer: &Response<ProxyBody>) -> bool {
     let length = declared_length(&answer.fields);
     length.is_none_or(|length| length > SHORT_ANSWER_BYTES) && !answer.body.has_come()
 }
-
-

@@ -60,4 +60,3 @@ pub struct Redirected {
     /// Whether those to addresses where no service of the mesh is go on there as they are.
     pub passes: bool,
 }
-

@@ -1,24 +1,21 @@
 //! [`Refusal`]: every way in which the proxy itself ends a call, and how callers see it.
 
 use std::net::SocketAddr;
-use mesh_link::LinkError;
-use mesh_http::message::Fields;
+
 use http::StatusCode;
 use mesh_core::flow::CALLER_GONE;
-
-
-use crate::log_throttle::Throttle;
 use mesh_http::Reject;
 use mesh_http::http1::SendError;
-use mesh_link::Code;
-use mesh_http::message::{Response, is_value, name};
+use mesh_http::message::{Fields, Response, is_value, name};
+use mesh_link::{Code, LinkError};
+
+use crate::log_throttle::Throttle;
 
 /// Header that names the refusal's code.
 pub(crate) const ERROR_HEADER: &str = "mesh-error";
 
 /// Header that names the rule that denied, or the limit.
 pub(crate) const RULE_HEADER: &str = "mesh-rule";
-
 
 /// Why the proxy ended a call.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -259,8 +256,6 @@ impl Refusal {
             | Self::Fault { .. } => Code::UNAVAILABLE,
         }
     }
-
-
 }
 
 /// What a caller is told of the limit that it is closest to.
@@ -282,7 +277,6 @@ impl Standing {
             }
         }
     }
-
 }
 /// Why a body ended before its end.
 #[derive(Debug, thiserror::Error)]
@@ -348,5 +342,3 @@ pub enum ProxyError {
     #[error("cannot set up TLS for the inbound listener")]
     Tls(#[source] mesh_net::tls::TlsError),
 }
-
-

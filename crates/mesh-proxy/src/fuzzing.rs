@@ -4,7 +4,6 @@ pub use crate::http::normalize::fuzz_admit;
 pub use crate::listener::mtls::client_hello::fuzz_client_hello;
 pub use crate::outbound::route_actions::fuzz_change;
 
-
 /// A request that was admitted.
 #[derive(Debug)]
 pub struct Admitted {
@@ -28,4 +27,3 @@ pub struct Hello {
     /// How many bytes were given until it was whole.
     pub taken: usize,
 }
-

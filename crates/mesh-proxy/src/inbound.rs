@@ -5,21 +5,23 @@
 //! they pass the same stages.
 
 mod exchange;
-mod rate_limit;
 mod metrics_endpoint;
-mod target;
 mod native_client;
 mod proxy_protocol;
-mod stream;
+mod rate_limit;
 mod recorder;
+mod stream;
+mod target;
 mod upgrade;
 
 mod dispatch;
-use mesh_net::tls::PeerIdentity;
 use std::time::Duration;
-use crate::upstream::pool;
+
 use mesh_core::inspect::Inspector;
 use mesh_http::message::{Fields, alias_of};
+use mesh_net::tls::PeerIdentity;
+
+use crate::upstream::pool;
 mod external;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
@@ -27,35 +29,37 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 pub(crate) use exchange::admit;
-use crate::worker::task_pool::{Hand, Job};
 use mesh_core::access::{AccessRequest, Decision, decide};
 use mesh_core::inspect::Forward;
 use mesh_core::name::ServiceName;
 use mesh_core::resource::{Protocol, ProxyOptions, ServiceAccess};
-pub(crate) use target::{Place, place};
-use stream::TAKEN_IDLE;
-use crate::tcp::tunnel::Taken;
-use tokio::time::{Instant, timeout};
+use mesh_http::http1::Sent;
+use mesh_http::message::{Body, Request, Response, name};
+use mesh_http::{
+    HEAD_BYTES_MIN, Interim, PoolKey, RecvBody, Reject, Uploading, Upstream, declared_length,
+    http1, http2,
+};
+use mesh_link::{Open, Responder, Target};
+use mesh_telemetry::flow_table::Weight;
 use recorder::{Rest, Told, Traced};
+use stream::TAKEN_IDLE;
+pub(crate) use target::{Place, place};
+use tokio::time::{Instant, timeout};
 pub(crate) use upgrade::show_to_policy;
 
-use crate::http::normalize::{Canonical, mismatch, speaks};
-use crate::upstream::binding::authenticates_connection;
 use crate::body::ProxyBody;
-use crate::connection::tracker::{Asked, Check, Registered};
-use crate::telemetry::flow::Weighed;
-use crate::upstream::external::Wire;
 use crate::connection::peer::{Peer, Way};
+use crate::connection::tracker::{Asked, Check, Registered};
 use crate::error::Refusal;
-use crate::worker::Worker;
+use crate::http::normalize::{Canonical, mismatch, speaks};
 use crate::http::{grpc, headers};
-use mesh_http::http1;
-use mesh_http::http1::Sent;
-use mesh_http::{HEAD_BYTES_MIN, Interim, PoolKey, RecvBody, Reject, Uploading, Upstream, declared_length, http2};
-use mesh_telemetry::flow_table::Weight;
-use mesh_link::{Open, Responder, Target};
 use crate::state::config_store::InForce;
-use mesh_http::message::{Body, Request, Response, name};
+use crate::tcp::tunnel::Taken;
+use crate::telemetry::flow::Weighed;
+use crate::upstream::binding::authenticates_connection;
+use crate::upstream::external::Wire;
+use crate::worker::Worker;
+use crate::worker::task_pool::{Hand, Job};
 
 /// What errors call the local application.
 const APPLICATION: &str = "the application";
@@ -425,12 +429,8 @@ pub(crate) fn screen(
     }
 }
 
-
-
 /// How long a connection of `peer` to `service` may last: until a certificate of either ends.
 pub(crate) fn life(proxy: &Worker, peer: &PeerIdentity, service: &ServiceName) -> Duration {
     let own_end = proxy.identities.service(service).map(|source| source.current().not_after);
     pool::remaining(own_end.map_or(peer.not_after, |end| end.min(peer.not_after)))
 }
-
-

@@ -10,15 +10,15 @@ use mesh_core::flow::Flows;
 use mesh_core::limits::SLOW_CALLS_MAX;
 use mesh_core::name::ServiceName;
 use mesh_core::resource::{Balance, Endpoint, ServiceRoutes};
+use mesh_traffic::retry_budget::SAVED_RETRIES_MAX;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::upstream::endpoints::balance_of;
-use crate::telemetry::tap::Taps;
 use crate::listener::virtual_ip::NameStates;
-use crate::worker::Worker;
 use crate::runtime::ProxyHandle;
-use mesh_traffic::retry_budget::SAVED_RETRIES_MAX;
+use crate::telemetry::tap::Taps;
+use crate::upstream::endpoints::balance_of;
+use crate::worker::Worker;
 
 /// Looks at a running proxy.
 #[derive(Clone, Debug)]
@@ -34,13 +34,13 @@ impl ProxyHandle {
 impl Viewer {
     /// Whether every worker takes a task `within` that time. One that stands still serves nobody, and only
     /// a new process helps.
-    pub(crate) async fn turn(self, within: Duration) -> bool {
+    pub async fn turn(self, within: Duration) -> bool {
         let tasks = self.0.iter().map(|worker| worker.runtime.spawn(async {}));
         timeout(within, join_all(tasks)).await.is_ok()
     }
 
     /// Where somebody may look at its calls.
-    pub(crate) fn taps(&self) -> &Arc<Taps> {
+    pub fn taps(&self) -> &Arc<Taps> {
         &self.0[0].taps
     }
 
@@ -100,7 +100,7 @@ impl Viewer {
     }
 
     /// The slowest calls lately that `filter` wants, slowest first.
-    pub(crate) fn slow(&self, filter: &SlowFilter) -> Vec<SlowCall> {
+    pub fn slow(&self, filter: &SlowFilter) -> Vec<SlowCall> {
         let wanted = |call: &SlowCall| filter.matches(call);
         // now first: what is past meanwhile would be missed, and is found twice at worst
         let now = self.0.iter().flat_map(|worker| worker.slow.seen(wanted));

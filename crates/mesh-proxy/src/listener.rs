@@ -1,9 +1,9 @@
 //! The sockets on which the proxy accepts connections.
 
-pub(crate) mod explicit;
-pub(crate) mod virtual_ip;
 pub(crate) mod accept;
+pub(crate) mod explicit;
 pub(crate) mod mtls;
 pub(crate) mod transparent;
+pub(crate) mod virtual_ip;
 
 pub(crate) mod by_host;

@@ -2,50 +2,48 @@
 //!
 //! The caller's agent never decides an allow: it only finds who calls, whom, and where.
 
+mod attempt_log;
 mod connect;
 mod downgrade;
 mod exchange;
 mod fallback;
 mod fault;
 mod mirror;
-mod release;
-mod send;
-mod attempt_log;
-mod route_actions;
-mod sticky;
-mod stream;
 mod recorder;
+mod release;
 mod request_info;
 mod retry;
+mod route_actions;
+mod send;
+mod sticky;
+mod stream;
 mod tunnel;
 mod upload_timeout;
 
-use mesh_core::name::InstanceId;
 use std::io;
 use std::net::TcpListener;
 use std::pin::Pin;
 use std::sync::Arc;
 
 use mesh_core::identity::SpiffeId;
-use mesh_core::name::ServiceName;
+use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::resource::{ProxyOptions, Resilience, ServiceRoutes};
 use mesh_core::snapshot::ProxySnapshot;
+use mesh_http::message::{Request, Response};
+use mesh_http::{Interim, NoInterim, RecvBody, Reject, Service, Spoken, detect, http1, http2};
 use mesh_net::tls::SvidSource;
 pub(crate) use stream::{Carried, Switched};
 use tokio::net::TcpStream;
 
-use crate::upstream::binding::Binding;
-use crate::body::ProxyBody;
-use crate::connection::tracker::{Check, Registered};
-
-use crate::connection::peer::short;
-use crate::error::Refusal;
-use crate::config::LocalCallers;
-use crate::worker::Worker;
-use crate::tcp;
 use crate::attest::Caller;
-use mesh_http::{Interim, NoInterim, RecvBody, Reject, Service, Spoken, http1, http2, detect};
-use mesh_http::message::{Request, Response};
+use crate::body::ProxyBody;
+use crate::config::LocalCallers;
+use crate::connection::peer::short;
+use crate::connection::tracker::{Check, Registered};
+use crate::error::Refusal;
+use crate::tcp;
+use crate::upstream::binding::Binding;
+use crate::worker::Worker;
 
 /// Who calls, with the certificate to show.
 #[derive(Clone, Debug)]
@@ -72,7 +70,6 @@ pub(crate) enum Targets {
     /// The one that the Host names.
     ByHost,
 }
-
 
 /// A connection that was opened.
 struct Serving(Pin<Box<dyn Future<Output = ()> + Send>>);
@@ -369,5 +366,3 @@ pub(crate) struct Upstream {
     /// The service called.
     pub(crate) target: ServiceName,
 }
-
-

@@ -1,7 +1,6 @@
 //! Starts and stops the proxy, and runs its background tasks.
 
 mod drain;
-mod idle_trim;
 mod overload;
 mod reconcile;
 
@@ -38,7 +37,7 @@ use crate::upstream::resilience::{self, Guards};
 use crate::worker::route_state::Tally;
 use crate::worker::task_pool::Hands;
 use crate::worker::thread::{self, Thread};
-use crate::worker::{Worker, Shared};
+use crate::worker::{Shared, Worker};
 
 /// What the proxy is given.
 #[derive(Debug)]
@@ -88,12 +87,12 @@ pub struct ProxyDeps {
 /// A running proxy.
 #[derive(Debug)]
 pub struct ProxyHandle {
-    pub(crate) workers: Arc<[Arc<Worker>]>,
+    pub workers: Arc<[Arc<Worker>]>,
     threads: Vec<crate::Thread>,
-    pub(crate) states: tokio::sync::watch::Receiver<Vec<ListenerState>>,
+    pub states: tokio::sync::watch::Receiver<Vec<ListenerState>>,
     /// Those that the settings name.
-    pub(crate) fixed: Vec<Listening<TcpListener>>,
-    pub(crate) names: tokio::sync::watch::Receiver<NameStates>,
+    pub fixed: Vec<Listening<TcpListener>>,
+    pub names: tokio::sync::watch::Receiver<NameStates>,
     inbound: SocketAddr,
     http: Option<SocketAddr>,
 }
@@ -129,7 +128,12 @@ pub async fn start(deps: ProxyDeps) -> Result<ProxyHandle, ProxyError> {
     first.spawn_accepting(ports);
     let (sender, names) = tokio::sync::watch::channel(NameStates::default());
     if let Some(named) = deps.named {
-        first.spawn_accepting(crate::virtual_ip::follow(Arc::clone(&workers), deps.listeners, named, sender));
+        first.spawn_accepting(crate::virtual_ip::follow(
+            Arc::clone(&workers),
+            deps.listeners,
+            named,
+            sender,
+        ));
     }
     first.spawn(crate::reconcile::recheck(Arc::clone(&workers), first.live.changed()));
     first.spawn(crate::prewarm::follow(pools, Arc::clone(&deps.live)));
@@ -221,7 +225,11 @@ fn start_workers(deps: &ProxyDeps) -> std::io::Result<(Workers, Vec<Thread>)> {
             recorder: Arc::new(recorder),
             links: Arc::new(links),
             connections,
-            endpoints: Endpoints::new(deps.zone.clone(), Arc::clone(&tables), deps.metrics.guards()),
+            endpoints: Endpoints::new(
+                deps.zone.clone(),
+                Arc::clone(&tables),
+                deps.metrics.guards(),
+            ),
             route_state: Tally::new(u64::from(std::process::id()) << index),
             ids: Ids::default(),
             apps: Arc::default(),

@@ -12,17 +12,17 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+pub(crate) use half::End;
+use half::Way;
 use mesh_core::resource::Resilience;
+use mesh_http::Transport;
+use mesh_telemetry::access_log::Sizes;
+use mesh_telemetry::flow_table::Weight;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
-pub(crate) use half::End;
-use half::Way;
 use crate::connection::close_signal::Close;
-use mesh_telemetry::access_log::Sizes;
-use mesh_http::Transport;
-use mesh_telemetry::flow_table::Weight;
 
 /// For what came on a connection before its other end broke off to be taken.
 const LAST_WORDS: Duration = Duration::from_secs(5);

@@ -1,13 +1,13 @@
 //! Metrics, flows, access logs, traces and taps for the traffic that a worker carries.
 
-pub(crate) mod exemplars;
-pub(crate) mod flow;
-pub(crate) mod response_tracker;
-pub(crate) mod flags;
-pub(crate) mod metrics;
-pub(crate) mod tap;
-pub(crate) mod grpc_status;
 pub(crate) mod deferred_record;
+pub(crate) mod exemplars;
+pub(crate) mod flags;
+pub(crate) mod flow;
+pub(crate) mod grpc_status;
+pub(crate) mod metrics;
+pub(crate) mod response_tracker;
+pub(crate) mod tap;
 
 pub(crate) mod exposition;
 

@@ -2,7 +2,6 @@
 
 pub(crate) mod binding;
 pub(crate) mod endpoints;
-pub(crate) mod resilience;
 pub(crate) mod external;
 pub(crate) mod pool;
-
+pub(crate) mod resilience;

@@ -120,4 +120,3 @@ impl Worker {
         self.endpoints.all_refuse(choice, &|endpoint| self.guards.ejected(service, endpoint))
     }
 }
-

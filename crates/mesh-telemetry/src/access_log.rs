@@ -18,8 +18,8 @@ mod writer;
 use std::sync::Arc;
 
 use entry::Keeps;
-pub(crate) use entry::{Ended, Sizes, Tell};
-pub(crate) use format::put_short;
+pub use entry::{Ended, Sizes, Tell};
+pub use format::put_short;
 pub use format::{Format, Part};
 use mesh_core::filter::Filter;
 use mesh_core::name::NodeName;
@@ -27,9 +27,9 @@ use mesh_net::clock;
 pub use metrics::AccessMetrics;
 use metrics::Counts;
 use queue::Queue;
-pub(crate) use settings::{KEYS, read};
+pub use settings::{KEYS, read};
 pub use settings::{Sink, Target};
-pub(crate) use writer::{Writer, run};
+pub use writer::{Writer, run};
 
 use crate::per_second_limit::Rate;
 
@@ -52,7 +52,7 @@ struct Door {
 
 impl AccessLog {
     /// The log of the host `node` with these sinks, and what writes to each.
-    pub(crate) fn open(
+    pub fn open(
         sinks: &[Sink], node: &NodeName, metrics: &AccessMetrics,
     ) -> (Arc<Self>, Vec<Writer>) {
         let open = |sink: &Sink| {
@@ -66,24 +66,24 @@ impl AccessLog {
     }
 
     /// The host's name.
-    pub(crate) fn node(&self) -> &str {
+    pub fn node(&self) -> &str {
         self.node.as_str()
     }
 
     /// Whether it has a sink.
-    pub(crate) fn is_on(&self) -> bool {
+    pub fn is_on(&self) -> bool {
         !self.doors.is_empty()
     }
 
     /// What the lines of all calls like `seen` begin with, if somebody writes such: it is made once, and
     /// then comes with each of them.
-    pub(crate) fn common(&self, seen: &Ended<'_>) -> Option<Arc<str>> {
+    pub fn common(&self, seen: &Ended<'_>) -> Option<Arc<str>> {
         let is_wanted = self.doors.iter().any(|door| door.queue.keeps() == Keeps::Line);
         is_wanted.then(|| seen.written().into())
     }
 
     /// A call ended.
-    pub(crate) fn see(&self, seen: &Ended<'_>) {
+    pub fn see(&self, seen: &Ended<'_>) {
         for door in &self.doors {
             if door.when.as_ref().is_none_or(|when| when.matches(seen)) {
                 door.tell(seen);

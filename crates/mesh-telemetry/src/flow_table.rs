@@ -20,28 +20,28 @@ const KNOWN_MAX: usize = 2_048;
 const METHOD_BYTES_MAX: usize = 32;
 
 /// One call, as flows see it.
-pub(crate) struct Call<'a> {
+pub struct Call<'a> {
     /// Who called, by short name.
-    pub(crate) src: &'a str,
+    pub src: &'a str,
     /// Whom.
-    pub(crate) dst: &'a str,
+    pub dst: &'a str,
     /// Method and canonical path; `None` for a connection.
-    pub(crate) request: Option<(&'a str, &'a str)>,
+    pub request: Option<(&'a str, &'a str)>,
     /// Whether it might pass.
-    pub(crate) verdict: Verdict,
+    pub verdict: Verdict,
     /// What decided that.
-    pub(crate) rule: Option<&'a dyn fmt::Display>,
+    pub rule: Option<&'a dyn fmt::Display>,
     /// What it was answered.
-    pub(crate) class: Class,
+    pub class: Class,
     /// The code of a refusal, or empty.
-    pub(crate) flags: &'static str,
+    pub flags: &'static str,
     /// How it came.
-    pub(crate) wire: Wire,
+    pub wire: Wire,
 }
 
 /// What is seen of calls of one flow after they were counted.
 #[derive(Debug, Default)]
-pub(crate) struct Weight {
+pub struct Weight {
     failed: AtomicU64,
     sent: AtomicU64,
     received: AtomicU64,
@@ -49,7 +49,7 @@ pub(crate) struct Weight {
 
 impl Weight {
     /// Adds bytes from callers, and to them.
-    pub(crate) fn add(&self, sent: u64, received: u64) {
+    pub fn add(&self, sent: u64, received: u64) {
         for (sum, more) in [(&self.sent, sent), (&self.received, received)] {
             if more > 0 {
                 sum.fetch_add(more, Ordering::Relaxed);
@@ -58,14 +58,14 @@ impl Weight {
     }
 
     /// A call whose answer began well has failed.
-    pub(crate) fn fail(&self) {
+    pub fn fail(&self) {
         self.failed.fetch_add(1, Ordering::Relaxed);
     }
 }
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Table {
+pub struct Table {
     entries: HashTable<Entry>,
     hasher: DefaultHashBuilder,
     /// The name of the flow at hand; its space is used again and again.
@@ -89,7 +89,7 @@ struct Entry {
 impl Table {
     /// Counts a call that took `took`; `template` appends that of a path which is not known as it is.
     /// Gives what counts the rest of it.
-    pub(crate) fn count(
+    pub fn count(
         &mut self, call: &Call<'_>, took: Duration, template: impl FnOnce(&str, &mut String),
     ) -> Arc<Weight> {
         let bucket = Latency::bucket(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
@@ -158,7 +158,7 @@ impl Table {
     }
 
     /// What was counted since this was asked last.
-    pub(crate) fn take(&mut self) -> Flows {
+    pub fn take(&mut self) -> Flows {
         self.drain(true);
         self.full = 0;
         std::mem::take(&mut self.rest)

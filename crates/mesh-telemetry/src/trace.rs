@@ -9,13 +9,13 @@ mod encode;
 mod ids;
 mod slow;
 mod span;
-pub(crate) mod text;
+pub mod text;
 mod tracer;
 
-pub(crate) use context::{Context, SpanId, TraceId};
-pub(crate) use ids::Ids;
-pub(crate) use slow::{Past, Slow};
-#[cfg(test)]
-pub(crate) use span::testing::Read;
-pub(crate) use span::{Extent, Retried, Span};
-pub(crate) use tracer::{Outgoing, Tracer};
+pub use context::{Context, SpanId, TraceId};
+pub use ids::Ids;
+pub use slow::{Past, Slow};
+#[cfg(any(test, feature = "testing"))]
+pub use span::testing::Read;
+pub use span::{Extent, Retried, Span};
+pub use tracer::{Outgoing, Tracer};

@@ -11,7 +11,6 @@ pub mod table;
 /// Endpoints whom keys can belong to; they never do to any beyond.
 const MEMBERS_MAX: usize = u16::MAX as usize;
 
-
 /// `draw` as a number from 0 to below 1.
 pub fn unit(draw: u64) -> f64 {
     (draw >> 11) as f64 / (1u64 << 53) as f64
@@ -28,8 +27,7 @@ pub fn hash<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> u64 {
     split_mix(parts.into_iter().fold(0xcbf2_9ce4_8422_2325, part))
 }
 
-
 #[cfg(test)]
 mod simulation;
-pub use mesh_core::hash::split_mix;
 use mesh_core::hash::GOLDEN;
+pub use mesh_core::hash::split_mix;

@@ -5,7 +5,7 @@ use mesh_core::resource::{Retry, RetryOn};
 use crate::balance::split_mix;
 
 /// Endpoints tried for one call or connection, when the ones before surely saw nothing of it.
-pub(crate) const TRIES: u32 = 3;
+pub const TRIES: u32 = 3;
 
 /// What came of one try.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use crate::retry::Price;
 
 /// Retries of a service that may be saved up for a storm.
-pub(crate) const SAVED_RETRIES_MAX: u32 = 10;
+pub const SAVED_RETRIES_MAX: u32 = 10;
 
 /// What is left to be spent on retries, in hundredths of one. All workers share it.
 #[derive(Debug)]
@@ -48,12 +48,12 @@ const ONE: u32 = 100;
 
 #[cfg(test)]
 mod tests {
+    use mesh_core::hash::GOLDEN;
     use mesh_core::resource::Retry;
     use proptest::prelude::*;
 
     use super::*;
-    use mesh_core::hash::GOLDEN;
-use crate::balance::split_mix;
+    use crate::balance::split_mix;
     use crate::retry::{Failed, Outcome, again};
 
     #[test]

@@ -12,7 +12,7 @@ const KEYS_PER_LIMIT_MAX: usize = 16_384;
 const SWEEP_EVERY_NS: u64 = 1_000_000_000;
 
 /// The longest time that who is over a limit is told to wait, in seconds.
-pub(crate) const WAIT_MAX_S: f64 = 3600.0;
+pub const WAIT_MAX_S: f64 = 3600.0;
 
 /// How fast buckets fill, and how much they hold.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -31,7 +31,7 @@ impl Pace {
     }
 
     /// Seconds until a bucket that holds `tokens` has one more whole token; 0 if it is full.
-    pub(crate) fn until_next_token(self, tokens: f64) -> f64 {
+    pub fn until_next_token(self, tokens: f64) -> f64 {
         ((tokens.floor() + 1.0).min(self.burst) - tokens) / self.per_second
     }
 }

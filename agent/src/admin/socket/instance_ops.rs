@@ -7,9 +7,9 @@ use serde::Serialize;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::registry::{Change, HostCommand};
 use super::Service;
 use crate::health::{Try, Word};
+use crate::registry::{Change, HostCommand};
 
 /// How long one question whether callers know of a drain waits for its answer.
 const DRAINED_WAIT: Duration = Duration::from_secs(4);

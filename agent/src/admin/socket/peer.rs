@@ -1,6 +1,5 @@
 //! Who may use the agent's socket: root, the agent's own user, and members of the socket's group.
 
-
 /// The peer of a connection, by the kernel's word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Peer {
@@ -31,20 +30,9 @@ pub(crate) fn may_ask(
     Err(format!("user {uid} may not use this socket, expected root or a member of group mesh"))
 }
 
-
-
-
-
-
-
-
-
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-
 
     #[test]
     fn only_root_the_agent_and_the_group_may_ask() {

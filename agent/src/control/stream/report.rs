@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use mesh_core::revision::Revision;
 use mesh_core::stream::{ExposedPort, HealthReport1, Heartbeat1};
+use mesh_proxy::state::identities::Identities;
 use tokio::sync::watch;
 
 use crate::health::Report;
 use crate::registry::HostState;
-use mesh_proxy::state::identities::Identities;
 
 /// 128 instances of 16 checks of 256 bytes are half a megabyte.
 const INSTANCES_PER_MESSAGE: usize = 128;

@@ -7,9 +7,9 @@ use futures_util::FutureExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, UdpSocket};
 
-use crate::dns::resolv_conf::{UpstreamWatcher, select};
 use super::*;
 use crate::dns::limits::{FORWARD_TIMEOUT, FORWARDS_MAX, UDP_BYTES_MAX};
+use crate::dns::resolv_conf::{UpstreamWatcher, select};
 
 const LOCAL: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const RECORD: &str = "example.test 9 A 192.0.2.1";

@@ -4,10 +4,10 @@ use std::time::Instant;
 
 use proptest::prelude::*;
 
-use crate::dns::message::{Unread, read};
 use super::*;
 use crate::config::Config;
 use crate::dns::limits::{PLAIN_BYTES_MAX, QUERY_BYTES_MAX, TCP_BYTES_MAX, UDP_BYTES_MAX};
+use crate::dns::message::{Unread, read};
 
 /// The code that `bytes` are answered with; none if they are not.
 async fn code(bytes: &[u8]) -> Option<u16> {

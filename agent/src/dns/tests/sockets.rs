@@ -8,9 +8,9 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::dns::server::serve;
 use super::*;
 use crate::dns::limits::WAITING_MAX;
+use crate::dns::server::serve;
 
 const SOON: Duration = Duration::from_secs(10);
 

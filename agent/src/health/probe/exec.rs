@@ -6,12 +6,12 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use mesh_net::telemetry::Chain;
+use mesh_proxy::attest::uid_of;
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use tokio::io::AsyncReadExt;
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
-use mesh_proxy::attest::uid_of;
 use crate::accounts::primary_group;
 
 const OUTPUT_BYTES_MAX: usize = 4096;

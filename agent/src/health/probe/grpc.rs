@@ -8,12 +8,12 @@ use std::task::{Context, Poll};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use http::{Method, StatusCode};
-use tokio::task::JoinSet;
-
 use mesh_http::RecvBody;
 use mesh_http::http2::Client;
-use crate::health::probe::BODY_BYTES_MAX;
 use mesh_http::message::{Body, Fields, Part, Request, Target, name};
+use tokio::task::JoinSet;
+
+use crate::health::probe::BODY_BYTES_MAX;
 
 /// Asks the application at `address` how `service` is; empty means the whole. The caller bounds the
 /// time.

@@ -4,8 +4,8 @@ use bytes::{Buf, Bytes, BytesMut};
 
 use super::head::{self, Parsing};
 use crate::limits::{CHUNK_LINE_FREE, CHUNK_LINE_MAX, CHUNK_LINES_EXCESS_MAX, HEADERS_MAX};
-use crate::trailers;
 use crate::message::{Fields, is_value};
+use crate::trailers;
 
 /// Where a chunked body is read.
 #[derive(Debug)]

@@ -10,25 +10,23 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{BufMut, BytesMut};
+use download::{Answering, Download};
 use http::{Method, StatusCode};
+use pool::Pool;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use download::{Answering, Download};
-use pool::Pool;
-use super::encode_response;
-use super::encode_response::Ending;
 use super::conn::State;
+use super::encode_response::Ending;
 use super::head::{self, Parsing};
-use super::raw::Raw;
-use super::parse_response;
 use super::parse_response::Reply;
-use crate::message::upgrade;
+use super::raw::Raw;
 use super::writer::Writer;
+use super::{encode_response, parse_response};
 use crate::framing::settle_length;
 use crate::limits::APP_CONNECT;
+use crate::message::{Body, Fields, Request, Response, Target, name, upgrade};
 use crate::{Interim, PoolKey, RecvBody, Reject, Transport, Upstream, half_close};
-use crate::message::{Body, Fields, Request, Response, Target, name};
 
 impl Transport for TcpStream {
     fn abort(&self) {
@@ -147,7 +145,7 @@ impl<IO: Transport> Client<IO> {
     }
 
     /// [`Client::send_by`], as `upstream` says.
-    pub(crate) fn send_to<B>(
+    pub fn send_to<B>(
         self: &Arc<Self>, upstream: Upstream<'_>, request: Request<B>,
         connect: impl AsyncFnOnce() -> Result<IO, SendError>,
     ) -> impl Future<Output = Result<Sent<IO>, SendError>>
@@ -185,7 +183,7 @@ impl<IO: Transport> Client<IO> {
     }
 
     /// Closes the idle connections of `key`.
-    pub(crate) fn close(&self, key: &PoolKey) {
+    pub fn close(&self, key: &PoolKey) {
         self.0.close(key);
     }
 

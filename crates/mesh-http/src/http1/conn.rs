@@ -11,16 +11,19 @@ use tokio::io::ReadBuf;
 use tokio::time::{Sleep, sleep};
 use tokio_util::io::poll_read_buf;
 
+use super::chunked::{Chunked, Step};
 use super::encode_response;
 use super::encode_response::Ending;
-use super::chunked::{Chunked, Step};
 use super::head::{Head, Parsing};
 use super::raw::Raw;
 use crate::body::{BodyError, Source};
 use crate::framing::Framing;
-use crate::limits::{COPIED_MAX, GATHERED_MAX, HALF_CLOSED_CHECK, HALF_CLOSED_FIRST_CHECK, HEAD_READ_SIZE, PIPELINED_MAX, READ_LEAST, READ_SIZE};
-use crate::{Interim, Transport, poll_write_slices};
+use crate::limits::{
+    COPIED_MAX, GATHERED_MAX, HALF_CLOSED_CHECK, HALF_CLOSED_FIRST_CHECK, HEAD_READ_SIZE,
+    PIPELINED_MAX, READ_LEAST, READ_SIZE,
+};
 use crate::message::{Fields, Part};
+use crate::{Interim, Transport, poll_write_slices};
 
 /// A connection, shared with the body that is read from it.
 pub(super) struct Conn<IO>(Mutex<State<IO>>);
@@ -449,8 +452,8 @@ impl<IO: Transport> State<IO> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
-    use crate::http1::writer::Writer;
     use super::*;
+    use crate::http1::writer::Writer;
 
     /// What a transport gets that takes `step` bytes at a time, if more is put whenever it may be.
     fn written(chunks: &[Bytes], step: usize) -> BytesMut {

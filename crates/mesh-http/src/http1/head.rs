@@ -4,11 +4,10 @@ use std::mem::MaybeUninit;
 
 use http::{Method, StatusCode, Uri, Version};
 
-use crate::Reject;
-use crate::framing;
 use crate::framing::Framing;
 use crate::limits::{HEADERS_MAX, HEADERS_USUAL, TARGET_BYTES_MAX};
 use crate::message::{FieldError, Fields, Target, is_target, is_value, name};
+use crate::{Reject, framing};
 
 /// A request's head.
 #[derive(Debug)]
@@ -191,7 +190,6 @@ pub(super) fn keeps(version: Version, fields: &Fields) -> bool {
         _ => says("keep-alive") && !says("close"),
     }
 }
-
 
 /// Spare capacity in a parsed request, so that adding `traceparent` (a 55-byte value) does not
 /// reallocate the header block.

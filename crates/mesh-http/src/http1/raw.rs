@@ -28,7 +28,7 @@ impl<IO: Transport> Raw<IO> {
         Raw { io: change(self.io), early: self.early }
     }
 
-    pub(crate) fn after(io: IO, early: BytesMut) -> Self {
+    pub fn after(io: IO, early: BytesMut) -> Self {
         // an empty one would hold its buffer
         let early = if early.is_empty() { Bytes::new() } else { early.freeze() };
         Self { io, early }

@@ -13,17 +13,17 @@ use http::{Method, StatusCode};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::conn::{Conn, State};
 use super::encode_response;
 use super::encode_response::{Asked, Ending};
-use super::conn::{Conn, State};
 use super::head::{self, Head, Parsing};
 use super::linger::{self, Linger, shut};
 use super::raw::Raw;
 use super::writer::Writer;
 use crate::framing::Framing;
 use crate::limits::{HEAD_BYTES_MIN, PAUSE, PLACES_MAX};
-use crate::{RecvBody, Reject, Service, Transport};
 use crate::message::{Body, Fields, Request, Response, name};
+use crate::{RecvBody, Reject, Service, Transport};
 
 /// How a connection is served.
 #[derive(Clone, Copy, Debug)]
@@ -48,20 +48,20 @@ impl Places {
     }
 
     /// One more, until dropped; none if there are enough.
-    pub(crate) fn keep(&self) -> Option<Kept<'_>> {
+    pub fn keep(&self) -> Option<Kept<'_>> {
         let kept = Kept(self);
         (self.0.fetch_add(1, Ordering::Relaxed) < PLACES_MAX).then_some(kept)
     }
 
     /// How many are.
-    #[cfg(test)]
-    pub(crate) fn kept(&self) -> usize {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn kept(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
 }
 
 /// The memory of one call, kept for another.
-pub(crate) struct Kept<'a>(&'a Places);
+pub struct Kept<'a>(&'a Places);
 
 impl Drop for Kept<'_> {
     fn drop(&mut self) {

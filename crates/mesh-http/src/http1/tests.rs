@@ -3,8 +3,8 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
 mod apps;
-mod long_lived;
 mod limits;
+mod long_lived;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -17,9 +17,9 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
+use crate::message::{Fields, Part, Request, Response};
 use crate::testing::{AppBody, PLACES, Parts, collect};
 use crate::{RecvBody, Reject, Service, Transport};
-use crate::message::{Fields, Part, Request, Response};
 
 /// Answers by path, and notes what it saw.
 #[derive(Default)]

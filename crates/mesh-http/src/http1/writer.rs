@@ -1,9 +1,9 @@
 //! [`Writer`]: bodies as bytes.
 
-use super::encode_response::{Ending, chunk_size, last_chunk};
 use super::conn::Output;
-use crate::trailers;
+use super::encode_response::{Ending, chunk_size, last_chunk};
 use crate::message::Part;
+use crate::trailers;
 
 /// Puts a body into the form its head promised.
 pub(super) struct Writer {

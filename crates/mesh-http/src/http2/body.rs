@@ -10,8 +10,8 @@ use http::StatusCode;
 use super::conn::Conn;
 use super::stream::Gone;
 use crate::body::{BodyError, Source};
-use crate::{Interim, trailers};
 use crate::message::{Body, Fields, Part};
+use crate::{Interim, trailers};
 
 /// What comes on a stream. Dropped, the rest of it is thrown away.
 pub(super) struct Receiver {

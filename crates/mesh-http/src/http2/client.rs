@@ -11,18 +11,21 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::{Bytes, BytesMut};
 use hashbrown::HashMap;
 use http::Method;
+use request::{Call, Outcome};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use request::{Call, Outcome};
-use super::timeouts::Timing;
 use super::conn::{Accepts, Conn, Role};
 use super::driver::Pump;
+use super::timeouts::Timing;
 use crate::http1::{SendError, connect};
-use crate::limits::{APP_CONNECTIONS_ALL_MAX, APP_CONNECTIONS_MAX, APP_GREETING, APP_HEAD, APP_REST, APP_STREAM_WAIT, APP_TRIES_MAX};
-use crate::{PoolKey, RecvBody, Transport, Upstream};
+use crate::limits::{
+    APP_CONNECTIONS_ALL_MAX, APP_CONNECTIONS_MAX, APP_GREETING, APP_HEAD, APP_REST,
+    APP_STREAM_WAIT, APP_TRIES_MAX,
+};
 use crate::message::{Body, Fields, Request, Response, Target};
+use crate::{PoolKey, RecvBody, Transport, Upstream};
 
 /// Runs the connections: whoever gives it owns them, and awaits them.
 type Spawn = Box<dyn Fn(Pin<Box<dyn Future<Output = ()> + Send>>) + Send + Sync>;
@@ -107,7 +110,7 @@ impl Client {
     }
 
     /// [`Client::send_by`], as `upstream` says.
-    pub(crate) async fn send_to<B, IO>(
+    pub async fn send_to<B, IO>(
         &self, upstream: Upstream<'_>, request: Request<B>, connect: &Connect<'_, IO>,
     ) -> Result<Response<RecvBody>, SendError>
     where
@@ -143,13 +146,13 @@ impl Client {
     }
 
     /// Closes the connections of `key` once their open streams have finished.
-    pub(crate) fn close(&self, key: &PoolKey) {
+    pub fn close(&self, key: &PoolKey) {
         let app = self.apps.lock().unwrap_or_else(PoisonError::into_inner).get(key).cloned();
         app.iter().for_each(|app| app.close());
     }
 
     /// Forgets the keys of requests that were cancelled before they had a connection.
-    pub(crate) fn prune(&self) {
+    pub fn prune(&self) {
         let mut apps = self.apps.lock().unwrap_or_else(PoisonError::into_inner);
         apps.retain(|_, app| Arc::strong_count(app) > 1 || !app.lock().is_empty());
     }

@@ -3,9 +3,9 @@
 //! Bytes that were read go in by [`State::receive`]; frames to be written come out of
 //! [`State::out`]. Whoever works on it does so under a short lock; its driver moves the bytes.
 
-mod shutdown;
 mod incoming;
 mod outgoing;
+mod shutdown;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,14 +14,16 @@ use std::task::{Context, Waker};
 use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
 
-use super::flood_guard::Budget;
 use super::error::{Code, Fault};
+use super::flood_guard::Budget;
 use super::frame::{self, Frame, HEADER_LEN, Header, PREFACE, Settings, WINDOW_LIMIT};
 use super::hpack::Decoder;
 use super::output::Output;
 use super::stream::{Gone, Streams, keep, wake};
 use crate::Reject;
-use crate::limits::{APP_STREAMS_MAX, CONNECTION_WINDOW, ENDED_MAX, HEAD_BYTES_MAX, STREAM_WINDOW, STREAMS_MAX};
+use crate::limits::{
+    APP_STREAMS_MAX, CONNECTION_WINDOW, ENDED_MAX, HEAD_BYTES_MAX, STREAM_WINDOW, STREAMS_MAX,
+};
 use crate::message::Request;
 
 /// A connection, shared by its driver and its streams.

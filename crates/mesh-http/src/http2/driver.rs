@@ -10,10 +10,13 @@ use bytes::{Buf, BytesMut};
 use tokio::io::ReadBuf;
 use tokio_util::io::poll_read_buf;
 
-use super::timeouts::{Clock, Timing};
 use super::conn::{Accepts, Conn, Over, Role};
 use super::output::Output;
-use crate::limits::{FRAMES_READ_SIZE, LINGER, LINGER_BYTES_MAX, LINGER_READ_LEAST, OWED_MAX, READ_LEAST, READ_SIZE, ROUNDS_MAX, WRITE_STALL};
+use super::timeouts::{Clock, Timing};
+use crate::limits::{
+    FRAMES_READ_SIZE, LINGER, LINGER_BYTES_MAX, LINGER_READ_LEAST, OWED_MAX, READ_LEAST, READ_SIZE,
+    ROUNDS_MAX, WRITE_STALL,
+};
 use crate::{Transport, poll_write_slices};
 
 /// A connection and its transport.

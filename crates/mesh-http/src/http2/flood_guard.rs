@@ -3,7 +3,10 @@
 use tokio::time::Instant;
 
 use super::error::{Code, Fault};
-use crate::limits::{FAULT_RESETS, IDLE_FRAMES_A_FRAME, IDLE_FRAMES_A_SECOND, IDLE_FRAMES_MAX, RESETS_A_SECOND, RESETS_MAX};
+use crate::limits::{
+    FAULT_RESETS, IDLE_FRAMES_A_FRAME, IDLE_FRAMES_A_SECOND, IDLE_FRAMES_MAX, RESETS_A_SECOND,
+    RESETS_MAX,
+};
 
 /// Two buckets, filled by time: one also by frames that carry messages, one by answers.
 #[derive(Debug)]

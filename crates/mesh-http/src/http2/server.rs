@@ -10,15 +10,15 @@ use http::{Method, StatusCode};
 use tokio_util::sync::CancellationToken;
 
 use super::body::{Broken, Informer, Receiver, Upload};
+use super::conn::{Accepted, Accepts, Conn, Role};
+use super::driver::{Ended, Pump};
+use super::error::Code;
 use super::handlers::Calls;
 use super::timeouts::Timing;
-use super::conn::{Accepted, Accepts, Conn, Role};
-use super::error::Code;
-use super::driver::{Ended, Pump};
 use crate::framing::length_of;
 use crate::http1::{Config, Served};
-use crate::{RecvBody, Service, Transport};
 use crate::message::{Body, Fields, Response, name};
+use crate::{RecvBody, Service, Transport};
 
 /// Serves `io` until the client leaves, or `closing` is cancelled and what is under way is done.
 pub async fn serve<IO: Transport, S: Service>(

@@ -19,9 +19,9 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
+use crate::message::{Body, Fields, Part, Request, Response};
 use crate::testing::{AppBody, PLACES, Parts, collect};
 use crate::{RecvBody, Reject, Service, Transport};
-use crate::message::{Body, Fields, Part, Request, Response};
 
 const LARGE: usize = 16 << 20;
 

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct Fifo<T> {
+pub struct Fifo<T> {
     /// None only if there are none behind it either.
     first: Option<T>,
     rest: VecDeque<T>,
@@ -18,30 +18,30 @@ impl<T> Default for Fifo<T> {
 }
 
 impl<T> Fifo<T> {
-    pub(crate) fn push_back(&mut self, item: T) {
+    pub fn push_back(&mut self, item: T) {
         match &self.first {
             None => self.first = Some(item),
             Some(_) => self.rest.push_back(item),
         }
     }
 
-    pub(crate) fn pop_front(&mut self) -> Option<T> {
+    pub fn pop_front(&mut self) -> Option<T> {
         std::mem::replace(&mut self.first, self.rest.pop_front())
     }
 
-    pub(crate) fn front_mut(&mut self) -> Option<&mut T> {
+    pub fn front_mut(&mut self) -> Option<&mut T> {
         self.first.as_mut()
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
+    pub fn iter(&self) -> impl Iterator<Item = &T> {
         self.first.iter().chain(&self.rest)
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.first.is_none()
     }
 
-    pub(crate) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         usize::from(self.first.is_some()) + self.rest.len()
     }
 }

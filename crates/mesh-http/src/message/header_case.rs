@@ -2,12 +2,12 @@
 
 /// How a message was written on an HTTP/1.1 connection. It is used only if the next hop is HTTP/1.1.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Style {
+pub struct Style {
     /// The reason phrase of a response, if it is not the usual one for its status.
-    pub(crate) reason: Option<Vec<u8>>,
+    pub reason: Option<Vec<u8>>,
     /// The field names as they were spelled, in order, each followed by a space. Empty unless the
     /// case of names is preserved.
-    pub(crate) names: Vec<u8>,
+    pub names: Vec<u8>,
 }
 
 impl Style {

@@ -72,7 +72,7 @@ impl Fields {
 
     /// The `count` fields that `block` holds in the form above, which the caller has checked; with room
     /// for what a proxy adds.
-    pub(crate) fn from_block(block: &[u8], count: u16) -> Self {
+    pub fn from_block(block: &[u8], count: u16) -> Self {
         let mut own = Vec::with_capacity(block.len() + ADDED_BYTES);
         own.extend_from_slice(block);
         let lengths = Iter(block).fold(0, |lengths, (name, _)| lengths | bit_of(name));
@@ -80,27 +80,27 @@ impl Fields {
     }
 
     /// Them all in the form above.
-    pub(crate) fn block(&self) -> &[u8] {
+    pub fn block(&self) -> &[u8] {
         &self.block
     }
 
     /// About how many bytes they hold.
-    pub(crate) fn size(&self) -> usize {
+    pub fn size(&self) -> usize {
         let style =
             self.style().map(|style| style.names.len() + style.reason.as_ref().map_or(0, Vec::len));
         self.block.len() + style.unwrap_or(0)
     }
 
     /// How the message was written, if anything about it is to be preserved.
-    pub(crate) fn style(&self) -> Option<&Style> {
+    pub fn style(&self) -> Option<&Style> {
         self.style.as_deref()
     }
 
-    pub(crate) fn style_mut(&mut self) -> &mut Style {
+    pub fn style_mut(&mut self) -> &mut Style {
         self.style.get_or_insert_default()
     }
 
-    pub(crate) fn clear_style(&mut self) {
+    pub fn clear_style(&mut self) {
         self.style = None;
     }
 
@@ -274,7 +274,7 @@ impl fmt::Debug for Fields {
 }
 
 /// The first field of `block`, and what follows it; none if it is not whole.
-pub(crate) fn split(block: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
+pub fn split(block: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     let (len, rest) = block.split_first()?;
     let (name, rest) = rest.split_at_checked(usize::from(*len))?;
     let (len, rest) = rest.split_first_chunk()?;
@@ -298,7 +298,7 @@ pub fn hyphenated(name: &[u8]) -> Cow<'_, [u8]> {
 
 /// The name that an application could take `name` for, if that is another one. CGI and its descendants
 /// map `-` and `_` to the same variable, PHP also `.`, and some servers any punctuation.
-pub(crate) fn alias_of(name: &[u8]) -> Option<Vec<u8>> {
+pub fn alias_of(name: &[u8]) -> Option<Vec<u8>> {
     const PLAIN: [bool; 256] = all_of(b"-", false);
     let is_plain = |byte: &u8| PLAIN[usize::from(*byte)];
     let hyphenate = |byte: &u8| if is_plain(byte) { *byte } else { b'-' };
@@ -306,7 +306,7 @@ pub(crate) fn alias_of(name: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Whether the field `name` concerns one connection only (RFC 9110 §7.6.1, §11.7; RFC 9113 §8.2.2).
-pub(crate) fn is_hop_by_hop(name: &[u8]) -> bool {
+pub fn is_hop_by_hop(name: &[u8]) -> bool {
     matches!(
         name,
         b"connection"
@@ -322,7 +322,7 @@ pub(crate) fn is_hop_by_hop(name: &[u8]) -> bool {
 }
 
 /// Whether `text` can be a request target on any hop: it has no space and no control character.
-pub(crate) fn is_target(text: &[u8]) -> bool {
+pub fn is_target(text: &[u8]) -> bool {
     !text.iter().fold(false, |found, byte| found | (*byte <= b' ') | (*byte == 127))
 }
 

@@ -3,8 +3,8 @@
 use http::{Method, Version};
 use mesh_core::resource::{is_http_upgrade, is_upgrade_protocol};
 
-use crate::{Reject, UPGRADE_BODY_MAX};
 use crate::message::{Fields, name};
+use crate::{Reject, UPGRADE_BODY_MAX};
 
 /// A protocol whose handshake the proxy knows and checks. [`offered_protocols`] covers all others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +62,7 @@ impl Upgrade {
 ///
 /// # Errors
 /// As [`Upgrade::asked`], and if the list is longer than a link carries.
-pub(crate) fn offered_protocols(
+pub fn offered_protocols(
     method: &Method, version: Version, fields: &Fields, length: Option<u64>,
 ) -> Result<String, Reject> {
     if !fields.contains(name::UPGRADE) || version != Version::HTTP_11 || !is_option(fields) {
@@ -83,7 +83,7 @@ pub(crate) fn offered_protocols(
 }
 
 /// The protocols in the `Upgrade` header of a message. One that is not text is given as empty.
-pub(crate) fn protocols(fields: &Fields) -> impl Iterator<Item = &str> {
+pub fn protocols(fields: &Fields) -> impl Iterator<Item = &str> {
     tokens(fields, name::UPGRADE).map(|token| str::from_utf8(token).unwrap_or_default())
 }
 

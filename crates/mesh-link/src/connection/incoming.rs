@@ -6,15 +6,18 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use http::StatusCode;
+use mesh_http::message::Fields;
 
 use super::{Chunk, Connection, Drain, Role};
 use crate::error::{Code, LinkError};
 use crate::frame::{DATA, Frame, GOAWAY, HEAD, OPEN, PONG, RESET, SETTINGS, TRAILERS, WINDOW};
 use crate::head::{Open, ResponseHead};
-use crate::limits::{BULK_SPAN, HEADS_MAX, INFORMED_MAX, INFORMED_WAITING_BYTES_MAX, INFORMED_WAITING_MAX, UNREAD_PRESSING, WINDOW_FOR_ALL, WINDOW_MAX};
+use crate::limits::{
+    BULK_SPAN, HEADS_MAX, INFORMED_MAX, INFORMED_WAITING_BYTES_MAX, INFORMED_WAITING_MAX,
+    UNREAD_PRESSING, WINDOW_FOR_ALL, WINDOW_MAX,
+};
 use crate::settings::Settings;
 use crate::stream::Stream;
-use mesh_http::message::Fields;
 
 impl Connection {
     pub(super) fn take(&mut self, now: Instant, frame: Frame) -> Result<(), LinkError> {

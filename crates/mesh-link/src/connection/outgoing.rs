@@ -4,6 +4,7 @@ use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
 use http::StatusCode;
+use mesh_http::message::Fields;
 
 use super::{Connection, Role};
 use crate::error::{Code, LinkError};
@@ -13,7 +14,6 @@ use crate::limits::{BATCHES_MAX, INFORMED_MAX, QUEUED_MAX};
 use crate::output::Output;
 use crate::settings::Settings;
 use crate::stream::{Stream, Tail};
-use mesh_http::message::Fields;
 
 impl Connection {
     /// Opens a stream; `end` says that nothing follows.

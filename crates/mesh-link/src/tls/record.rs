@@ -90,7 +90,8 @@ impl Records {
                 self.receiving = Key::new(self.schedule.next_receiving()?)?;
                 0
             }
-            // no agent gives tickets, or asks for a certificate twice
+            // Links never resume a session, so tickets are ignored (RFC 8446 §4.6.1).
+            (HANDSHAKE, messages) if are_session_tickets(messages) => 0,
             _ => return Err(unexpected("neither data, an alert nor a whole KeyUpdate")),
         };
         self.fruitless = if data == 0 { self.fruitless + 1 } else { 0 };
@@ -232,6 +233,21 @@ pub(super) const ALERT: u8 = 21;
 pub(super) const HANDSHAKE: u8 = 22;
 pub(super) const DATA: u8 = 23;
 const KEY_UPDATE: u8 = 24;
+const NEW_SESSION_TICKET: u8 = 4;
 const WARNING: u8 = 1;
 const FATAL: u8 = 2;
 const CLOSE_NOTIFY: u8 = 0;
+
+/// Returns whether `messages` consists of one or more complete `NewSessionTicket` messages.
+fn are_session_tickets(mut messages: &[u8]) -> bool {
+    while let [NEW_SESSION_TICKET, high, middle, low, body @ ..] = messages {
+        let len = usize::from(*high) << 16 | usize::from(*middle) << 8 | usize::from(*low);
+        match body.get(len..) {
+            Some([]) => return true,
+            Some(rest) => messages = rest,
+            None => return false,
+        }
+    }
+    false
+}
+

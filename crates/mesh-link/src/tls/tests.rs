@@ -89,7 +89,7 @@ async fn rustls_reads_our_records_by_every_cipher_and_through_new_keys() {
             .unwrap()
             .with_no_client_auth()
             .with_cert_resolver(Arc::new(identity(&ca)));
-        (config.alpn_protocols, config.send_tls13_tickets) = (vec![ALPN.to_vec()], 0);
+        (config.alpn_protocols, config.send_tls13_tickets) = (vec![ALPN.to_vec()], 2);
         let (near, far) = duplex(50_000);
         let theirs = TlsAcceptor::from(Arc::new(config)).accept(far);
         let (mut ours, mut theirs) =
@@ -188,7 +188,7 @@ async fn records_against_the_rules_end_the_session_with_an_alert() {
         ("padding alone", 0, &[0; 9], 1, "UnexpectedMessage"),
         ("change_cipher_spec", 20, &[1], 1, "UnexpectedMessage"),
         ("half an alert", ALERT, &[1], 1, "UnexpectedMessage"),
-        ("a ticket", HANDSHAKE, &[4, 0, 0, 1, 0], 1, "UnexpectedMessage"),
+        ("a truncated ticket", HANDSHAKE, &[4, 0, 0, 2, 0], 1, "UnexpectedMessage"),
         ("an update that asks for 2", HANDSHAKE, &[24, 0, 0, 1, 2], 1, "UnexpectedMessage"),
         ("the old key after an update", HANDSHAKE, &[24, 0, 0, 1, 0], 2, "BadRecordMac"),
         ("empty ones", DATA, &[], flood, "UnexpectedMessage"),

@@ -9,7 +9,6 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-
 const USERS_NAME_LEN_MAX: usize = 255;
 const PASSWD_LEN_MAX: u64 = 16 << 20;
 const GETENT_LEN_MAX: u64 = 64 << 10;
@@ -140,7 +139,6 @@ fn find(table: &str, name: &str) -> Option<u32> {
 const NO_UID: u32 = u32::MAX;
 /// getent(1): a key was not found. It says the same while a directory server cannot be asked.
 const GETENT_NOT_FOUND: i32 = 2;
-
 
 /// The longest wait for `getent`, which may ask a directory server.
 pub const GETENT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);

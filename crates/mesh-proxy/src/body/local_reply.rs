@@ -39,7 +39,6 @@ impl Refusal {
         }
         response
     }
-
 }
 
 /// The refusal as a gRPC client reads it: a status in headers that are trailers at once.
@@ -51,4 +50,3 @@ fn grpc_reply(refusal: &Refusal) -> Response<ProxyBody> {
     response.fields.set("grpc-message", grpc::percent(&format!("mesh: {refusal}")).as_bytes());
     response
 }
-

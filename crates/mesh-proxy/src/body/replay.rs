@@ -4,10 +4,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-
-use crate::error::BodyError;
-use super::ProxyBody;
 use mesh_http::message::{Body, Part};
+
+use super::ProxyBody;
+use crate::error::BodyError;
 
 /// Parts of a kept body up to this are copied, and count as this at least.
 const REPLAY_COPIED: usize = 1 << 10;

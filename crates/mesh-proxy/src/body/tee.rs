@@ -38,4 +38,3 @@ impl Copying {
         !ends
     }
 }
-

@@ -14,20 +14,18 @@ use mesh_core::inspect::{Forward, Inspector};
 use mesh_core::name::ServiceName;
 use mesh_core::route::RouteRequest;
 use mesh_core::trust::Bundle;
+use mesh_http::http1::protocols;
+use mesh_http::message::{Fields, Target};
 use mesh_net::tls::{PeerIdentity, TrustStore};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use crate::http::normalize;
-use crate::http::normalize::Canonical;
 use super::close_signal::Close;
 use super::peer::Peer;
 use crate::error::Refusal;
-use mesh_http::http1::protocols;
+use crate::http::normalize;
+use crate::http::normalize::Canonical;
 use crate::state::config_store::InForce;
-use mesh_http::message::{Fields, Target};
-
-
 
 /// What is open.
 #[derive(Debug)]
@@ -353,10 +351,6 @@ impl Drop for Registered {
     }
 }
 
-
-
-
-
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
@@ -369,8 +363,8 @@ mod tests {
     use mesh_core::revision::Revision;
     use mesh_core::time::UnixMillis;
 
-    use crate::connection::peer::{Verified, Way};
     use super::*;
+    use crate::connection::peer::{Verified, Way};
     use crate::testing::empty;
 
     #[test]
@@ -422,5 +416,4 @@ mod tests {
             assert_eq!(connections.recheck(&in_force, trust), want, "{case}");
         }
     }
-
 }

@@ -1,16 +1,15 @@
 //! gRPC over HTTP/2: what a proxy must know of it. A refusal is a status that gRPC clients read, and
 //! the caller's own deadline counts. (gRPC's PROTOCOL-HTTP2.md and its mapping of HTTP statuses.)
 
-
 use std::fmt::Write as _;
 use std::time::Duration;
 
 use http::{Method, StatusCode};
+use mesh_http::message::{Fields, Request, Response, name};
+use mesh_traffic::retry::Outcome;
 use tokio::time::Instant;
 
 use crate::error::Refusal;
-use mesh_http::message::{Fields, Request, Response, name};
-use mesh_traffic::retry::Outcome;
 
 /// Whether the request is a gRPC call: `application/grpc`, or that with a suffix or parameters.
 pub(crate) fn is_call(fields: &Fields) -> bool {
@@ -82,7 +81,6 @@ pub(crate) fn pushback(fields: &Fields) -> Option<Pushback> {
     let text = str::from_utf8(fields.get("grpc-retry-pushback-ms")?).unwrap_or_default();
     Some(text.parse().map_or(Pushback::Stop, |ms| Pushback::Wait(Duration::from_millis(ms))))
 }
-
 
 /// A gRPC status code.
 pub(crate) fn status(refusal: &Refusal) -> u16 {
@@ -205,8 +203,9 @@ const DATA_LOSS: u16 = 15;
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
-    use super::*;
     use mesh_http::message::Body;
+
+    use super::*;
 
     fn with(name: &str, value: &str) -> Fields {
         [(name, value)].into_iter().collect()

@@ -8,11 +8,11 @@ use std::time::Duration;
 use http::{StatusCode, Version};
 use mesh_core::inspect::Inspector;
 use mesh_core::resource::is_forwarding_header;
-
-use crate::error::{ERROR_HEADER, RULE_HEADER};
 use mesh_http::Interim;
 use mesh_http::message::{Body, Fields, Response, alias_of, is_hop_by_hop, name};
 use mesh_telemetry::trace::TraceId;
+
+use crate::error::{ERROR_HEADER, RULE_HEADER};
 
 /// Tells the application who calls. Only the proxy writes it.
 pub(crate) const CALLER: &str = "x-mesh-caller";
@@ -123,7 +123,6 @@ pub(crate) fn to_app(
 pub(crate) fn connection_id(value: &[u8]) -> Option<u128> {
     u128::from_str_radix(str::from_utf8(value).ok()?, 16).ok()
 }
-
 
 /// Whether an application could take `name` for one of the `hyphenated` names.
 pub(crate) fn is_any_of(hyphenated: &[Vec<u8>], name: &[u8]) -> bool {

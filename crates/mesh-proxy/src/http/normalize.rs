@@ -11,10 +11,10 @@ use mesh_core::name::ServiceName;
 use mesh_core::path;
 use mesh_core::resource::Protocol;
 use mesh_core::route::RouteRequest;
+use mesh_http::message::{Fields, Request, is_authority, name};
 
 use super::grpc;
 use crate::error::Refusal;
-use mesh_http::message::{Fields, Request, is_authority, name};
 
 /// The longest method.
 const METHOD_BYTES_MAX: usize = 32;
@@ -241,8 +241,9 @@ pub(crate) fn mismatch(service: &ServiceName, declared: Protocol, found: &'stati
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
-    use super::*;
     use mesh_http::message::Target;
+
+    use super::*;
 
     fn request(method: &str, target: &str, pairs: &[(&str, &str)]) -> Request<()> {
         let target = match target.strip_prefix("http://").and_then(|rest| rest.split_once('/')) {

@@ -42,4 +42,3 @@ mod tests {
         assert!(size <= 7_168, "a stream that is served takes {size} bytes");
     }
 }
-

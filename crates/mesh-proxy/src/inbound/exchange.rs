@@ -6,20 +6,21 @@ use std::sync::Arc;
 
 use http::StatusCode;
 use mesh_core::name::ServiceName;
+use mesh_http::http1::Upgrade;
+use mesh_http::message::{Body, Fields, Part, Request, Response, name};
+use mesh_http::{Interim, UPGRADE_BODY_MAX, declared_length, message};
+use mesh_link::{
+    Incoming, LinkBody, LinkError, Open, RequestHead, Responder, ResponseHead, SendBodyError,
+};
 use tokio::time::timeout;
 
-use crate::http::normalize::{Canonical, check_request_line};
+use super::{APPLICATION, Answer, Arrival};
 use crate::body::ProxyBody;
 use crate::connection::peer::Peer;
 use crate::error::Refusal;
-use crate::worker::Worker;
 use crate::http::headers;
-use super::{APPLICATION, Answer, Arrival};
-use mesh_http::http1::Upgrade;
-use mesh_http::{Interim, UPGRADE_BODY_MAX, declared_length};
-use mesh_link::{Incoming, LinkBody, LinkError, Open, RequestHead, Responder, ResponseHead, SendBodyError};
-use mesh_http::message;
-use mesh_http::message::{Body, Fields, Part, Request, Response, name};
+use crate::http::normalize::{Canonical, check_request_line};
+use crate::worker::Worker;
 
 impl Interim for Responder {
     fn send(&self, status: StatusCode, mut fields: Fields) {
@@ -98,9 +99,7 @@ impl Worker {
 }
 
 /// Checks a request for `authority` that another agent sent, and gives it its Host.
-pub(crate) fn admit<B>(
-    request: &mut Request<B>, authority: &str,
-) -> Result<Canonical, Refusal> {
+pub(crate) fn admit<B>(request: &mut Request<B>, authority: &str) -> Result<Canonical, Refusal> {
     check_request_line(&request.method, &request.target.path_and_query)?;
     let canonical = Canonical::of(&request.target.path_and_query, authority)?;
     request.fields.set(name::HOST, authority.as_bytes());

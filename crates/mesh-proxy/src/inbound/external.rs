@@ -6,18 +6,19 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
+
 use mesh_core::name::ServiceName;
 use mesh_core::path;
 use mesh_core::resource::{Outside, OutsideHost, OutsideTls, Protocol, ServiceEndpoints};
 use mesh_core::snapshot::ProxySnapshot;
+use mesh_http::http1::{SendError, Sent};
+use mesh_http::message::{Fields, Request, name};
+use mesh_http::{PoolKey, Transport, http1, http2};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
-use mesh_http::http1::{SendError, Sent};
-use mesh_http::{PoolKey, Transport, http1, http2};
-use mesh_http::message::{Fields, Request, name};
 
 use super::Sending;
 use crate::body::ProxyBody;
@@ -141,4 +142,3 @@ fn set_host(fields: &mut Fields, outside: &Outside, host: &OutsideHost) {
 fn unreachable(service: &ServiceName, why: &io::Error) -> Refusal {
     Refusal::Connect(format!("{service} outside of the mesh: {why}"))
 }
-

@@ -1,7 +1,6 @@
 //! Who asks for the agent itself: Prometheus, for its metrics. It verifies the node's certificate by
 //! name, and shows one of its own.
 
-use crate::telemetry::exposition::MakePage;
 use std::fmt;
 use std::sync::Arc;
 
@@ -9,26 +8,22 @@ use http::{Method, StatusCode};
 use mesh_core::identity::SpiffeId;
 use mesh_core::snapshot::HostIdentity;
 use mesh_core::trust::{Permission, Principal, permits};
+use mesh_http::message::{Request, Response, name};
+use mesh_http::{RecvBody, Reject, Service};
+use mesh_link::ReadAhead;
 use mesh_net::metrics::{Page, PageError};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio_rustls::server::TlsStream;
 
+use super::native_client;
 use crate::body::ProxyBody;
+use crate::connection::peer::Peer;
 use crate::connection::tracker::{Check, Registered};
 use crate::error::Refusal;
-use crate::worker::Worker;
+use crate::telemetry::exposition::MakePage;
 use crate::upstream::pool;
-use crate::connection::peer::Peer;
-use super::native_client;
-use mesh_http::{RecvBody, Reject, Service};
-use mesh_link::ReadAhead;
-use mesh_http::message::{Request, Response, name};
-
-
-
-
-
+use crate::worker::Worker;
 
 /// Serves one connection, until it ends, its peer is revoked, or a certificate of either side ends.
 pub(super) async fn serve(

@@ -7,28 +7,29 @@ use std::sync::{Arc, Mutex, PoisonError};
 use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::resource::EndpointState;
 use mesh_core::snapshot::{Health, HostedInstance, ProxySnapshot};
+use mesh_http::message::{Body, Request, Response, Target, name};
+use mesh_http::{
+    Interim, NoInterim, RecvBody, Reject, Service, Spoken, Transport, detect, http1, http2,
+};
+use mesh_link::ReadAhead;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 
-use crate::http::normalize::{Admitted, Canonical, admit};
-use crate::upstream::binding::Binding;
-use crate::body::ProxyBody;
-use crate::connection::tracker::{Check, Registered};
-use crate::telemetry::metrics::{Record, Side};
-use crate::error::Refusal;
-use crate::worker::Worker;
-use crate::tcp;
-use crate::http::{grpc, headers};
 use super::{Answer, Arrival, life};
-use crate::connection::peer::Peer;
-use crate::tcp::tunnel::Taken;
-use mesh_http::{Interim, NoInterim, RecvBody, Reject, Service, Spoken, Transport, http1, http2, detect};
-use mesh_link::ReadAhead;
-use mesh_http::message::{Body, Request, Response, Target, name};
+use crate::body::ProxyBody;
 use crate::connection::close_signal::PARTING;
-
+use crate::connection::peer::Peer;
+use crate::connection::tracker::{Check, Registered};
+use crate::error::Refusal;
+use crate::http::normalize::{Admitted, Canonical, admit};
+use crate::http::{grpc, headers};
+use crate::tcp;
+use crate::tcp::tunnel::Taken;
+use crate::telemetry::metrics::{Record, Side};
+use crate::upstream::binding::Binding;
+use crate::worker::Worker;
 
 /// What ends a connection in good order.
 pub(super) struct Leaving {
@@ -150,7 +151,12 @@ struct Plain<'a> {
 impl Drop for Plain<'_> {
     fn drop(&mut self) {
         if let Some(bound) = self.binding.take() {
-            self.proxy.release(&self.peer.uri, bound.id, &self.service, &mesh_link::Target::default());
+            self.proxy.release(
+                &self.peer.uri,
+                bound.id,
+                &self.service,
+                &mesh_link::Target::default(),
+            );
         }
     }
 }
@@ -170,7 +176,8 @@ impl Service for Plain<'_> {
         let request = if is_shed { Err(Refusal::Shed) } else { self.admitted(request, interim) };
         let answered = match request {
             Ok((request, canonical, upgrade)) => {
-                let (peer, service, target) = (&self.peer, &self.service, &mesh_link::Target::default());
+                let (peer, service, target) =
+                    (&self.peer, &self.service, &mesh_link::Target::default());
                 let arrival = Arrival {
                     peer,
                     service,

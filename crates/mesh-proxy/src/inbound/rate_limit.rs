@@ -1,7 +1,6 @@
 //! Limits of the services of this host: how often they may be called. Counted after access was
 //! decided, so that who may not call uses nothing up.
 
-use crate::error::Standing;
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
@@ -10,15 +9,14 @@ use mesh_core::name::ServiceName;
 use mesh_core::resource::{CompiledLimit, LimitKey, ServiceAccess, ServiceRoutes};
 use mesh_core::route::{Found, RouteRequest, find};
 use mesh_core::snapshot::ProxySnapshot;
-
-use crate::worker::Worker;
-use crate::connection::tracker::Asked;
-use crate::connection::peer::Peer;
-use crate::error::{Over, Refusal};
-use crate::state::rate_limiter::Counts;
 use mesh_http::message::Fields;
 use mesh_traffic::token_bucket::{Empty, WAIT_MAX_S};
 
+use crate::connection::peer::Peer;
+use crate::connection::tracker::Asked;
+use crate::error::{Over, Refusal, Standing};
+use crate::state::rate_limiter::Counts;
+use crate::worker::Worker;
 
 impl Standing {
     fn new(limit: &CompiledLimit, left: f64, seconds: f64) -> Self {
@@ -33,7 +31,6 @@ impl Standing {
             ),
         }
     }
-
 }
 
 impl Worker {

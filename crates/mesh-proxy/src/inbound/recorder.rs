@@ -7,26 +7,26 @@ use mesh_core::access::Decision;
 use mesh_core::ask::Stages;
 use mesh_core::name::ServiceName;
 use mesh_core::snapshot::ProxySnapshot;
-use tokio::time::Instant;
-
-use crate::worker::Worker;
-use crate::connection::tracker::Asked;
-use crate::telemetry::flow::{Answered, Flow};
-use crate::telemetry::response_tracker::{Followed, Hop};
-use crate::http::grpc;
-use crate::telemetry::grpc_status::Ending;
-use crate::telemetry::flags::Marks;
-use crate::telemetry::deferred_record::Held;
-use crate::telemetry::metrics::{Record, Side};
-use crate::upstream::external::Wire;
-use crate::connection::peer::{Peer, Way};
-use crate::error::Refusal;
-use mesh_telemetry::access_log::{Sizes, Tell};
 use mesh_http::declared_length;
 use mesh_http::http1::Sent;
-use mesh_telemetry::flow_table::Weight;
 use mesh_http::message::{Body, Fields};
+use mesh_telemetry::access_log::{Sizes, Tell};
+use mesh_telemetry::flow_table::Weight;
 use mesh_telemetry::trace::{Context, SpanId, TraceId, text};
+use tokio::time::Instant;
+
+use crate::connection::peer::{Peer, Way};
+use crate::connection::tracker::Asked;
+use crate::error::Refusal;
+use crate::http::grpc;
+use crate::telemetry::deferred_record::Held;
+use crate::telemetry::flags::Marks;
+use crate::telemetry::flow::{Answered, Flow};
+use crate::telemetry::grpc_status::Ending;
+use crate::telemetry::metrics::{Record, Side};
+use crate::telemetry::response_tracker::{Followed, Hop};
+use crate::upstream::external::Wire;
+use crate::worker::Worker;
 
 /// A request until its answer begins. One that is dropped before has lost its caller, and is told all the same.
 pub(super) struct Told<'a> {

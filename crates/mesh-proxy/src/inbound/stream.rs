@@ -1,6 +1,5 @@
 //! Connections of bytes at the callee's side: TCP, and what left HTTP.
 
-use crate::tcp::tunnel::Taken;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,31 +7,30 @@ use std::time::Duration;
 use mesh_core::access::Reason;
 use mesh_core::flow::{self, Verdict};
 use mesh_core::name::ServiceName;
+use mesh_http::http1::{Raw, SendError};
+use mesh_http::message::Response;
+use mesh_http::{Transport, http1};
+use mesh_link::{Code, Incoming, LinkBody, LinkStream, Responder, ResponseHead, Target};
+use mesh_telemetry::flow_table::Weight;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use crate::connection::tracker::{Check, Registered};
-use crate::telemetry::flow::{Answered, Flow};
-use crate::telemetry::metrics::{OpenGuard, Record, Side};
-use crate::upstream::external::Wire;
-use crate::error::Refusal;
-use crate::worker::Worker;
-use crate::tcp;
 use super::target::{Place, place};
 use super::{APPLICATION, proxy_protocol};
 use crate::connection::peer::Peer;
-use mesh_http::Transport;
-use mesh_http::http1;
-use mesh_http::http1::{Raw, SendError};
-use mesh_telemetry::flow_table::Weight;
-use mesh_link::{Code, Incoming, LinkBody, LinkStream, Responder, ResponseHead, Target};
-use mesh_http::message::Response;
+use crate::connection::tracker::{Check, Registered};
+use crate::error::Refusal;
+use crate::tcp;
+use crate::tcp::tunnel::Taken;
+use crate::telemetry::flow::{Answered, Flow};
+use crate::telemetry::metrics::{OpenGuard, Record, Side};
+use crate::upstream::external::Wire;
+use crate::worker::Worker;
 
 /// How long nothing may move on a connection at the callee's side: no policy lets its caller's agent
 /// wait longer, and that one ends it in time.
 pub(crate) const TAKEN_IDLE: Duration = Duration::from_secs(25 * 3600);
-
 
 /// Connects to the application on `address`, and sends a PROXY header if a caller is to be `announced`.
 async fn connect(address: SocketAddr, announced: Option<&Peer>) -> Result<TcpStream, SendError> {

@@ -2,16 +2,15 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use mesh_http::PoolKey;
-use crate::worker::Worker;
-use std::sync::Arc;
 
 use mesh_core::name::ServiceName;
 use mesh_core::resource::Outside;
 use mesh_core::snapshot::{Health, HostedInstance, ProxySnapshot};
+use mesh_http::PoolKey;
+use mesh_link::Target;
 
 use crate::error::Refusal;
-use mesh_link::Target;
+use crate::worker::Worker;
 
 /// Where a call goes that was allowed.
 pub(crate) enum Place<'a> {
@@ -54,7 +53,6 @@ fn local<'a>(
     })
 }
 
-
 impl Worker {
     /// Closes the connections to `target` of `service` that client connection `owner` of `caller` had.
     pub(crate) fn release(
@@ -80,7 +78,6 @@ impl Worker {
         }
     }
 }
-
 
 #[cfg(test)]
 mod tests {

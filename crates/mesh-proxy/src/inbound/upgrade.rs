@@ -2,10 +2,10 @@
 
 use mesh_core::name::ServiceName;
 use mesh_core::resource::{ProxyOptions, is_upgrade_protocol};
+use mesh_http::message::{Fields, name};
 
 use crate::log_throttle::Throttle;
 use crate::state::config_store::InForce;
-use mesh_http::message::{Fields, name};
 
 /// Has a request with `fields` offer those of the `offered` protocols that `service` allows.
 pub(super) fn offer(fields: &mut Fields, offered: &str, service: &ServiceName, in_force: &InForce) {

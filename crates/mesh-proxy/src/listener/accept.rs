@@ -13,10 +13,9 @@ use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::worker::Worker;
-use crate::state::overload::ACCEPT_PAUSE;
 use crate::log_throttle::REFUSAL_SAID_EVERY;
-
+use crate::state::overload::ACCEPT_PAUSE;
+use crate::worker::Worker;
 
 /// How even the workers' shares of a listener's connections are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,8 +35,6 @@ impl Share {
         }
     }
 }
-
-
 
 /// Accepts on every worker until `stop`, each connection as a task of the worker that has least.
 /// At the cap new ones wait in the kernel's backlog. The listener is one open file, whatever the

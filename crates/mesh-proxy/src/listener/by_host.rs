@@ -24,4 +24,3 @@ pub(crate) fn serve_http_listener(
     };
     accept::accept(workers, listener, Share::Near, &workers[0].closing, serve)
 }
-

@@ -1,6 +1,5 @@
 //! The explicit ports: opened once, and kept while wanted.
 
-use crate::outbound::Upstream;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io;
@@ -15,15 +14,15 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::connection::tracker::Check;
 use super::accept;
 use super::accept::Share;
-use crate::worker::Worker;
+use crate::connection::tracker::Check;
 use crate::outbound;
+use crate::outbound::Upstream;
+use crate::worker::Worker;
 
 /// After this a port that could not be bound is tried again.
 pub(crate) const REBIND_PAUSE: Duration = Duration::from_secs(5);
-
 
 /// An explicit port, and whether it is bound.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]

@@ -1,33 +1,32 @@
 //! The inbound port: its connections, from being accepted to the streams that they bring.
 
-pub(crate) mod handshake;
 pub(crate) mod client_hello;
+pub(crate) mod handshake;
 
-use crate::inbound::life;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
+use handshake::{Door, Entered, Secured, Why};
 use mesh_core::identity::{self, CaRole};
 use mesh_core::name::ServiceName;
+use mesh_link::LinkServer;
+use mesh_link::tls::Session;
 use mesh_net::tls::{self, ClientAuth, PeerIdentity, Resolver, TlsError};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 
-use crate::connection::tracker::{Check, Registered};
-use crate::connection::peer::{Peer, Verified, Way};
-use crate::error::Refusal;
 use super::accept;
 use super::accept::Share;
-use crate::worker::Worker;
-use crate::upstream::pool;
-use crate::worker::task_pool::Job;
-use handshake::{Door, Entered, Secured, Why};
-use crate::inbound::{metrics_endpoint, native_client};
+use crate::connection::peer::{Peer, Verified, Way};
+use crate::connection::tracker::{Check, Registered};
+use crate::error::Refusal;
+use crate::inbound::{life, metrics_endpoint, native_client};
 use crate::state::identities::Identities;
-use mesh_link::tls::Session;
-use mesh_link::LinkServer;
+use crate::upstream::pool;
+use crate::worker::Worker;
+use crate::worker::task_pool::Job;
 
 /// The TLS side of the inbound port: TLS 1.3, a service's or node's certificate required, our
 /// identity by the service asked for, or that of the node.
@@ -67,7 +66,8 @@ pub(crate) fn serve(
 }
 
 async fn serve_connection(
-    proxy: Arc<Worker>, stream: TcpStream, from: SocketAddr, door: Arc<Door>, registered: Registered,
+    proxy: Arc<Worker>, stream: TcpStream, from: SocketAddr, door: Arc<Door>,
+    registered: Registered,
 ) {
     if let Err(error) = pool::prepare(&stream) {
         tracing::debug!(%from, %error, "connection ended before its handshake");
@@ -90,7 +90,13 @@ async fn serve_connection(
     // boxed, so that none holds the others' places
     match (secured, asked, peer) {
         (Secured::Plain(tls), _, Some(peer)) if name.as_deref() == Some(identity::MESH_NAME) => {
-            Box::pin(metrics_endpoint::serve(proxy, *tls, Verified::new(peer, Way::Plain), registered)).await;
+            Box::pin(metrics_endpoint::serve(
+                proxy,
+                *tls,
+                Verified::new(peer, Way::Plain),
+                registered,
+            ))
+            .await;
         }
         (Secured::Plain(tls), Some((service, _)), Some(peer)) => {
             let peer = Verified::new(peer, Way::Plain);
@@ -105,7 +111,6 @@ async fn serve_connection(
         }
     }
 }
-
 
 /// Serves one link: its driver and its streams, until it ends, its peer is revoked, or a
 /// certificate of either side ends.

@@ -10,27 +10,25 @@ use std::time::Duration;
 
 use addresses::Addresses;
 use mesh_core::intercept::{self, Net, Ports};
+use mesh_http::Transport;
 use mesh_net::listeners::{Listeners, Listening};
 use mesh_sys::original_dst::original_dst;
+use mesh_telemetry::access_log::{Ended, Sizes, Tell};
 use rustix::net::sockopt::set_socket_keepalive;
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
-use crate::connection::tracker::{Check, Registered};
-use crate::telemetry::metrics::{Record, Side};
-use crate::error::Refusal;
-use super::accept;
 use super::accept::Share;
-use crate::worker::Worker;
-use crate::error::ProxyError;
-use crate::config::Redirected;
-use crate::tcp;
-use super::virtual_ip;
-use crate::outbound::{Serving, opened, serve_target};
-use mesh_telemetry::access_log::{Ended, Sizes, Tell};
+use super::{accept, virtual_ip};
 use crate::attest::Caller;
-use mesh_http::Transport;
+use crate::config::Redirected;
+use crate::connection::tracker::{Check, Registered};
+use crate::error::{ProxyError, Refusal};
+use crate::outbound::{Serving, opened, serve_target};
+use crate::tcp;
+use crate::telemetry::metrics::{Record, Side};
+use crate::worker::Worker;
 
 /// Connections carried at once to addresses where no service of the mesh is.
 const PASSED_MAX: usize = 4_096;
@@ -74,9 +72,7 @@ impl Door {
     ///
     /// # Errors
     /// [`ProxyError::Bind`]
-    pub(crate) fn open(
-        redirected: Redirected, sockets: &Listeners,
-    ) -> Result<Self, ProxyError> {
+    pub(crate) fn open(redirected: Redirected, sockets: &Listeners) -> Result<Self, ProxyError> {
         let Redirected { address, passes } = redirected;
         let ports = intercept::ports_from(address.port()).unwrap_or(Ports::USUAL);
         let mut listeners = Vec::with_capacity(2 * usize::from(intercept::PORTS));
@@ -111,9 +107,7 @@ impl Door {
     ///
     /// # Errors
     /// If a listener cannot be shared.
-    pub(crate) fn serve(
-        self, workers: &[Arc<Worker>],
-    ) -> io::Result<Vec<Listening<TcpListener>>> {
+    pub(crate) fn serve(self, workers: &[Arc<Worker>]) -> io::Result<Vec<Listening<TcpListener>>> {
         let hall = Arc::new(self.hall);
         for (number, listener) in self.listeners.iter().enumerate() {
             let hall = Arc::clone(&hall);
@@ -176,7 +170,9 @@ impl Stray {
 }
 
 impl Hall {
-    async fn serve(&self, proxy: Arc<Worker>, stream: TcpStream, registered: Registered) -> Serving {
+    async fn serve(
+        &self, proxy: Arc<Worker>, stream: TcpStream, registered: Registered,
+    ) -> Serving {
         let Some(dialled) = dialled(&stream) else {
             return refuse(&proxy, &stream, None, Stray::Direct);
         };

@@ -28,12 +28,12 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-use crate::connection::tracker::Check;
 use super::accept;
 use super::accept::Share;
-use crate::worker::Worker;
-use crate::outbound;
+use crate::connection::tracker::Check;
 use crate::listener::explicit::REBIND_PAUSE;
+use crate::outbound;
+use crate::worker::Worker;
 
 /// Listeners at services' own addresses, each with a file and a task.
 const NAMED_LISTENERS_MAX: usize = 2_000;

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use mesh_core::ask::Stages;
-use tokio::time::Instant;
-
-use crate::upstream::endpoints::Times;
-use crate::telemetry::flags::Marks;
-use crate::error::Refusal;
-use super::exchange::Upstream;
 use mesh_telemetry::trace::Retried;
 use mesh_traffic::retry::Outcome;
+use tokio::time::Instant;
+
+use super::exchange::Upstream;
+use crate::error::Refusal;
+use crate::telemetry::flags::Marks;
+use crate::upstream::endpoints::Times;
 
 /// The tries of one call.
 #[derive(Debug, Default)]

@@ -8,25 +8,25 @@ use mesh_core::name::{ServiceName, SubsetName};
 use mesh_core::resource::{Endpoint, Fallback, Protocol, Resilience, Retry, ServiceRoutes};
 use mesh_core::route::{Found, find};
 use mesh_core::snapshot::ProxySnapshot;
-use tokio::time::{Instant, sleep, timeout_at};
-
-use crate::worker::Worker;
-use crate::upstream::endpoints::{Choice, InFlight, balance_of};
-use crate::upstream::resilience::Place;
-use crate::telemetry::flags::Marks;
-use crate::upstream::pool::LinkKey;
-use crate::error::Refusal;
-use super::sticky::Session;
-use super::retry::refused;
-use crate::tcp::tunnel::Carried;
-use super::{Source, called, fallback, of_route};
-use mesh_link::{Code, LinkClient, LinkError, LinkStream, Target, TcpOpen};
 use mesh_http::message::Fields;
-use crate::outbound::exchange::FIRST_USES;
-use crate::outbound::send::UNREACHED;
+use mesh_link::{Code, LinkClient, LinkError, LinkStream, Target, TcpOpen};
 use mesh_traffic::low_discrepancy::Draw;
 use mesh_traffic::retry;
 use mesh_traffic::retry::{Outcome, TRIES};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::retry::refused;
+use super::sticky::Session;
+use super::{Source, called, fallback, of_route};
+use crate::error::Refusal;
+use crate::outbound::exchange::FIRST_USES;
+use crate::outbound::send::UNREACHED;
+use crate::tcp::tunnel::Carried;
+use crate::telemetry::flags::Marks;
+use crate::upstream::endpoints::{Choice, InFlight, balance_of};
+use crate::upstream::pool::LinkKey;
+use crate::upstream::resilience::Place;
+use crate::worker::Worker;
 
 /// A connection that was made.
 pub(super) struct Connected {

@@ -7,13 +7,13 @@ use std::borrow::Cow;
 use http::{Method, StatusCode};
 use mesh_core::inspect::path_of;
 use mesh_core::path::{self, Spellings};
-
-use crate::http::normalize::{Canonical, is_plain};
-use crate::error::Refusal;
 use mesh_http::Interim;
 use mesh_http::http1::Upgrade;
-use mesh_link::{LinkClient, RequestHead};
 use mesh_http::message::{Fields, is_path, name};
+use mesh_link::{LinkClient, RequestHead};
+
+use crate::error::Refusal;
+use crate::http::normalize::{Canonical, is_plain};
 
 /// A head within these bounds fits every agent.
 const SMALL_HEAD_BYTES: usize = 8 << 10;

@@ -6,17 +6,17 @@ use std::time::Duration;
 use mesh_core::name::ServiceName;
 use mesh_core::resource::{Fallback, ServiceRoutes};
 use mesh_core::snapshot::ProxySnapshot;
-
-use crate::http::normalize::speaks;
-use crate::body::ProxyBody;
-use crate::http::grpc;
-use crate::error::Refusal;
-use super::exchange::Plan;
-use super::attempt_log::Tries;
-use super::route_actions::responded;
-use super::retry::{Call, Cargo};
-use mesh_link::RequestHead;
 use mesh_http::message::Response;
+use mesh_link::RequestHead;
+
+use super::attempt_log::Tries;
+use super::exchange::Plan;
+use super::retry::{Call, Cargo};
+use super::route_actions::responded;
+use crate::body::ProxyBody;
+use crate::error::Refusal;
+use crate::http::grpc;
+use crate::http::normalize::speaks;
 
 /// Whether policy may have another answer than `refusal`: the call was not sent, or nobody saw its
 /// last try.

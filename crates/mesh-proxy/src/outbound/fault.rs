@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use mesh_core::resource::{Bandwidth, Fault, ServiceRoutes};
 use mesh_core::route::Found;
+use mesh_http::Transport;
+use mesh_traffic::low_discrepancy::Draw;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
-use crate::worker::Worker;
-use crate::telemetry::flags::Marks;
-use crate::error::Refusal;
 use super::Source;
-use mesh_http::Transport;
-use mesh_traffic::low_discrepancy::Draw;
+use crate::error::Refusal;
+use crate::telemetry::flags::Marks;
+use crate::worker::Worker;
 
 /// Has `fault` do its worst to a call of `source` that may take `timeout`; says how long is left, and what
 /// the call is held to from then on.
@@ -64,12 +64,3 @@ pub(super) async fn befall_connection(
     let dst = routes.service.as_str();
     Ok(befall(proxy, source, dst, fault, Duration::MAX, marks).await?.1)
 }
-
-
-
-
-
-
-
-
-

@@ -1,6 +1,5 @@
 //! Copies of calls: sent after the call itself, which never waits for them; their answers go nowhere.
 
-use crate::body::tee::{Copied, Copying};
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,21 +7,22 @@ use std::time::Duration;
 use bytes::Bytes;
 use mesh_core::name::ServiceName;
 use mesh_core::resource::Mirror;
+use mesh_http::message::{Body, Part};
+use mesh_link::RequestHead;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
-use crate::body::ProxyBody;
-use crate::upstream::endpoints::Choice;
-use crate::error::Refusal;
-use crate::worker::route_state::Place;
-use crate::worker::Worker;
-use crate::http::headers;
 use super::Source;
 use super::exchange::Plan;
-use super::send::Limit;
 use super::retry::{Call, Client, refused};
-use mesh_link::RequestHead;
-use mesh_http::message::{Body, Part};
+use super::send::Limit;
+use crate::body::ProxyBody;
+use crate::body::tee::{Copied, Copying};
+use crate::error::Refusal;
+use crate::http::headers;
+use crate::upstream::endpoints::Choice;
+use crate::worker::Worker;
+use crate::worker::route_state::Place;
 
 /// Bytes of a request that is copied; a longer one is not.
 const MIRROR_BODY_BYTES_MAX: usize = 64 << 10;
@@ -38,9 +38,6 @@ const MIRROR_BODY: Duration = Duration::from_secs(10);
 
 /// How long the answer to a copy is read once it began; then it is cut off.
 const MIRROR_ANSWER: Duration = Duration::from_secs(60);
-
-
-
 
 /// Held as long as a call is under way whose copy waits for it.
 pub(super) type UnderWay = oneshot::Sender<()>;

@@ -5,24 +5,24 @@ use std::sync::Arc;
 
 use http::Method;
 use mesh_core::name::ServiceName;
+use mesh_http::declared_length;
+use mesh_http::message::Response;
+use mesh_telemetry::access_log::{Sizes, Tell};
 use tokio::time::Instant;
 
-use crate::worker::Worker;
-use crate::body::ProxyBody;
-use crate::telemetry::flow::Flow;
-use crate::telemetry::response_tracker::Followed;
-use crate::http::grpc;
-use crate::telemetry::grpc_status::Ending;
-use crate::telemetry::flags::Marks;
-use crate::telemetry::deferred_record::Held;
-use crate::telemetry::metrics::{Record, Side};
-use crate::error::Refusal;
 use super::exchange::Asked;
 use super::request_info::Trail;
 use super::{Source, Targets, name_of};
-use mesh_telemetry::access_log::{Sizes, Tell};
-use mesh_http::declared_length;
-use mesh_http::message::Response;
+use crate::body::ProxyBody;
+use crate::error::Refusal;
+use crate::http::grpc;
+use crate::telemetry::deferred_record::Held;
+use crate::telemetry::flags::Marks;
+use crate::telemetry::flow::Flow;
+use crate::telemetry::grpc_status::Ending;
+use crate::telemetry::metrics::{Record, Side};
+use crate::telemetry::response_tracker::Followed;
+use crate::worker::Worker;
 
 /// A call until its answer begins. One that is dropped before has lost its caller, and is told all the same:
 /// while a service hangs, nothing else tells of it.
@@ -80,7 +80,8 @@ impl Told<'_> {
             ..Record::new(Side::Outbound, (name_of(source), dst), code.as_str())
         };
         proxy.observe_marked(&record, trail.marks);
-        let ending = ending.map(|ending| ending.telling(Held::new(&proxy.recorder, &record, trail.marks)));
+        let ending =
+            ending.map(|ending| ending.telling(Held::new(&proxy.recorder, &record, trail.marks)));
         proxy.exemplify(&record, trail.span.map_or(trail.trace, |span| trail.trace.within(span)));
         let times = (began, record.took);
         let followed = source

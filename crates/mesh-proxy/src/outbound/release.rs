@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::Method;
+use mesh_http::message::Fields;
+use mesh_link::{RequestHead, Target};
 use tokio::time::timeout;
 
-use crate::worker::Worker;
-use crate::upstream::binding::Bound;
-use crate::http::headers::CONNECTION_CLOSED;
-use crate::upstream::pool::LinkKey;
 use super::Source;
-use mesh_link::{RequestHead, Target};
-use mesh_http::message::Fields;
+use crate::http::headers::CONNECTION_CLOSED;
+use crate::upstream::binding::Bound;
+use crate::upstream::pool::LinkKey;
+use crate::worker::Worker;
 
 /// How long one endpoint is tried. One that is not reached closes its connections once they are idle.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,25 +1,24 @@
 //! [`Trail`]: what a call found on its way.
 
-use crate::body::is_long;
 use std::sync::Arc;
 use std::time::Duration;
 
 use http::Method;
 use mesh_core::name::ServiceName;
-use tokio::time::Instant;
-
-use crate::body::ProxyBody;
-use crate::telemetry::response_tracker::{Followed, Hop, RoutePlace};
-use crate::telemetry::flags::Marks;
-use crate::telemetry::metrics::Side;
-use crate::error::Refusal;
-use crate::worker::Worker;
-use crate::http::grpc;
-use super::exchange::{Asked, Upstream};
-use super::attempt_log::Tries;
-use super::route_actions::Steer;
 use mesh_http::message::Response;
 use mesh_telemetry::trace::{Context, SpanId};
+use tokio::time::Instant;
+
+use super::attempt_log::Tries;
+use super::exchange::{Asked, Upstream};
+use super::route_actions::Steer;
+use crate::body::{ProxyBody, is_long};
+use crate::error::Refusal;
+use crate::http::grpc;
+use crate::telemetry::flags::Marks;
+use crate::telemetry::metrics::Side;
+use crate::telemetry::response_tracker::{Followed, Hop, RoutePlace};
+use crate::worker::Worker;
 
 /// What a call found on its way, for the log.
 #[derive(Debug)]

@@ -8,28 +8,27 @@ use futures_util::future::Either;
 use futures_util::stream::FuturesUnordered;
 use mesh_core::name::ServiceName;
 use mesh_core::resource::{Endpoint, Hedge, Outside, Resilience, Retry, ServiceEndpoints};
-use tokio::time::{Instant, sleep, timeout_at};
-
-use crate::upstream::binding::Bound;
-use crate::body::{ProxyBody, Replay};
-use crate::upstream::endpoints::Choice;
-use crate::http::grpc;
-use crate::http::grpc::Pushback;
-use crate::upstream::resilience::{Attempt, Guard, NoPlace, Place};
-use crate::telemetry::flags::Marks;
-use crate::error::Refusal;
-use crate::tcp::{Lasting, Moved};
-use crate::worker::Worker;
-use crate::http::headers;
-use super::Source;
-use super::exchange::{Plan, Upstream};
-use super::send::{Failed, Limit, outcome_of};
-use super::attempt_log::Tries;
+use mesh_http::message::{Body, Response};
 use mesh_http::{Interim, NoInterim};
 use mesh_link::RequestHead;
-use mesh_http::message::{Body, Response};
 use mesh_traffic::retry;
 use mesh_traffic::retry::Outcome;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::Source;
+use super::attempt_log::Tries;
+use super::exchange::{Plan, Upstream};
+use super::send::{Failed, Limit, outcome_of};
+use crate::body::{ProxyBody, Replay};
+use crate::error::Refusal;
+use crate::http::grpc::Pushback;
+use crate::http::{grpc, headers};
+use crate::tcp::{Lasting, Moved};
+use crate::telemetry::flags::Marks;
+use crate::upstream::binding::Bound;
+use crate::upstream::endpoints::Choice;
+use crate::upstream::resilience::{Attempt, Guard, NoPlace, Place};
+use crate::worker::Worker;
 
 /// How much of a request is kept while it is looked for one that can, in bytes.
 const KEPT_BYTES_MAX: usize = 64 << 10;

@@ -14,17 +14,17 @@ use mesh_core::resource::{
     Steering, preflight,
 };
 use mesh_core::route::Found;
+use mesh_http::message::{FieldError, Fields, Response, Target, name};
+use mesh_traffic::low_discrepancy::Draw;
 
-use crate::worker::Worker;
-use crate::body::ProxyBody;
-use crate::telemetry::flags::Marks;
-use crate::error::Refusal;
 use super::exchange::{Asked, Plan};
 use super::fault::befall;
 use super::mirror::UnderWay;
 use super::{Source, mirror};
-use mesh_http::message::{FieldError, Fields, Response, Target, name};
-use mesh_traffic::low_discrepancy::Draw;
+use crate::body::ProxyBody;
+use crate::error::Refusal;
+use crate::telemetry::flags::Marks;
+use crate::worker::Worker;
 
 /// A route that does more than send, for as long as the call needs it.
 #[derive(Debug)]

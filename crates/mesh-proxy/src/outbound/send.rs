@@ -7,26 +7,25 @@ use std::time::Duration;
 
 use http::{Method, StatusCode};
 use mesh_core::resource::{Endpoint, Protocol};
+use mesh_http::http1::Upgrade;
+use mesh_http::message::{Body, Part, Request, Response, name};
+use mesh_http::{Interim, Reject, message};
+use mesh_link::{BodySink, LinkBody, LinkError, LinkStream, RequestHead, ResponseHead};
+use mesh_traffic::retry::Outcome;
 use tokio::time::Instant;
 
-use crate::body::ProxyBody;
-use crate::upstream::endpoints::InFlight;
-use crate::inbound;
-use crate::inbound::{Answer, Arrival};
-use crate::upstream::pool::LinkKey;
-use crate::error::{ERROR_HEADER, Refusal};
-use crate::http::{grpc, headers};
+use super::downgrade;
 use super::exchange::Plan;
 use super::retry::Call;
 use super::upload_timeout::{Continuing, Late, PAUSED_TOO_LONG, Upload, in_time};
+use crate::body::ProxyBody;
+use crate::error::{ERROR_HEADER, Refusal};
+use crate::http::{grpc, headers};
+use crate::inbound;
+use crate::inbound::{Answer, Arrival};
 use crate::tcp::tunnel::{Carried, Switched};
-use super::downgrade;
-use mesh_http::http1::Upgrade;
-use mesh_http::{Interim, Reject};
-use mesh_link::{BodySink, LinkBody, LinkError, LinkStream, RequestHead, ResponseHead};
-use mesh_http::message;
-use mesh_http::message::{Body, Part, Request, Response, name};
-use mesh_traffic::retry::Outcome;
+use crate::upstream::endpoints::InFlight;
+use crate::upstream::pool::LinkKey;
 
 /// How long an address that cannot be reached is left alone, if there are others.
 pub(crate) const UNREACHED: Duration = Duration::from_secs(10);

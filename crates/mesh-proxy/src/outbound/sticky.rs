@@ -5,7 +5,6 @@ use std::fmt::Write;
 use mesh_core::identity::SpiffeId;
 use mesh_core::name::NodeName;
 use mesh_core::resource::{Balance, HashKey};
-
 use mesh_http::message::{Fields, name};
 use mesh_traffic::balance::hash;
 

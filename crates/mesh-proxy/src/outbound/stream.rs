@@ -1,36 +1,33 @@
 //! One connection of bytes at the caller's side: TCP, or what left HTTP.
 
-use crate::tcp::tunnel::{Carried, Switched};
 use std::sync::Arc;
 
 use mesh_core::name::ServiceName;
 use mesh_core::resource::{Bandwidth, ServiceRoutes};
 use mesh_core::snapshot::ProxySnapshot;
+use mesh_http::Transport;
+use mesh_link::LinkStream;
 use mesh_net::tls::{PeerIdentity, SvidSource};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use crate::worker::Worker;
-use crate::connection::close_signal::Close;
-use crate::upstream::endpoints::InFlight;
-use crate::telemetry::flow::Flow;
-use crate::upstream::resilience::Place;
-use crate::tcp::tunnel::Taken;
-use crate::telemetry::flags::Marks;
-use crate::telemetry::metrics::{Record, Side};
-use crate::connection::peer::{Peer, Verified, Way, short};
-use crate::upstream::pool::remaining;
-use crate::error::Refusal;
-use crate::tcp;
-use crate::tcp::{Copied, Ended, Lasting};
 use super::connect::{self, Connected};
-use crate::tcp::throttle::Slowed;
 use super::fault::befall_connection;
 use super::{Source, name_of};
-use mesh_http::Transport;
-use mesh_link::LinkStream;
-
-
+use crate::connection::close_signal::Close;
+use crate::connection::peer::{Peer, Verified, Way, short};
+use crate::error::Refusal;
+use crate::tcp;
+use crate::tcp::throttle::Slowed;
+use crate::tcp::tunnel::{Carried, Switched, Taken};
+use crate::tcp::{Copied, Ended, Lasting};
+use crate::telemetry::flags::Marks;
+use crate::telemetry::flow::Flow;
+use crate::telemetry::metrics::{Record, Side};
+use crate::upstream::endpoints::InFlight;
+use crate::upstream::pool::remaining;
+use crate::upstream::resilience::Place;
+use crate::worker::Worker;
 
 /// Carries a connection of `src` that left HTTP, in flight until it ends.
 pub(super) async fn switched(
@@ -189,9 +186,10 @@ impl Worker {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use mesh_http::http1::Raw;
     use mesh_link::LinkStream;
+
+    use super::*;
 
     fn size<A, B, C, F>(_carry: impl Fn(A, B, C) -> F) -> usize {
         size_of::<F>()

@@ -8,21 +8,21 @@ use std::sync::Arc;
 
 use http::StatusCode;
 use mesh_core::name::ServiceName;
+use mesh_http::RecvBody;
+use mesh_http::message::{Request, Response};
 
-use crate::http::normalize::mismatch;
-use crate::body::ProxyBody;
-use crate::telemetry::flags::Marks;
-use crate::error::Refusal;
-use crate::tcp::Lasting;
-use crate::worker::Worker;
-use crate::http::normalize;
 use super::connect::{self, Connected};
 use super::exchange::by_host;
 use super::fault::befall_connection;
 use super::{Source, Targets};
+use crate::body::ProxyBody;
+use crate::error::Refusal;
+use crate::http::normalize;
+use crate::http::normalize::mismatch;
+use crate::tcp::Lasting;
 use crate::tcp::tunnel::Switched;
-use mesh_http::RecvBody;
-use mesh_http::message::{Request, Response};
+use crate::telemetry::flags::Marks;
+use crate::worker::Worker;
 
 /// Connects to the service that `request` names, which is left in `found` once it is known.
 pub(super) async fn open(

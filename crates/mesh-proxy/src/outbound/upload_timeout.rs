@@ -5,14 +5,14 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use http::StatusCode;
+use mesh_http::message::{Body, Fields, Part};
+use mesh_http::{Interim, Reject};
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::send::Limit;
 use crate::body::ProxyBody;
 use crate::error::Refusal;
 use crate::tcp::Moved;
-use super::send::Limit;
-use mesh_http::{Interim, Reject};
-use mesh_http::message::{Body, Fields, Part};
 
 /// The response to a client that stopped sending its body.
 pub(super) const PAUSED_TOO_LONG: Reject = Reject {

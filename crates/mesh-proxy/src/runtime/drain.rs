@@ -5,13 +5,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
+use crate::connection::close_signal::PARTING;
 use crate::runtime::ProxyHandle;
 use crate::worker::thread;
-use crate::connection::close_signal::PARTING;
 
 /// How long an agent that returns has its port closed at the end of its drain. Shorter than who
 /// calls it from elsewhere waits for a connection.
-pub(crate) const CLOSING: Duration = Duration::from_millis(800);
+pub const CLOSING: Duration = Duration::from_millis(800);
 
 /// How often it is looked whether nothing is under way any more.
 const ENDING_LOOK: Duration = Duration::from_millis(50);

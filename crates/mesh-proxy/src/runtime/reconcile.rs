@@ -85,5 +85,4 @@ mod tests {
         assert!((29..=30).contains(&checks.get()), "{} checks", checks.get());
         assert_eq!(prunings.get(), 7, "in 30 s, every 4 s");
     }
-
 }

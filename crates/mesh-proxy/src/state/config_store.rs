@@ -14,7 +14,7 @@ use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::resource::{EndpointState, EndpointsDelta, Resource, ResourceKey, ServiceEndpoints};
 use mesh_core::revision::Revision;
 use mesh_core::snapshot::{HostedInstance, ProxySnapshot};
-pub(crate) use options::Options;
+pub use options::Options;
 use tokio::sync::watch;
 
 /// How many services may be asked for by first use.
@@ -156,7 +156,7 @@ impl Live {
     }
 
     /// [`Self::load`], with the options of the same revision.
-    pub(crate) fn in_force(&self) -> Arc<InForce> {
+    pub fn in_force(&self) -> Arc<InForce> {
         self.in_force.load_full()
     }
 
@@ -166,7 +166,7 @@ impl Live {
     }
 
     /// Replaces the options, for example by those that were kept on disk with the snapshot.
-    pub(crate) fn set_options(&self, options: &Arc<Options>) {
+    pub fn set_options(&self, options: &Arc<Options>) {
         self.replace(|now| InForce { snapshot: now.snapshot.clone(), options: options.clone() });
     }
 
@@ -318,8 +318,6 @@ mod tests {
 
     use super::*;
     use crate::testing::{empty, endpoints};
-
-
 
     fn batch(epoch: u64, index: u64, full: bool, services: &[&str]) -> MeshBatch {
         let revision = Revision::new(epoch, index);

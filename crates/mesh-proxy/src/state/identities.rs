@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
+
 use arc_swap::ArcSwap;
 use mesh_core::identity::SpiffeId;
 use mesh_core::name::ServiceName;
@@ -51,7 +52,7 @@ impl Identities {
 
     /// Whether who acts as `id` by `source` may still do so: the identity of a service may be taken
     /// back while its connections last.
-    pub(crate) fn holds(&self, id: &SpiffeId, source: &Arc<SvidSource>) -> bool {
+    pub fn holds(&self, id: &SpiffeId, source: &Arc<SvidSource>) -> bool {
         let Some((_, service)) = id.as_service() else { return true };
         self.services.load().get(service).is_some_and(|held| Arc::ptr_eq(held, source))
     }
@@ -97,7 +98,7 @@ impl Identities {
     }
 
     /// Gives services their first identities, in one step.
-    pub(crate) fn begin_with(&self, all: impl Iterator<Item = (ServiceName, Svid)>) {
+    pub fn begin_with(&self, all: impl Iterator<Item = (ServiceName, Svid)>) {
         let all = all.map(|(service, svid)| (service, SvidSource::new(svid)));
         self.services.store(Arc::new(all.collect()));
     }
@@ -120,4 +121,3 @@ impl Identities {
         self.services.load().keys().cloned().collect()
     }
 }
-

@@ -44,4 +44,3 @@ impl Gate {
         self.takes.swap(takes as u8, Ordering::Relaxed) != takes as u8
     }
 }
-

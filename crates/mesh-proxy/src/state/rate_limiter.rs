@@ -18,7 +18,6 @@ use mesh_core::resource::{CompiledLimit, LimitId, LimitScope, OnLoss};
 use mesh_core::share::{Demand, WHOLE};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_core::stream::{Demands1, Shares1};
-
 use mesh_traffic::token_bucket::{Buckets, Empty, Pace};
 
 /// After this a report that is not answered is made anew, in nanoseconds.
@@ -93,7 +92,7 @@ impl Limiter {
     }
 
     /// The key of calls that have all `parts` in common. Nobody outside can find two that meet.
-    pub(crate) fn key(&self, parts: impl std::hash::Hash) -> u64 {
+    pub fn key(&self, parts: impl std::hash::Hash) -> u64 {
         self.hasher.hash_one(parts)
     }
 
@@ -101,7 +100,7 @@ impl Limiter {
     ///
     /// # Errors
     /// [`Empty`]: the call is over the limit.
-    pub(crate) fn take(
+    pub fn take(
         &self, limit: &CompiledLimit, key: u64, hosts: impl Fn() -> usize,
     ) -> Result<Counts, Empty> {
         let now = self.now_ns();
@@ -127,7 +126,7 @@ impl Limiter {
     }
 
     /// How `limit` stands, for people.
-    pub(crate) fn held(&self, limit: &CompiledLimit) -> HeldLimit {
+    pub fn held(&self, limit: &CompiledLimit) -> HeldLimit {
         let counted = self.counted(&limit.id);
         let counted = lock(&counted);
         let share = counted.share.filter(|_| matches!(limit.scope, LimitScope::Mesh(_)));
@@ -142,7 +141,7 @@ impl Limiter {
     }
 
     /// Forgets limits that `snapshot` does not have, and knows from now on those that it has.
-    pub(crate) fn reconcile(&self, snapshot: &ProxySnapshot) {
+    pub fn reconcile(&self, snapshot: &ProxySnapshot) {
         let has = |id: &LimitId| {
             let access = snapshot.rules(&id.service);
             access.is_some_and(|access| access.limits.iter().any(|limit| limit.id == *id))
@@ -157,13 +156,13 @@ impl Limiter {
     }
 
     /// A new stream: what was sent on the last one will not be answered.
-    pub(crate) fn start(&self) {
+    pub fn start(&self) {
         lock(&self.last).open = false;
     }
 
     /// What to tell a server of limits over the mesh; `None` if there are none here, or the last
     /// report is still under way.
-    pub(crate) fn report(&self, snapshot: &ProxySnapshot) -> Option<Demands1> {
+    pub fn report(&self, snapshot: &ProxySnapshot) -> Option<Demands1> {
         let now = self.now_ns();
         let mut last = lock(&self.last);
         if last.open && now.saturating_sub(last.sent_ns) < REPORT_WAIT_NS {
@@ -190,7 +189,7 @@ impl Limiter {
 
     /// Puts the shares in force that answer the last report. Others are void: the servers count on
     /// that (see [`mesh_core::share`]).
-    pub(crate) fn answered(&self, answer: &Shares1) {
+    pub fn answered(&self, answer: &Shares1) {
         let mut last = lock(&self.last);
         if !last.open || answer.number != last.number {
             return;

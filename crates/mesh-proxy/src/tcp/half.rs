@@ -6,14 +6,14 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BytesMut};
+use mesh_http::http1::Raw;
+use mesh_http::{Transport, poll_write_slices};
+use mesh_link::{LinkStream, Output, Slices};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_util::io::poll_read_buf;
 
 use super::{Counted, Counter};
-use mesh_http::http1::Raw;
-use mesh_http::{Transport, poll_write_slices};
-use mesh_link::{LinkStream, Output, Slices};
 
 /// One end of a connection. That of a link gives and takes bytes where they lie.
 pub(crate) trait End: AsyncRead + AsyncWrite + Unpin {

@@ -4,12 +4,13 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
+
 use mesh_core::resource::{Bandwidth, Fault, ServiceRoutes};
 use mesh_core::route::Found;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use mesh_http::Transport;
 use mesh_traffic::low_discrepancy::Draw;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 /// Bytes of one read at most.
 const STEP_SIZE: usize = 16 << 10;
@@ -127,4 +128,3 @@ mod tests {
         assert!((4.8..=5.2).contains(&took), "reading took {took} s");
     }
 }
-

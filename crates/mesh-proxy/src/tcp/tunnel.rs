@@ -56,4 +56,3 @@ pub(crate) struct Switched {
     /// Its place among the connections that policy counts.
     pub(crate) place: Option<Place>,
 }
-

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::flow::{Verdict, Wire};
-
-use super::Recorder;
-use super::flow::Flow;
-use super::flags::Marks;
-use crate::error::Refusal;
-use super::metrics::{Record, Templated};
 use mesh_telemetry::access_log::{Ended, Sizes, Tell};
 use mesh_telemetry::trace::TraceId;
+
+use super::Recorder;
+use super::flags::Marks;
+use super::flow::Flow;
+use super::metrics::{Record, Templated};
+use crate::error::Refusal;
 
 /// See the module. It takes two allocations: itself, and its texts.
 #[derive(Debug)]
@@ -64,9 +64,7 @@ impl Held {
     }
 
     /// The call of `src` to `dst` ended with the status that is called `grpc`.
-    pub(crate) fn tell(
-        &self, side: &'static str, (src, dst): (&str, &str), grpc: &'static str,
-    ) {
+    pub(crate) fn tell(&self, side: &'static str, (src, dst): (&str, &str), grpc: &'static str) {
         let (recorder, path) = (&*self.recorder, self.text(&self.path));
         let some = [&self.route, &self.why, &self.rule, &self.upstream];
         let [route, why, rule, upstream] = some.map(|at| at.as_ref().map(|at| self.text(at)));

@@ -10,10 +10,9 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
 use mesh_core::time::UnixMillis;
+use mesh_telemetry::trace::text;
 use prometheus_client::encoding::prometheus_protobuf::prometheus_data_model as messages;
 use prost::Message as _;
-
-use mesh_telemetry::trace::text;
 
 /// Lines of the page of metrics that name a trace.
 const EXEMPLARS_MAX: usize = 4_096;

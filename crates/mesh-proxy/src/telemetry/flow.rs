@@ -13,14 +13,13 @@ use mesh_core::access::Reason;
 use mesh_core::flow::{Class, Verdict, Wire, template};
 use mesh_core::resource::RuleKind;
 use mesh_core::snapshot::ProxySnapshot;
-
-use crate::error::BodyError;
-use crate::connection::tracker::Asked;
-use crate::http::grpc;
-use crate::connection::peer::Verified;
-use crate::error::Refusal;
-use mesh_telemetry::flow_table::{Call, Table, Weight};
 use mesh_http::message::Part;
+use mesh_telemetry::flow_table::{Call, Table, Weight};
+
+use crate::connection::peer::Verified;
+use crate::connection::tracker::Asked;
+use crate::error::{BodyError, Refusal};
+use crate::http::grpc;
 
 /// A call that this side counts.
 pub(crate) struct Flow<'a> {

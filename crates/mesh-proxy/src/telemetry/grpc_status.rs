@@ -4,15 +4,15 @@ use std::hash::BuildHasher;
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
 use hashbrown::{DefaultHashBuilder, HashTable};
+use mesh_http::message::{Body, Part, Response};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
-use crate::error::BodyError;
-use super::metrics::{Bounded, Labels, OTHER, Side};
 use super::deferred_record::Held;
+use super::metrics::{Bounded, Labels, OTHER, Side};
+use crate::error::BodyError;
 use crate::http::grpc::{CANCELLED, UNAVAILABLE, UNKNOWN, is_answer, name_of, status_in};
-use mesh_http::message::{Body, Part, Response};
 use crate::telemetry::metrics::cache::KNOWN_CALLS_MAX;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]

@@ -3,7 +3,6 @@
 mod cache;
 mod series;
 
-use super::Recorder;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +11,9 @@ use cache::CallRef;
 pub(crate) use cache::Known;
 use mesh_core::access::{Decision, Reason};
 use mesh_core::flow::{Class, Verdict, Wire, template};
+use mesh_telemetry::access_log::{Ended, Sizes, Tell};
+use mesh_telemetry::flow_table::Weight;
+use mesh_telemetry::trace::{Context, TraceId};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -21,17 +23,15 @@ use prometheus_client::registry::Registry;
 pub(crate) use series::{Bounded, Labels, OTHER};
 use tokio::time::Instant;
 
+use super::Recorder;
 use super::exemplars::{BUCKETS, Exemplars};
+use super::flags::{Marks, SteeringMetrics};
 use super::flow::Flow;
+use crate::error::Refusal;
 use crate::http::grpc;
 use crate::telemetry::grpc_status::GrpcMetrics;
-use crate::upstream::resilience::GuardMetrics;
-use super::flags::{Marks, SteeringMetrics};
 use crate::upstream::pool::LinkMetrics;
-use crate::error::Refusal;
-use mesh_telemetry::access_log::{Ended, Sizes, Tell};
-use mesh_telemetry::flow_table::Weight;
-use mesh_telemetry::trace::{Context, TraceId};
+use crate::upstream::resilience::GuardMetrics;
 
 /// Which end of a call counts it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -282,9 +282,6 @@ impl<'a> Record<'a> {
     }
 }
 
-
-
-
 /// The status `code` as metrics have it. An application may answer with any, so those that IANA has not
 /// registered (RFC 9110 §16.2.1) are counted together, by their class.
 fn label_of(code: &str) -> &str {
@@ -295,7 +292,6 @@ fn label_of(code: &str) -> &str {
         Ok(other) => Class::of(other).as_str(),
     }
 }
-
 
 /// The template of a path, made when somebody asks for it.
 pub(crate) struct Templated<'a> {
@@ -387,7 +383,6 @@ impl Recorder {
         self.metrics.exemplars.put(&context.trace, (took, mesh_net::clock::now()), pair, failed);
     }
 }
-
 
 #[cfg(test)]
 mod tests;

@@ -10,24 +10,22 @@ use http::{Method, StatusCode};
 use mesh_core::ask::{SlowCall, Stages};
 use mesh_core::flow::template;
 use mesh_core::name::{NodeName, ServiceName};
+use mesh_http::declared_length;
+use mesh_http::message::{Fields, Part, Response};
 use mesh_net::clock;
+use mesh_telemetry::trace::{Context, Extent, Retried, Span, SpanId, text};
 use smol_str::SmolStr;
 use tokio::time::Instant;
 
-use crate::error::BodyError;
+use super::Recorder;
 use super::flags::Marks;
 use super::metrics::Side;
-use crate::error::Refusal;
 use super::tap::cut;
-use super::Recorder;
+use crate::error::{BodyError, Refusal};
 use crate::http::grpc;
-use mesh_http::declared_length;
-use mesh_http::message::{Fields, Part, Response};
-use mesh_telemetry::trace::{Context, Extent, Retried, Span, SpanId, text};
 
 /// The rest of an answer that takes longer is no slow one: it is a stream.
 const LONG_ANSWER: Duration = Duration::from_secs(60);
-
 
 /// A call whose answer begins, as its side knows it. Texts are made of it only if somebody is told.
 #[derive(Debug)]
@@ -90,7 +88,6 @@ impl Recorder {
         self.slow.wants(of, took, began + took)
     }
 }
-
 
 impl Followed {
     /// Follows `hop` to the end of its answer.

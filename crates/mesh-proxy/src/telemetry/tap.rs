@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use mesh_core::ask::{SeenCall, TapFilter, TappedCall, TappedCalls};
 use mesh_core::limits::{TAPPED_CALLS_MAX, TAPPED_PATH_BYTES_MAX};
 use mesh_net::clock;
+use mesh_telemetry::access_log::Ended;
 
 use super::metrics::Side;
-use mesh_telemetry::access_log::Ended;
 
 /// Everybody who looks at calls of this host. State kind: *ephemeral*, shared by all workers.
 #[derive(Debug, Default)]

@@ -10,9 +10,9 @@ use mesh_core::policy::{HeaderMatch, HttpMatch, PathMatch, Source};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
-use crate::config::LocalCallers;
 use super::paths::{Witness, change, lines_of, on};
 use super::world::{Client, World, service};
+use crate::config::LocalCallers;
 
 fn below(prefix: &str) -> HttpMatch {
     HttpMatch { path: PathMatch::prefix(prefix).unwrap(), ..HttpMatch::default() }

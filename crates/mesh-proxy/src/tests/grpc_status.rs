@@ -10,8 +10,8 @@ use mesh_core::resource::{Circuit, Fallback, Outlier, Protocol, Resilience};
 use tokio::task::JoinSet;
 
 use super::http2_requests::{Peers, client, grpc, h2_app};
-use super::rate_limits::{limit, limited};
 use super::paths::take_lines;
+use super::rate_limits::{limit, limited};
 use super::route_actions::steer;
 use super::world::*;
 

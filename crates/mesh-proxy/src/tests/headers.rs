@@ -2,12 +2,12 @@
 
 use std::net::SocketAddr;
 
+use mesh_http::HEAD_BYTES_MAX;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use super::world::{Client, World, hosted, swap};
-use mesh_http::HEAD_BYTES_MAX;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn b_limits_heads_pass_between_hosts_as_within_one() {

@@ -8,6 +8,8 @@ use http::Method;
 use mesh_core::identity::server_name;
 use mesh_core::policy::HttpMatch;
 use mesh_core::resource::CompiledRule;
+use mesh_http::message::name;
+use mesh_link::{ALPN, Config, LinkClient, LinkError, RequestHead, Target, TcpOpen};
 use mesh_net::tls::{Expected, client_config};
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
@@ -15,8 +17,6 @@ use tokio_rustls::TlsConnector;
 
 use super::paths::on;
 use super::world::{Client, World, service, swap};
-use mesh_link::{ALPN, Config, LinkClient, LinkError, RequestHead, Target, TcpOpen};
-use mesh_http::message::name;
 
 /// A link to n2's `name` by an agent that is not ours, but has a certificate of `web`.
 pub(super) async fn hostile(world: &World, sni: &str, name: &str) -> LinkClient {

@@ -2,9 +2,9 @@
 
 use mesh_core::policy::{HeaderMatch, HttpMatch, Source};
 
-use crate::config::LocalCallers;
 use super::paths::{Judged, Witness, change, rows};
 use super::world::{Client, service};
+use crate::config::LocalCallers;
 
 const HOSTS: &str = include_str!("../../../mesh-core/src/path/tests/hosts.txt");
 

@@ -2,8 +2,8 @@
 
 use mesh_core::trust::Revoked;
 
-use crate::config::LocalCallers;
 use super::world::{Client, World, service};
+use crate::config::LocalCallers;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_call_crosses_two_agents_and_the_app_learns_its_caller() {

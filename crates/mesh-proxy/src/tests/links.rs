@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use mesh_http::message::Fields;
+use mesh_link::{ALPN, Config, Target, TcpOpen};
 use mesh_net::testing::set_life;
 use mesh_net::tls::{Expected, client_config};
 use rustls_pki_types::ServerName;
@@ -12,10 +14,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsConnector;
 
-use crate::LinkLimits;
 use super::world::*;
-use mesh_link::{ALPN, Config, Target, TcpOpen};
-use mesh_http::message::Fields;
+use crate::LinkLimits;
 
 /// The value of a metric of `agent`, such as `mesh_links_made_total{reason="call"}`.
 fn metric(agent: &Agent, name: &str) -> u64 {

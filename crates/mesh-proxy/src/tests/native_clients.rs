@@ -13,6 +13,7 @@ use mesh_core::snapshot::Health;
 use mesh_core::trust::{Revocation, Revoked};
 use mesh_net::testing::dns_name;
 use mesh_net::tls::{Expected, client_config};
+use mesh_traffic::overload::Takes;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -23,7 +24,6 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use super::world::{World, hosted, service, swap};
 use crate::upstream::pool::UNACKNOWLEDGED_MAX;
-use mesh_traffic::overload::Takes;
 
 /// A connection to n2's `name` that shows a certificate of `who`.
 async fn connect(

@@ -8,16 +8,16 @@ use mesh_core::path::Spellings;
 use mesh_core::policy::{HttpMatch, Mode, Origin, PathMatch, Protocol, RouteMatch, Source};
 use mesh_core::resource::{Backend, CompiledRoute, CompiledRule, ServiceEndpoints};
 use mesh_core::snapshot::ProxySnapshot;
+use mesh_telemetry::access_log::AccessLog;
+use mesh_telemetry::access_log::testing::{Kept, Line};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::config::LocalCallers;
 use super::recorder::{Recorder, Seen};
 use super::world::{
     Agent, Client, World, access, endpoint, free_port, hosted, routes, service, swap,
 };
-use mesh_telemetry::access_log::AccessLog;
-use mesh_telemetry::access_log::testing::{Kept, Line};
+use crate::config::LocalCallers;
 
 const PATHS: &str = include_str!("../../../mesh-core/src/path/tests/paths.txt");
 

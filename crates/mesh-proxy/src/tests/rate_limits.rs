@@ -6,13 +6,13 @@ use std::sync::Arc;
 use mesh_core::name::InstanceId;
 use mesh_core::policy::{PathMatch, RouteMatch};
 use mesh_core::resource::{CompiledLimit, CompiledRoute, LimitKey, LimitScope, Protocol};
+use mesh_telemetry::access_log::testing::Line;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
 use super::paths::take_lines;
 use super::world::{Client, World, access, free_port, hosted, routes, service, swap, until};
-use mesh_telemetry::access_log::testing::Line;
 
 /// `burst` calls at once and then one an hour: no test is slow enough to see another pass.
 pub(super) fn limit(of: &str, burst: u32, key: &[&str]) -> CompiledLimit {

@@ -1,10 +1,10 @@
 //! Services that are slow, failing or busy, and what their callers get.
 
 mod apps;
-mod timeouts;
-mod reporting;
-mod not_sent;
 mod backoff;
+mod not_sent;
+mod reporting;
+mod timeouts;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,12 +16,12 @@ use mesh_core::resource::{
     Balancer, Circuit, Endpoint, Fallback, Hedge, Outlier, Protocol, Resilience, Respond, Retry,
     RetryOn,
 };
+use mesh_traffic::overload::Takes;
 use tokio::task::JoinSet;
 
 use super::external::outside;
 use super::world::*;
 use crate::upstream::resilience::GUARD_LOOK;
-use mesh_traffic::overload::Takes;
 
 /// Puts `apps` behind orders, each as an instance, and has callers go by `policy`.
 fn put(world: &World, apps: &[&App], policy: &Resilience) {

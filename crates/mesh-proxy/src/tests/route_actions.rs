@@ -9,11 +9,11 @@ use std::sync::Arc;
 use mesh_core::ask::TapFilter;
 use mesh_core::policy::{PolicyObject, ServicePolicy, text};
 use mesh_core::resource::{Backend, CompiledRoute};
+use mesh_telemetry::access_log::testing::Line;
 
 use super::paths::take_lines;
 use super::recorder::Recorder;
 use super::world::*;
-use mesh_telemetry::access_log::testing::Line;
 
 /// The service that `policy` declares.
 fn parsed(policy: &str) -> ServicePolicy {

@@ -10,13 +10,13 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use hello::{Hello, record, ssl2, ssl3};
 use mesh_core::identity::server_name;
 use mesh_net::tls::{Expected, client_config};
 use rustls_pki_types::ServerName;
 use tokio::task::block_in_place;
 use tokio_rustls::rustls::{AlertDescription, ClientConfig, ClientConnection, Error};
 
-use hello::{Hello, record, ssl2, ssl3};
 use super::recorder::Recorder;
 use super::world::{World, hosted, service, swap};
 use crate::listener::mtls::client_hello::HELLO_BYTES_MAX;

@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::policy::{Circuit, Fallback, Protocol, Source};
+use mesh_telemetry::access_log::testing::Line;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
-use crate::config::LocalCallers;
-use super::rate_limits::{limit, limited};
 use super::paths::take_lines;
+use super::rate_limits::{limit, limited};
 use super::route_actions::steer;
 use super::world::*;
-use mesh_telemetry::access_log::testing::Line;
+use crate::config::LocalCallers;
 
 /// A world whose node may call `db` on n2 and `near` on n1, both of TCP; and the listener that
 /// routes by Host.

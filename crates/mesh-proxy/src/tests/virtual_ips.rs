@@ -9,11 +9,10 @@ use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-use crate::listener::virtual_ip::follow;
-use crate::config::LocalCallers;
-use crate::{NameState, Named};
-use crate::listener::virtual_ip::NameStates;
 use super::world::{Client, World, free_port, service, swap};
+use crate::config::LocalCallers;
+use crate::listener::virtual_ip::{NameStates, follow};
+use crate::{NameState, Named};
 
 const SOON: Duration = Duration::from_secs(10);
 

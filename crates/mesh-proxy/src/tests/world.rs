@@ -17,6 +17,7 @@ use mesh_core::snapshot::{HostIdentity, HostedInstance, ProxySnapshot, UpstreamL
 use mesh_core::trust::Bundle;
 use mesh_net::metrics::Page;
 use mesh_net::testing::{TestCa, set_life};
+use mesh_telemetry::trace::{Read, Span};
 use prometheus_client::registry::Registry;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -25,7 +26,6 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::*;
-use mesh_telemetry::trace::{Read, Span};
 
 /// A port that was free a moment ago, on a loopback address that no other test takes one on.
 pub(super) async fn free_port() -> SocketAddr {

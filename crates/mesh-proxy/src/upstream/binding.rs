@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use mesh_core::name::ServiceName;
 use mesh_core::resource::Endpoint;
+use mesh_http::PoolKey;
+use mesh_http::message::{Fields, name};
+use mesh_link::Target;
+use mesh_telemetry::trace::Ids;
 
 use super::endpoints::Choice;
 use crate::http::headers::CONNECTION_ID;
-use mesh_http::PoolKey;
-use mesh_link::Target;
-use mesh_http::message::{Fields, name};
-use mesh_telemetry::trace::Ids;
 
 /// The most endpoints that one client connection stays with. The oldest is forgotten first.
 const PINNED_MAX: usize = 64;
@@ -89,4 +89,3 @@ impl Bound {
 fn is_same(one: &Endpoint, other: &Endpoint) -> bool {
     one.node == other.node && one.instance == other.instance
 }
-

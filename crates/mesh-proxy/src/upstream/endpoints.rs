@@ -15,13 +15,13 @@ use group::{Asked, Group};
 use hashbrown::{Equivalent, HashMap};
 use load::Load;
 pub(crate) use load::{InFlight, Times};
+use mesh_core::hash::GOLDEN;
 use mesh_core::name::{InstanceId, NodeName, ServiceName, SubsetName, ZoneName};
 use mesh_core::resource::{Balance, Endpoint, ServiceEndpoints, ServiceRoutes};
 use mesh_core::snapshot::ProxySnapshot;
+use mesh_traffic::balance::{locality, split_mix, unit};
 
 use super::resilience::GuardMetrics;
-use mesh_core::hash::GOLDEN;
-use mesh_traffic::balance::{locality, split_mix, unit};
 
 /// How long an endpoint is left alone at most because it asked to be.
 const LATER_MAX: Duration = Duration::from_secs(60);

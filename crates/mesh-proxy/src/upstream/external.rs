@@ -17,18 +17,16 @@ use mesh_core::name::ServiceName;
 use mesh_core::path;
 use mesh_core::resource::{Outside, OutsideHost, OutsideTls, Protocol, ServiceEndpoints};
 use mesh_core::snapshot::ProxySnapshot;
-pub(crate) use resolver::Known;
-pub(crate) use resolver::Names;
+use mesh_http::http1::{SendError, Sent};
+use mesh_http::message::{Fields, Request, name};
+use mesh_http::{PoolKey, Transport, http1, http2};
+pub(crate) use resolver::{Known, Names};
 pub(crate) use tls::Authorities;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
-
-use mesh_http::http1::{SendError, Sent};
-use mesh_http::{PoolKey, Transport, http1, http2};
-use mesh_http::message::{Fields, Request, name};
 
 /// A connection to an application of this host, or to a host outside.
 #[derive(Debug)]
@@ -87,9 +85,6 @@ impl Outsides {
         });
     }
 }
-
-
-
 
 impl Transport for Wire {
     fn abort(&self) {

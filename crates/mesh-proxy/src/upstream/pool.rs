@@ -9,38 +9,38 @@ mod choose;
 mod connect;
 mod lifetime;
 mod metrics;
-mod slots;
-mod single_flight;
 pub(crate) mod prewarm;
+mod single_flight;
+mod slots;
 
-use std::hash::{BuildHasher, RandomState};
-use tokio::runtime::Handle;
-use tokio_util::sync::CancellationToken;
 use std::collections::HashSet;
+use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use choose::LINKS_PER_KEY_MAX;
-use mesh_core::identity::SpiffeId;
-use mesh_core::time::UnixMillis;
-use mesh_net::tls::SvidSource;
-pub(crate) use metrics::LinkMetrics;
-use rustix::net::sockopt;
-pub(crate) use slots::Host;
-use tokio::net::TcpStream;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::timeout;
-
 use connect::Making;
 use lifetime::{Life, Stage};
-use metrics::{Made, Retired};
-use slots::{Found, Slot};
-use single_flight::found_or_made;
-use crate::connection::tracker::Connections;
-use crate::state::identities::Identities;
-use crate::error::Refusal;
+use mesh_core::identity::SpiffeId;
+use mesh_core::time::UnixMillis;
 use mesh_link::{LinkClient, LinkServer, Role};
+use mesh_net::tls::SvidSource;
+pub(crate) use metrics::LinkMetrics;
+use metrics::{Made, Retired};
+use rustix::net::sockopt;
+use single_flight::found_or_made;
+pub(crate) use slots::Host;
+use slots::{Found, Slot};
+use tokio::net::TcpStream;
+use tokio::runtime::Handle;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use crate::connection::tracker::Connections;
+use crate::error::Refusal;
+use crate::state::identities::Identities;
 
 /// How long what was sent to another agent may stay unacknowledged.
 pub(crate) const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);
@@ -108,7 +108,6 @@ pub(crate) struct Links {
 }
 
 impl Links {
-
     /// Tells every link to finish what it has and close, those too that are made later.
     pub(crate) fn close_gracefully(&self) {
         self.host.stop();
@@ -123,22 +122,22 @@ impl Links {
         self.host.forget(self.here, wanted);
     }
 
-/// The callee's side of a link whose certificates last for `left`: tells the client to take
-/// another one in time, and resolves when the link must end.
-pub(crate) async fn outlive(&self, link: &LinkServer, left: Duration) {
-    let now = mesh_net::clock::now();
-    let end = now.plus(u64::try_from(left.as_millis()).unwrap_or(u64::MAX));
-    let life = Life::of(Role::Server, now, end, pool.limits.age, jitter());
-    loop {
+    /// The callee's side of a link whose certificates last for `left`: tells the client to take
+    /// another one in time, and resolves when the link must end.
+    pub(crate) async fn outlive(&self, link: &LinkServer, left: Duration) {
         let now = mesh_net::clock::now();
-        match life.stage(now) {
-            Stage::Over => return,
-            Stage::Draining => link.close_gracefully(),
-            Stage::Serving | Stage::Aging => {}
+        let end = now.plus(u64::try_from(left.as_millis()).unwrap_or(u64::MAX));
+        let life = Life::of(Role::Server, now, end, pool.limits.age, jitter());
+        loop {
+            let now = mesh_net::clock::now();
+            match life.stage(now) {
+                Stage::Over => return,
+                Stage::Draining => link.close_gracefully(),
+                Stage::Serving | Stage::Aging => {}
+            }
+            tokio::time::sleep(life.until_look(now)).await;
         }
-        tokio::time::sleep(life.until_look(now)).await;
     }
-}
 
     /// An open link for `key`, shown by `svid`, and whether it was waited for: it is made now if there is
     /// none, `within` this time.
@@ -244,7 +243,6 @@ pub(crate) fn be_patient(tcp: &TcpStream) -> std::io::Result<()> {
     Ok(sockopt::set_socket_keepalive(tcp, true)?)
 }
 
-
 /// How long until `end`; nothing if it has passed.
 pub(crate) fn remaining(end: UnixMillis) -> Duration {
     Duration::from_millis(end.since(mesh_net::clock::now()))
@@ -254,4 +252,3 @@ pub(crate) fn remaining(end: UnixMillis) -> Duration {
 fn jitter() -> u64 {
     RandomState::new().hash_one(())
 }
-

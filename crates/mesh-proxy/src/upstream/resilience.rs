@@ -4,33 +4,33 @@
 //! Workers count in atomics; one task ([`keep`]) looks at the counts, decides by the pure rules of
 //! [`crate::traffic`] and says what holds. Of services that policy does not guard nothing is kept.
 
-mod outlier;
+mod concurrency;
 mod evaluator;
 mod metrics;
-mod concurrency;
+mod outlier;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use outlier::Watched;
-pub(crate) use outlier::{Attempt, Rest};
-use hashbrown::{Equivalent, HashMap};
+use concurrency::Places;
+pub(crate) use concurrency::{NoPlace, Place};
 pub(crate) use evaluator::keep;
+use hashbrown::{Equivalent, HashMap};
 use mesh_core::api::{CircuitState, SeenCircuit};
 use mesh_core::name::{InstanceId, NodeName, ServiceName};
 use mesh_core::resource::{Endpoint, Outlier, ServiceRoutes};
+use mesh_traffic::breaker::{Breaker, State};
+use mesh_traffic::concurrency::{Limit, Sample};
+use mesh_traffic::outlier::Fault;
+use mesh_traffic::retry_budget::Budget;
 pub(crate) use metrics::GuardMetrics;
-use concurrency::Places;
-pub(crate) use concurrency::{NoPlace, Place};
+use outlier::Watched;
+pub(crate) use outlier::{Attempt, Rest};
 use tokio::sync::Notify;
 
 use super::endpoints::{Choice, Ejected};
 use super::external::Names;
-use mesh_traffic::breaker::{Breaker, State};
-use mesh_traffic::retry_budget::Budget;
-use mesh_traffic::concurrency::{Limit, Sample};
-use mesh_traffic::outlier::Fault;
 
 /// How often the counts of guarded services are looked at ...
 pub(crate) const GUARD_LOOK: Duration = Duration::from_millis(100);
@@ -174,7 +174,6 @@ impl Guards {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 }
-
 
 impl Guard {
     fn new(seen: Arc<Notify>) -> Self {

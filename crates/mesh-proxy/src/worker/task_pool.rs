@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
 use mesh_core::name::ServiceName;
+use mesh_link::Incoming;
 
 use crate::connection::peer::Peer;
-use mesh_link::Incoming;
 
 /// Tasks of a worker that wait for a stream to serve; beyond it they end.
 const HANDS_MAX: usize = 1_024;
@@ -105,6 +105,3 @@ impl Hand {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
-
-
-

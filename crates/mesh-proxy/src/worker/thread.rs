@@ -36,4 +36,3 @@ impl Thread {
         let _ = self.thread.join();
     }
 }
-

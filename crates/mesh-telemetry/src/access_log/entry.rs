@@ -16,36 +16,36 @@ use super::limits::{FRESH_BYTES_MAX, KEPT_BYTES_MAX, QUEUE_BYTES_MAX, QUEUE_MAX,
 use crate::trace::TraceId;
 
 /// A call that ended, as the proxy has it at hand.
-pub(crate) struct Ended<'a> {
-    pub(crate) node: &'a str,
-    pub(crate) side: &'static str,
-    pub(crate) src: &'a str,
-    pub(crate) dst: &'a str,
-    pub(crate) code: &'a str,
-    pub(crate) flags: Option<&'a str>,
+pub struct Ended<'a> {
+    pub node: &'a str,
+    pub side: &'static str,
+    pub src: &'a str,
+    pub dst: &'a str,
+    pub code: &'a str,
+    pub flags: Option<&'a str>,
     /// All of the above as lines have it, if that was [written before](super::AccessLog::common).
-    pub(crate) common: Option<&'a str>,
+    pub common: Option<&'a str>,
     /// The status of gRPC, by its name.
-    pub(crate) grpc: Option<&'static str>,
+    pub grpc: Option<&'static str>,
     /// Whether it might pass and how it came, on the side that counts it among flows.
-    pub(crate) passage: Option<(Verdict, Wire)>,
+    pub passage: Option<(Verdict, Wire)>,
     /// Method and canonical path; `None` for a connection.
-    pub(crate) request: Option<(&'a str, &'a str)>,
-    pub(crate) template: Option<&'a dyn fmt::Display>,
-    pub(crate) route: Option<&'a dyn fmt::Display>,
-    pub(crate) why: Option<&'a dyn fmt::Display>,
-    pub(crate) rule: Option<&'a dyn Tell>,
-    pub(crate) upstream: Option<&'a dyn Tell>,
-    pub(crate) trace: Option<TraceId>,
-    pub(crate) marks: Option<&'a dyn fmt::Display>,
-    pub(crate) took: Duration,
+    pub request: Option<(&'a str, &'a str)>,
+    pub template: Option<&'a dyn fmt::Display>,
+    pub route: Option<&'a dyn fmt::Display>,
+    pub why: Option<&'a dyn fmt::Display>,
+    pub rule: Option<&'a dyn Tell>,
+    pub upstream: Option<&'a dyn Tell>,
+    pub trace: Option<TraceId>,
+    pub marks: Option<&'a dyn fmt::Display>,
+    pub took: Duration,
     /// When it ended, if the time was asked for that anyway.
-    pub(crate) at: Option<Instant>,
-    pub(crate) sizes: Sizes,
+    pub at: Option<Instant>,
+    pub sizes: Sizes,
 }
 
 /// What stands in the line of nearly each call: to be shown takes several times as long.
-pub(crate) trait Tell: fmt::Display {
+pub trait Tell: fmt::Display {
     /// Appends what is shown.
     fn tell(&self, line: &mut String) {
         put(line, format_args!("{self}"));
@@ -92,9 +92,9 @@ impl Tell for &str {}
 
 /// How many bytes went towards who was called, and back, as far as that is known when the call is logged.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Sizes {
-    pub(crate) sent: Option<u64>,
-    pub(crate) received: Option<u64>,
+pub struct Sizes {
+    pub sent: Option<u64>,
+    pub received: Option<u64>,
 }
 
 /// Whoever is told of each attribute. No closure, for those are not put in place where they are called,

@@ -91,7 +91,7 @@ pub(super) fn put_number(line: &mut String, number: u64) {
 
 /// [`String::push_str`] for what has a few bytes: the system's copy of a length that is not known
 /// takes several times as long for these.
-pub(crate) fn put_short(line: &mut String, text: &str) {
+pub fn put_short(line: &mut String, text: &str) {
     let is_put = match text.len() {
         1 => put_ends::<1>(line, text),
         2..4 => put_ends::<2>(line, text),

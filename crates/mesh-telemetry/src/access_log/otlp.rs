@@ -85,9 +85,9 @@ mod tests {
 
     use mesh_core::time::UnixMillis;
 
+    use super::*;
     use crate::access_log::entry::{Batch, Ended, Keeps};
     use crate::access_log::testing::seen;
-    use super::*;
     use crate::trace::TraceId;
 
     #[test]

@@ -223,11 +223,11 @@ mod tests {
     use mesh_core::time::UnixMillis;
     use rustix::fs::{CWD, Mode, mkfifoat};
 
+    use super::*;
     use crate::access_log::entry::{Batch, Keeps};
     use crate::access_log::format::Format;
     use crate::access_log::frames::{Framer, Wrap};
     use crate::access_log::testing::seen;
-    use super::*;
 
     #[test]
     fn lines_are_written_in_pieces_that_end_with_one() {

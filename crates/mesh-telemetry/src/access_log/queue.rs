@@ -88,9 +88,9 @@ impl Queue {
 mod tests {
     use futures_util::FutureExt;
 
+    use super::*;
     use crate::access_log::limits::QUEUE_MAX;
     use crate::access_log::testing::seen;
-    use super::*;
 
     #[test]
     fn its_writer_is_woken_long_before_it_is_full() {

@@ -46,7 +46,7 @@ pub enum Target {
 }
 
 /// The keys of a sink.
-pub(crate) const KEYS: [Key; 4] = [
+pub const KEYS: [Key; 4] = [
     Key::new("to", Kind::Text, "\"journal\"", "Where its lines go"),
     Key::new("when", Kind::Text, "\"status >= 500 or took > 250ms\"", "Which calls it gets"),
     Key::new("format", Kind::Text, "\"json\"", "How a line looks: json or a template"),
@@ -106,7 +106,7 @@ impl Target {
 }
 
 /// The sinks that the settings name; some may go to `collector`.
-pub(crate) fn read(reader: &mut Reader<'_>, collector: Option<&Collector>) -> Option<Vec<Sink>> {
+pub fn read(reader: &mut Reader<'_>, collector: Option<&Collector>) -> Option<Vec<Sink>> {
     let tables = reader.tables("access_log");
     if tables.is_empty() {
         let which = "\"off\", \"failed\", \"all\" or tables [access_log.NAME], such as";

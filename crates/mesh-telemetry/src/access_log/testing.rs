@@ -14,7 +14,7 @@ use super::queue::Queue;
 use super::{AccessLog, AccessMetrics, Door};
 
 /// A call to `path` that went well.
-pub(crate) fn seen(path: &str) -> Ended<'_> {
+pub fn seen(path: &str) -> Ended<'_> {
     Ended {
         node: "web-7",
         side: "inbound",
@@ -40,17 +40,17 @@ pub(crate) fn seen(path: &str) -> Ended<'_> {
 }
 
 /// What a line says, by attribute.
-pub(crate) type Line = BTreeMap<&'static str, String>;
+pub type Line = BTreeMap<&'static str, String>;
 
 /// A log and what it got.
-pub(crate) struct Kept {
+pub struct Kept {
     log: Arc<AccessLog>,
     queue: Arc<Queue>,
 }
 
 impl Kept {
     /// Of calls that `when` wants.
-    pub(crate) fn new(when: &str) -> Self {
+    pub fn new(when: &str) -> Self {
         let counts = AccessMetrics::register(&mut Registry::default()).of("kept");
         let queue = Arc::<Queue>::default();
         let when = Some(when.parse().unwrap());
@@ -59,12 +59,12 @@ impl Kept {
         Self { log, queue }
     }
 
-    pub(crate) fn log(&self) -> Arc<AccessLog> {
+    pub fn log(&self) -> Arc<AccessLog> {
         Arc::clone(&self.log)
     }
 
     /// What came since the last time.
-    pub(crate) fn take(&self) -> Vec<Line> {
+    pub fn take(&self) -> Vec<Line> {
         let mut batch = Batch::default();
         self.queue.try_take(&mut batch);
         batch.entries().map(line).collect()

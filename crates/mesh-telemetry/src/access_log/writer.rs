@@ -30,7 +30,7 @@ use super::settings::{Sink, Target};
 
 /// Writes to one sink.
 #[derive(Debug)]
-pub(crate) struct Writer {
+pub struct Writer {
     queue: Arc<Queue>,
     way: Way,
     teller: Teller,
@@ -58,7 +58,7 @@ struct Teller {
 }
 
 /// Writes to all sinks until `stop`, and then what is left, if that goes soon.
-pub(crate) async fn run(writers: Vec<Writer>, stop: CancellationToken) {
+pub async fn run(writers: Vec<Writer>, stop: CancellationToken) {
     let late = async {
         stop.cancelled().await;
         sleep(FLUSH_WITHIN).await;

@@ -3,9 +3,10 @@
 use std::fmt;
 use std::num::{NonZeroU64, NonZeroU128};
 
-use super::Ids;
-use mesh_http::message::{Fields, name};
 use mesh_core::hash::split_mix;
+use mesh_http::message::{Fields, name};
+
+use super::Ids;
 
 /// Members of a `tracestate`, and characters of a member's key and value, as the standard has them.
 const MEMBERS_MAX: usize = 32;
@@ -13,11 +14,11 @@ const MEMBER_CHARS_MAX: usize = 256;
 
 /// Which calls belong together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct TraceId(pub(super) NonZeroU128);
+pub struct TraceId(pub(super) NonZeroU128);
 
 /// One step of a trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct SpanId(pub(super) NonZeroU64);
+pub struct SpanId(pub(super) NonZeroU64);
 
 impl TraceId {
     pub(super) fn bytes(self) -> [u8; 16] {
@@ -25,17 +26,17 @@ impl TraceId {
     }
 
     /// The inverse of [`Self::digits`].
-    pub(crate) fn parse(digits: &[u8]) -> Option<Self> {
+    pub fn parse(digits: &[u8]) -> Option<Self> {
         NonZeroU128::new(number(Some(digits).filter(|digits| digits.len() == 32)?)?).map(Self)
     }
 
-    #[cfg(test)]
-    pub(crate) fn of(id: u128) -> Self {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn of(id: u128) -> Self {
         Self(NonZeroU128::new(id).unwrap_or(NonZeroU128::MIN))
     }
 
     /// 32 hexadecimal digits.
-    pub(crate) fn digits(self) -> [u8; 32] {
+    pub fn digits(self) -> [u8; 32] {
         let mut digits = [0; 32];
         write_hex(&mut digits, self.0.get());
         digits
@@ -69,11 +70,11 @@ impl fmt::Display for SpanId {
 
 /// What a call carries of its trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Context {
+pub struct Context {
     /// The same on all hops.
-    pub(crate) trace: TraceId,
+    pub trace: TraceId,
     /// The step that what is next belongs to.
-    pub(crate) span: SpanId,
+    pub span: SpanId,
     flags: u8,
     /// It began here.
     is_new: bool,
@@ -88,29 +89,29 @@ const LEN: usize = 55;
 
 impl Context {
     /// Whether somebody records the trace.
-    pub(crate) fn is_sampled(self) -> bool {
+    pub fn is_sampled(self) -> bool {
         self.flags & SAMPLED != 0
     }
 
     /// The context that `fields` carry, or a new one if they have no valid one.
-    pub(crate) fn enter(fields: &Fields, ids: &Ids) -> Self {
+    pub fn enter(fields: &Fields, ids: &Ids) -> Self {
         Self::of(fields).unwrap_or_else(|| Self::begin(ids.trace(), ids))
     }
 
     /// The context in the one `traceparent` of `fields`.
-    pub(crate) fn of(fields: &Fields) -> Option<Self> {
+    pub fn of(fields: &Fields) -> Option<Self> {
         let mut parents = fields.get_all(name::TRACEPARENT);
         Self::parse(parents.next()?).filter(|_| parents.next().is_none())
     }
 
     /// The context of a `trace` that begins in the mesh. It lacks the random flag: OpenTelemetry for Go
     /// before 1.42 rejects a `traceparent` that has both flags.
-    pub(crate) fn begin(trace: TraceId, ids: &Ids) -> Self {
+    pub fn begin(trace: TraceId, ids: &Ids) -> Self {
         Self { trace, span: ids.span(), flags: 0, is_new: true }
     }
 
     /// Whether the request came without a valid `traceparent`.
-    pub(crate) fn is_new(self) -> bool {
+    pub fn is_new(self) -> bool {
         self.is_new
     }
 
@@ -124,13 +125,13 @@ impl Context {
     }
 
     /// The context of what is next, where this hop is recorded as `span`.
-    pub(crate) fn within(self, span: SpanId) -> Self {
+    pub fn within(self, span: SpanId) -> Self {
         Self { span, flags: self.flags | SAMPLED, ..self }
     }
 
     /// Writes it into `fields`. Only a recorded hop does this, because an application that sees "not
     /// sampled" stops its own tracing.
-    pub(crate) fn put(self, fields: &mut Fields) {
+    pub fn put(self, fields: &mut Fields) {
         // §3.3: a state without a valid parent is discarded, and so is one that is malformed.
         if fields.contains(name::TRACESTATE)
             && (self.is_new || !is_state(fields.get_all(name::TRACESTATE)))

@@ -5,14 +5,14 @@ use std::hash::BuildHasher;
 use std::num::{NonZeroU64, NonZeroU128};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use mesh_core::hash::{GOLDEN, split_mix};
+
 use super::context::{SpanId, TraceId};
-use mesh_core::hash::GOLDEN;
-use mesh_core::hash::split_mix;
 
 /// One worker's generator: random, but not secret. 128 bits of its seed are the kernel's, so that no
 /// two workers of a fleet ever give the same.
 #[derive(Debug)]
-pub(crate) struct Ids {
+pub struct Ids {
     high: AtomicU64,
     low: AtomicU64,
 }
@@ -27,11 +27,11 @@ impl Default for Ids {
 
 impl Ids {
     /// A number that no other worker gives.
-    pub(crate) fn unique(&self) -> u128 {
+    pub fn unique(&self) -> u128 {
         u128::from(draw(&self.high)) << 64 | u128::from(draw(&self.low))
     }
 
-    pub(crate) fn trace(&self) -> TraceId {
+    pub fn trace(&self) -> TraceId {
         TraceId(NonZeroU128::new(self.unique()).unwrap_or(NonZeroU128::MIN))
     }
 

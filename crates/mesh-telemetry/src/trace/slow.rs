@@ -20,7 +20,7 @@ const SLOW_KEPT_MAX: usize = 4_096;
 
 /// Those of one worker in this minute; what was before, all workers share. State kind: *ephemeral*.
 #[derive(Debug)]
-pub(crate) struct Slow {
+pub struct Slow {
     began: Instant,
     minute: Mutex<Minute>,
     hasher: DefaultHashBuilder,
@@ -29,7 +29,7 @@ pub(crate) struct Slow {
 
 /// Those of former minutes, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct Past(Mutex<VecDeque<SlowCall>>);
+pub struct Past(Mutex<VecDeque<SlowCall>>);
 
 #[derive(Debug, Default)]
 struct Minute {
@@ -57,13 +57,13 @@ impl Pair {
 }
 
 impl Slow {
-    pub(crate) fn new(past: &Arc<Past>) -> Self {
+    pub fn new(past: &Arc<Past>) -> Self {
         let (minute, hasher) = (Mutex::default(), DefaultHashBuilder::default());
         Self { began: Instant::now(), minute, hasher, past: Arc::clone(past) }
     }
 
     /// Whether a call of `src` to `dst` that `took` so long until `now` is among the slowest.
-    pub(crate) fn wants(&self, (src, dst): (&str, &str), took: Duration, now: Instant) -> bool {
+    pub fn wants(&self, (src, dst): (&str, &str), took: Duration, now: Instant) -> bool {
         let minute = self.minute(now);
         let hash = self.hasher.hash_one((src, dst));
         match minute.pairs.find(hash, |pair| pair.is(src, dst)) {
@@ -73,7 +73,7 @@ impl Slow {
     }
 
     /// Keeps a call that ended `now`, if it is among the slowest.
-    pub(crate) fn keep(&self, call: SlowCall, now: Instant) {
+    pub fn keep(&self, call: SlowCall, now: Instant) {
         let mut minute = self.minute(now);
         let (src, dst) = (call.src.as_str(), call.dst.as_str());
         let hash = self.hasher.hash_one((src, dst));
@@ -95,14 +95,14 @@ impl Slow {
     }
 
     /// Those of this worker's last minute that `wanted` takes.
-    pub(crate) fn seen(&self, wanted: impl Fn(&SlowCall) -> bool) -> Vec<SlowCall> {
+    pub fn seen(&self, wanted: impl Fn(&SlowCall) -> bool) -> Vec<SlowCall> {
         let minute = self.minute.lock().unwrap_or_else(PoisonError::into_inner);
         let calls = minute.pairs.iter().flat_map(|pair| &pair.calls);
         calls.filter(|call| wanted(call)).cloned().collect()
     }
 
     /// Those of former minutes, of all workers.
-    pub(crate) fn past(&self) -> &Past {
+    pub fn past(&self) -> &Past {
         &self.past
     }
 
@@ -128,7 +128,7 @@ impl Past {
     }
 
     /// Those that `wanted` takes.
-    pub(crate) fn seen(&self, wanted: impl Fn(&SlowCall) -> bool) -> Vec<SlowCall> {
+    pub fn seen(&self, wanted: impl Fn(&SlowCall) -> bool) -> Vec<SlowCall> {
         let past = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         past.iter().filter(|call| wanted(call)).cloned().collect()
     }

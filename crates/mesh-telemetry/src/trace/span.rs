@@ -15,7 +15,7 @@ use super::{Context, SpanId};
 
 /// One hop of a call.
 #[derive(Clone, Debug)]
-pub(crate) struct Span {
+pub struct Span {
     /// The name of the service whose side it is, then the message.
     bytes: Vec<u8>,
     service_len: usize,
@@ -24,30 +24,30 @@ pub(crate) struct Span {
 
 /// What every span has.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Extent<'a> {
+pub struct Extent<'a> {
     /// The context that the hop found.
-    pub(crate) context: Context,
+    pub context: Context,
     /// Its own id.
-    pub(crate) id: SpanId,
+    pub id: SpanId,
     /// Whether this is the callee's side.
     pub(crate) is_server: bool,
     /// The service whose side it is.
-    pub(crate) service: &'a str,
+    pub service: &'a str,
     /// When it began, in nanoseconds since 1970.
-    pub(crate) began_ns: u64,
+    pub began_ns: u64,
     /// Until the end of the answer.
-    pub(crate) took: Duration,
+    pub took: Duration,
 }
 
 /// A try after which the call was sent again.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Retried {
+pub struct Retried {
     /// When it had failed, since the call's beginning.
-    pub(crate) after: Duration,
+    pub after: Duration,
     /// What came of it, in a word.
-    pub(crate) reason: &'static str,
+    pub reason: &'static str,
     /// The host, and the instance there.
-    pub(crate) endpoint: (String, String),
+    pub endpoint: (String, String),
 }
 
 /// The W3C trace flag that every recorded span has. The context of a root span lacks it, because the
@@ -78,7 +78,7 @@ mod field {
 
 impl Span {
     /// One without a name and attributes.
-    pub(crate) fn new(extent: &Extent<'_>) -> Self {
+    pub fn new(extent: &Extent<'_>) -> Self {
         let Extent { context, id, is_server, service, began_ns, took } = *extent;
         let mut bytes = Vec::with_capacity(SPAN_SIZE);
         bytes.extend_from_slice(service.as_bytes());
@@ -100,26 +100,26 @@ impl Span {
     }
 
     /// Names it by what calls of its kind have in common: these texts, one after the other.
-    pub(crate) fn name(&mut self, parts: &[&str]) {
+    pub fn name(&mut self, parts: &[&str]) {
         self.begin(field::NAME, parts.iter().map(|part| part.len()).sum());
         parts.iter().for_each(|part| self.bytes.extend_from_slice(part.as_bytes()));
     }
 
     /// Adds an attribute (docs/traces.md) that is a text.
-    pub(crate) fn text(&mut self, key: &str, text: &str) {
+    pub fn text(&mut self, key: &str, text: &str) {
         self.begin_attribute(key, field_len(text.len()));
         self.put(field::STRING, text.as_bytes());
     }
 
     /// Adds one that is a number.
-    pub(crate) fn number(&mut self, key: &str, number: u64) {
+    pub fn number(&mut self, key: &str, number: u64) {
         let number = number.min(i64::MAX.cast_unsigned());
         self.begin_attribute(key, 1 + encoded_len_varint(number));
         self.put_number(field::INT, number);
     }
 
     /// Adds a try that was made again.
-    pub(crate) fn retried(&mut self, retried: &Retried) {
+    pub fn retried(&mut self, retried: &Retried) {
         let (node, instance) = &retried.endpoint;
         let event = Event {
             time_unix_nano: self.after(retried.after),
@@ -135,7 +135,7 @@ impl Span {
     }
 
     /// Says why it failed.
-    pub(crate) fn failed(&mut self, message: String) {
+    pub fn failed(&mut self, message: String) {
         let status = Some(Status { message, code: StatusCode::Error.into() });
         self.merge(&otlp::Span { status, ..otlp::Span::default() });
     }
@@ -182,8 +182,8 @@ fn field_len(len: usize) -> usize {
     1 + encoded_len_varint(len as u64) + len
 }
 
-#[cfg(test)]
-pub(crate) mod testing {
+#[cfg(any(test, feature = "testing"))]
+pub mod testing {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
     use opentelemetry_proto::tonic::common::v1::any_value::Value;
 
@@ -191,20 +191,20 @@ pub(crate) mod testing {
 
     /// A span as a collector reads it.
     #[derive(Debug)]
-    pub(crate) struct Read {
-        pub(crate) service: String,
-        pub(crate) span: otlp::Span,
+    pub struct Read {
+        pub service: String,
+        pub span: otlp::Span,
     }
 
     impl Read {
-        pub(crate) fn of(span: &Span) -> Self {
+        pub fn of(span: &Span) -> Self {
             let (service, message) = span.parts();
             let service = str::from_utf8(service).unwrap().to_owned();
             Self { service, span: otlp::Span::decode(message).unwrap() }
         }
 
         /// What it says by `key`; empty if nothing.
-        pub(crate) fn said(&self, key: &str) -> String {
+        pub fn said(&self, key: &str) -> String {
             let found = self.span.attributes.iter().find(|pair| pair.key == key);
             match found.and_then(|pair| pair.value.clone()?.value) {
                 Some(Value::StringValue(text)) => text,
@@ -213,7 +213,7 @@ pub(crate) mod testing {
             }
         }
 
-        pub(crate) fn took_ns(&self) -> u64 {
+        pub fn took_ns(&self) -> u64 {
             self.span.end_time_unix_nano - self.span.start_time_unix_nano
         }
     }
@@ -221,9 +221,10 @@ pub(crate) mod testing {
 
 #[cfg(test)]
 mod tests {
+    use mesh_http::message::Fields;
+
     use super::testing::Read;
     use super::*;
-    use mesh_http::message::Fields;
     use crate::trace::Ids;
 
     #[test]

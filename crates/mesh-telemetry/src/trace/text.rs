@@ -6,12 +6,12 @@
 use std::fmt::{Display, Write as _};
 
 /// An empty text in which most have room.
-pub(crate) fn room() -> String {
+pub fn room() -> String {
     String::with_capacity(200)
 }
 
 /// As `to_string`.
-pub(crate) fn of(shown: impl Display) -> String {
+pub fn of(shown: impl Display) -> String {
     let mut text = room();
     let _infallible = write!(text, "{shown}");
     text

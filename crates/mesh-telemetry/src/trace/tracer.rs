@@ -75,8 +75,8 @@ impl Tracer {
     }
 
     /// One that records for a test.
-    #[cfg(test)]
-    pub(crate) fn kept() -> (Arc<Self>, mpsc::Receiver<Span>) {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn kept() -> (Arc<Self>, mpsc::Receiver<Span>) {
         let (to, spans) = mpsc::channel(WAITING_MAX);
         let (asked, metrics) = (Rate::new(ASKED_PER_SECOND_MAX), SpanMetrics::default());
         (Arc::new(Self { spans: Some(to), asked, began: Instant::now(), metrics }), spans)
@@ -84,7 +84,7 @@ impl Tracer {
 
     /// The span of a hop, if it is recorded. Where the trace began here, `share` says how many are;
     /// otherwise whoever began it has decided, as long as that does not come too often.
-    pub(crate) fn begin(
+    pub fn begin(
         &self, context: Context, ids: &Ids, share: impl FnOnce() -> Option<Percent>,
     ) -> Option<SpanId> {
         self.spans.as_ref()?;
@@ -104,7 +104,7 @@ impl Tracer {
     }
 
     /// A hop ended. Never waits: what finds no room is lost.
-    pub(crate) fn tell(&self, span: Span) {
+    pub fn tell(&self, span: Span) {
         let Some(spans) = &self.spans else { return };
         let is_taken = spans.try_reserve().map(|place| place.send(span)).is_ok();
         self.metrics.count(if is_taken { "recorded" } else { "lost" }, 1);
@@ -113,7 +113,7 @@ impl Tracer {
 
 impl Outgoing {
     /// Sends spans of `node` until `stop`.
-    pub(crate) async fn run(self, node: NodeName, stop: CancellationToken) {
+    pub async fn run(self, node: NodeName, stop: CancellationToken) {
         let Self { spans, collector, metrics } = self;
         let encode = |spans: Vec<Span>| encode::request(&node, &spans);
         let lost = |count| metrics.count("undelivered", count);
@@ -126,8 +126,9 @@ mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
     use std::time::Duration;
 
-    use super::*;
     use mesh_http::message::Fields;
+
+    use super::*;
     use crate::trace::Extent;
 
     fn tracer() -> (Arc<Tracer>, Outgoing) {

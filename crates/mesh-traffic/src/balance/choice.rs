@@ -5,6 +5,7 @@
 //! Source: Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing" (1996).
 
 use mesh_core::hash::GOLDEN;
+
 use super::unit;
 
 /// So many times the cost is more than chance.
@@ -96,8 +97,8 @@ pub fn turn(turn: u64) -> f64 {
 mod tests {
     use proptest::prelude::*;
 
-    use crate::balance::split_mix;
     use super::*;
+    use crate::balance::split_mix;
 
     const EVEN: fn(usize) -> f64 = |_| 1.0;
 

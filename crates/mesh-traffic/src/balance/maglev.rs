@@ -84,8 +84,8 @@ const FURTHER_VISITS: f64 = 2.0;
 mod tests {
     use proptest::prelude::*;
 
-    use crate::balance::table::tests::members;
     use super::*;
+    use crate::balance::table::tests::members;
 
     fn counts(members: &[Placed]) -> Vec<f64> {
         let mut counts = vec![0.0; members.len()];

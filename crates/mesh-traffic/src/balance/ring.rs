@@ -38,8 +38,8 @@ pub fn place(members: &[Placed]) -> Table {
 
 #[cfg(test)]
 mod tests {
-    use crate::balance::table::tests::members;
     use super::*;
+    use crate::balance::table::tests::members;
 
     #[test]
     fn a_ring_has_a_bound_and_a_place_for_everyone() {

@@ -33,8 +33,8 @@ impl Table {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use crate::balance::{hash, maglev, ring, split_mix};
     use super::*;
+    use crate::balance::{hash, maglev, ring, split_mix};
 
     pub(crate) fn members(names: std::ops::Range<u32>) -> Vec<Placed> {
         let named = |n: u32| Placed { hash: hash([format!("n-{n}").as_bytes()]), weight: 100 };

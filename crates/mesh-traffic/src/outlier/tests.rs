@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 
-use crate::balance::split_mix;
 use super::*;
+use crate::balance::split_mix;
 
 fn policy() -> Outlier {
     let (eject_ms, max_eject_ms, interval_ms) = (1_000, 2_500, 10_000);

@@ -14,8 +14,8 @@ use crate::body::{BodyError, Source};
 use crate::http1::conn::State;
 use crate::http1::parse_response::{Reply, keep_alive_timeout};
 use crate::limits::LATE_UPLOAD_PAUSE;
-use crate::{Transport, Uploading};
 use crate::message::{Body, Part};
+use crate::{Transport, Uploading};
 
 /// The body of an answer.
 pub(super) struct Answering<B, IO> {

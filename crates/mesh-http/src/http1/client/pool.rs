@@ -12,7 +12,10 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use crate::http1::conn::State;
-use crate::limits::{APP_BOUND_MAX, APP_IDLE, APP_IDLE_BOUND, APP_IDLE_MAX, APP_IDLE_NO_RETRY, KEEP_ALIVE_MARGIN, LATE_UPLOAD_PAUSE};
+use crate::limits::{
+    APP_BOUND_MAX, APP_IDLE, APP_IDLE_BOUND, APP_IDLE_MAX, APP_IDLE_NO_RETRY, KEEP_ALIVE_MARGIN,
+    LATE_UPLOAD_PAUSE,
+};
 use crate::{PoolKey, Transport};
 
 /// For each key, the idle connections from the oldest to the newest.

@@ -3,10 +3,10 @@
 
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::http1::{Client, SendError, Sent};
 use super::*;
-use crate::testing::Late;
+use crate::http1::{Client, SendError, Sent};
 use crate::message::{Body, Target};
+use crate::testing::Late;
 
 const SHORT: Duration = Duration::from_millis(20);
 const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok";

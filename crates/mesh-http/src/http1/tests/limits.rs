@@ -2,10 +2,10 @@
 
 use std::future::poll_fn;
 
-use crate::http1::encode_response::Ending;
-use crate::http1::conn::State;
-use crate::http1::head::Parsing;
 use super::*;
+use crate::http1::conn::State;
+use crate::http1::encode_response::Ending;
+use crate::http1::head::Parsing;
 use crate::limits::{CHUNK_LINE_MAX, HEAD_BYTES_MAX, HEADERS_MAX, PIPELINED_MAX, READ_SIZE};
 
 #[tokio::test]

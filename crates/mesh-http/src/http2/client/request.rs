@@ -7,16 +7,16 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use http::Method;
 
-use crate::http2::body::{Broken, Upload};
-use crate::http2::conn::{Conn, State};
-use crate::http2::error::Code;
-use crate::http2::stream::Gone;
 use super::head_of;
 use crate::body::{BodyError, Source};
 use crate::framing::settle_length;
 use crate::http1::SendError;
-use crate::{Interim, RecvBody, Uploading};
+use crate::http2::body::{Broken, Upload};
+use crate::http2::conn::{Conn, State};
+use crate::http2::error::Code;
+use crate::http2::stream::Gone;
 use crate::message::{Body, Fields, Part, Request, Response, name};
+use crate::{Interim, RecvBody, Uploading};
 
 /// A request that is sent.
 pub(super) struct Call<B> {

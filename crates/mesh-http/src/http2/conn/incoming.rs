@@ -6,15 +6,17 @@ use bytes::{Bytes, BytesMut};
 use http::StatusCode;
 use tokio::time::Instant;
 
-use crate::http2::error::{Code, Fault};
-use crate::http2::frame;
-use crate::http2::head;
-use crate::http2::head::HeadError;
-use crate::http2::stream::{Expects, Gone, Stream, keep, wake};
 use super::{Accepted, Block, Role, State, protocol};
 use crate::HEAD_BYTES_MAX;
 use crate::body::BodyError;
-use crate::limits::{BLOCK_FRAME_LEAST, CONNECTION_WINDOW, INTERIM_WAITING_MAX, LATE_DATA_LEAST, RAPID_RESET, STREAM_WINDOW};
+use crate::http2::error::{Code, Fault};
+use crate::http2::head::HeadError;
+use crate::http2::stream::{Expects, Gone, Stream, keep, wake};
+use crate::http2::{frame, head};
+use crate::limits::{
+    BLOCK_FRAME_LEAST, CONNECTION_WINDOW, INTERIM_WAITING_MAX, LATE_DATA_LEAST, RAPID_RESET,
+    STREAM_WINDOW,
+};
 use crate::message::{Part, Response};
 
 impl State {

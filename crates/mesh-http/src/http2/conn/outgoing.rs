@@ -6,13 +6,14 @@ use bytes::{Bytes, BytesMut};
 use http::StatusCode;
 use tokio::time::Instant;
 
-use crate::http2::error::{Code, Fault};
-use crate::http2::frame;
-use crate::http2::frame::WINDOW_LIMIT;
-use crate::http2::head;
-use crate::http2::stream::{Expects, Gone, Stream, Streams, keep, wake};
 use super::{Over, State};
-use crate::limits::{FRAME_MAX, OWED_MAX, PAUSED_MAX, SHARE, WINDOW_GATHERED_MAX, WINDOW_GIVEN_LEAST, WINDOW_STALL};
+use crate::http2::error::{Code, Fault};
+use crate::http2::frame::WINDOW_LIMIT;
+use crate::http2::stream::{Expects, Gone, Stream, Streams, keep, wake};
+use crate::http2::{frame, head};
+use crate::limits::{
+    FRAME_MAX, OWED_MAX, PAUSED_MAX, SHARE, WINDOW_GATHERED_MAX, WINDOW_GIVEN_LEAST, WINDOW_STALL,
+};
 use crate::message::{Fields, Response};
 
 /// The head of an answer, and whether it is all of it.

@@ -1,11 +1,11 @@
 //! How a connection ends: at once, or with what is under way.
 
+use super::{DRAINED, Going, Greeting, Over, Role, State};
 use crate::http2::error::{Code, Fault};
 use crate::http2::frame;
 use crate::http2::frame::WINDOW_LIMIT;
 use crate::http2::output::Output;
 use crate::http2::stream::{Gone, Stream};
-use super::{DRAINED, Going, Greeting, Over, Role, State};
 
 impl State {
     /// Ends the connection for what the other side did.

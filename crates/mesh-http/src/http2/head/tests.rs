@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
-use crate::http2::hpack::put_field;
 use super::*;
 use crate::HEAD_BYTES_MAX;
+use crate::http2::hpack::put_field;
 
 type Pairs<'a> = &'a [(&'a str, &'a str)];
 

@@ -10,15 +10,15 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
-use crate::http2::conn::{Conn, Over, Role};
-use crate::http2::error::Code;
-use crate::http2::frame::PREFACE;
 use super::raw::{block, data_of, frame_of};
 use super::*;
 use crate::http1::SendError;
+use crate::http2::conn::{Conn, Over, Role};
+use crate::http2::error::Code;
+use crate::http2::frame::PREFACE;
 use crate::limits::{APP_CONNECTIONS_MAX, ENDED_MAX};
-use crate::testing;
 use crate::message::Target;
+use crate::testing;
 
 fn client() -> Client {
     Client::new(|driver| {

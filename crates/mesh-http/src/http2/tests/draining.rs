@@ -2,9 +2,9 @@
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
-use crate::http2::frame::PREFACE;
 use super::raw::{frame_of, head_of};
 use super::*;
+use crate::http2::frame::PREFACE;
 use crate::limits::LINGER;
 
 const CALLS: u32 = 60;

@@ -1,11 +1,13 @@
 //! Too much of what carries no message, and what does not move: an end within a second, and
 //! memory that stays small.
 
-use crate::http2::error::Code;
-use crate::http2::frame::PREFACE;
 use super::raw::{Client, Seen, block, data_of, frame_of, head_of, request};
 use super::*;
-use crate::limits::{HEAD_BYTES_MAX, IDLE_FRAMES_A_SECOND, IDLE_FRAMES_MAX, OWED_MAX, RESETS_MAX, STREAMS_MAX};
+use crate::http2::error::Code;
+use crate::http2::frame::PREFACE;
+use crate::limits::{
+    HEAD_BYTES_MAX, IDLE_FRAMES_A_SECOND, IDLE_FRAMES_MAX, OWED_MAX, RESETS_MAX, STREAMS_MAX,
+};
 use crate::testing::PLACES;
 
 /// Sends a flood of frames and asserts that the server closes the connection.
@@ -377,8 +379,8 @@ mod any_bytes {
     use proptest::prelude::*;
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
-    use crate::http2::frame::PREFACE;
     use super::*;
+    use crate::http2::frame::PREFACE;
 
     /// Frames that are nearly right.
     fn frames() -> impl Strategy<Value = Vec<u8>> {

@@ -3,12 +3,11 @@
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::time::timeout;
 
-use crate::http2::error::Code;
-use crate::http2::frame;
-use crate::http2::frame::{Frame, HEADER_LEN, Header, PREFACE};
-use crate::http2::head;
-use crate::http2::hpack::{Decoder, put_field};
 use super::*;
+use crate::http2::error::Code;
+use crate::http2::frame::{Frame, HEADER_LEN, Header, PREFACE};
+use crate::http2::hpack::{Decoder, put_field};
+use crate::http2::{frame, head};
 
 pub(super) struct Client {
     pub(super) io: DuplexStream,

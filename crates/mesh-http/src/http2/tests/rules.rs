@@ -2,9 +2,9 @@
 
 use Code::{Compression, FlowControl, FrameSize, Protocol, StreamClosed};
 
-use crate::http2::error::Code;
 use super::raw::{Client, Seen, block, data_of, frame_of, head_of, request};
 use super::*;
+use crate::http2::error::Code;
 use crate::limits::{CONNECTION_WINDOW, STREAMS_MAX};
 
 #[tokio::test]

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 
 use flow::{Flow, pattern};
 use wire::Wire;
+
 use super::*;
 
 const SEEDS: u64 = 320;

@@ -8,6 +8,8 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
 
+use mesh_link::ReadAhead;
+use mesh_link::tls::Session;
 use mesh_net::tls::{self, PeerIdentity};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -17,12 +19,10 @@ use tokio_rustls::rustls::{self, InvalidMessage};
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{StartHandshake, TlsAcceptor};
 
-use crate::worker::Worker;
 use super::client_hello::{BadHello, HelloReader, USER_CANCELED, alert};
-use mesh_link::tls::Session;
-use mesh_link::ReadAhead;
 use crate::listener::mtls::client_hello::HELLO_READ_SIZE;
 use crate::log_throttle::REFUSAL_SAID_EVERY;
+use crate::worker::Worker;
 
 /// How long a handshake that was refused lingers, lest the alert be lost, and for how many bytes.
 const REFUSAL_LINGER: Duration = Duration::from_secs(1);

@@ -12,21 +12,21 @@ use super::MeshBatch;
 /// The options of each service that sets any.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(crate) struct Options(BTreeMap<ServiceName, ProxyOptions>);
+pub struct Options(BTreeMap<ServiceName, ProxyOptions>);
 
 impl Options {
     /// The options of `service`.
-    pub(crate) fn of(&self, service: &ServiceName) -> &ProxyOptions {
+    pub fn of(&self, service: &ServiceName) -> &ProxyOptions {
         static DEFAULT: ProxyOptions = ProxyOptions::DEFAULT;
         self.0.get(service).unwrap_or(&DEFAULT)
     }
 
     /// The options of every service that sets any.
-    pub(crate) fn all(&self) -> impl Iterator<Item = &ProxyOptions> {
+    pub fn all(&self) -> impl Iterator<Item = &ProxyOptions> {
         self.0.values()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 

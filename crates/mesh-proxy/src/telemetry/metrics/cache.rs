@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use hashbrown::{DefaultHashBuilder, HashTable};
 use mesh_core::flow::Flows;
+use mesh_telemetry::flow_table::{Table, Weight};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 
-use crate::telemetry::flow::Flow;
 use super::{Call, Pair, ProxyMetrics, Side, label_of};
-use mesh_telemetry::flow_table::{Table, Weight};
+use crate::telemetry::flow::Flow;
 
 /// Counters that a worker has at hand; beyond it they are looked up anew.
 pub(crate) const KNOWN_CALLS_MAX: usize = 4_096;

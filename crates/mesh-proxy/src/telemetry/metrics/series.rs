@@ -100,8 +100,8 @@ mod tests {
 
     use prometheus_client::registry::Registry;
 
-    use crate::telemetry::metrics::{CallRef, Known, ProxyMetrics};
     use super::*;
+    use crate::telemetry::metrics::{CallRef, Known, ProxyMetrics};
 
     #[test]
     fn callers_beyond_the_bound_are_counted_together() {

@@ -1,7 +1,7 @@
 use mesh_core::filter::Filter;
+use mesh_telemetry::access_log::testing::seen;
 
 use super::*;
-use mesh_telemetry::access_log::testing::seen;
 
 #[test]
 fn an_application_that_makes_up_codes_makes_no_series() {

@@ -2,9 +2,9 @@
 
 use mesh_core::policy::Source;
 
+use super::{fields, text};
 use crate::config::LocalCallers;
 use crate::tests::paths::Witness;
-use super::{fields, text};
 
 /// A POST with these fields and all that follows them.
 fn post(fields: &str, rest: &str) -> Vec<u8> {

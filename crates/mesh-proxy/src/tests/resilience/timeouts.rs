@@ -6,8 +6,8 @@ use mesh_core::resource::{Resilience, ServiceRoutes};
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::tests::route_actions::steer;
 use super::*;
+use crate::tests::route_actions::steer;
 
 const PART: usize = 10_000;
 

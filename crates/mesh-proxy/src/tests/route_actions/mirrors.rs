@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use mesh_core::policy::Protocol;
+use mesh_telemetry::access_log::testing::Line;
 use tokio::net::TcpListener;
 
-use crate::tests::paths::take_lines;
 use super::*;
-use mesh_telemetry::access_log::testing::Line;
+use crate::tests::paths::take_lines;
 
 const COPIED: &str = "[[service.orders.route]]\nto = [{}]\nrewrite = { path_prefix = \"/api\" }\n\
                       mirror = { service = \"local\" }";

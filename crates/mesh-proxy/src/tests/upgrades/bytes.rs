@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 
-use crate::tests::route_actions::steer;
 use super::app::Apps;
 use super::{Caller, ways, within};
+use crate::tests::route_actions::steer;
 
 /// SplitMix64.
 struct Draws(u64);

@@ -8,9 +8,9 @@ use mesh_core::trust::Revoked;
 use prometheus_client::registry::Registry;
 use tokio::time::{Instant, sleep};
 
-use crate::tests::world::{Agent, World, access, service};
 use super::app::Apps;
 use super::{Caller, ask, ways, within};
+use crate::tests::world::{Agent, World, access, service};
 
 /// How many calls or connections `agent` counts on the line that has all of these.
 fn counted(registry: &Registry, parts: &[&str]) -> i64 {

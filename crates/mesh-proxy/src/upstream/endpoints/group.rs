@@ -6,13 +6,13 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use hashbrown::HashMap;
 use mesh_core::name::ZoneName;
 use mesh_core::resource::{Balance, Balancer, Endpoint, EndpointState, ServiceEndpoints};
-
-use super::Choice;
-use super::load::Load;
 use mesh_traffic::balance::choice::Cost;
 use mesh_traffic::balance::slow_start::ramp;
 use mesh_traffic::balance::table::{Placed, Table};
 use mesh_traffic::balance::{choice, hash, locality, maglev, ring, split_mix, unit};
+
+use super::Choice;
+use super::load::Load;
 
 /// Made once for each change of the endpoints, and called by numbers from then on.
 #[derive(Debug)]

@@ -4,14 +4,14 @@ use std::sync::atomic::{AtomicU8, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use prometheus_client::metrics::counter::Counter;
-
-use crate::http::grpc;
-use crate::upstream::resilience::{Place, Rest};
 use mesh_http::message::Part;
 use mesh_traffic::balance::choice::Cost;
 use mesh_traffic::balance::ewma::{Ewma, FAILURE_NS};
 use mesh_traffic::retry::Outcome;
+use prometheus_client::metrics::counter::Counter;
+
+use crate::http::grpc;
+use crate::upstream::resilience::{Place, Rest};
 
 /// How long an endpoint that took no call counts as refusing. Short: one that restarted may not be
 /// asked for a while, and must be there for the calls of the next one that does.

@@ -188,9 +188,7 @@ impl Names {
     }
 
     /// The endpoints of `service`, if it was called.
-    pub(crate) fn endpoints(
-        &self, service: &ServiceName,
-    ) -> Option<Arc<ServiceEndpoints>> {
+    pub(crate) fn endpoints(&self, service: &ServiceName) -> Option<Arc<ServiceEndpoints>> {
         self.lock().get(service).map(|found| Arc::clone(&found.endpoints))
     }
 

@@ -5,6 +5,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mesh_core::identity;
+use mesh_link::Role;
+use mesh_link::tls::Session;
 use mesh_net::tls::{self, Expected, SvidSource};
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
@@ -12,12 +14,9 @@ use tokio::net::TcpStream;
 use super::lifetime::{Life, Stage};
 use super::metrics::{Made, Retired};
 use super::slots::{Host, Kept, Slot};
-use super::{LinkKey, prepare};
-use mesh_link::tls::Session;
-use mesh_link::Role;
-use super::{Links, jitter};
-use crate::connection::tracker::Check;
+use super::{LinkKey, Links, jitter, prepare};
 use crate::connection::peer::{Verified, Way};
+use crate::connection::tracker::Check;
 use crate::error::Refusal;
 
 /// A second one, which was made while the first was crowded.
@@ -52,8 +51,9 @@ impl Links {
         let trust = self.identities.trust();
         // before the handshake shows it, or what it swaps to would be taken for what was shown
         let shown_until = svid.current().not_after;
-        let config = tls::client_config(Some(Arc::clone(svid)), trust, expected, &[mesh_link::ALPN])
-            .map_err(|why| failed(why.to_string()))?;
+        let config =
+            tls::client_config(Some(Arc::clone(svid)), trust, expected, &[mesh_link::ALPN])
+                .map_err(|why| failed(why.to_string()))?;
         let mut tcp =
             TcpStream::connect(key.address).await.map_err(|why| failed(why.to_string()))?;
         prepare(&tcp).map_err(|why| failed(why.to_string()))?;
@@ -70,7 +70,8 @@ impl Links {
         if self.identities.trust().is_revoked(&peer.identity) {
             return Err(failed("its certificate was revoked".to_owned()));
         }
-        let (client, driver) = mesh_link::client(Session::new(tcp, shaken), mesh_link::Config::default());
+        let (client, driver) =
+            mesh_link::client(Session::new(tcp, shaken), mesh_link::Config::default());
         let kept = host.keep(slot, client, &place);
         let open = host.metrics.made(why);
         let mind = Mind {

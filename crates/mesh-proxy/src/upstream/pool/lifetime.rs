@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use mesh_core::time::UnixMillis;
-
 use mesh_link::Role;
 
 /// A link takes no new calls this long before its certificates end, or a fifth of what they

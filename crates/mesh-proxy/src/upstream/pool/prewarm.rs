@@ -5,7 +5,6 @@
 //! What to make is a pure function, [`plan`]; [`follow`] asks it when the snapshot or a link
 //! changed, and has it made by the workers, few at a time.
 
-use crate::state::config_store::Live;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
@@ -19,10 +18,10 @@ use mesh_core::snapshot::ProxySnapshot;
 use mesh_net::tls::SvidSource;
 use tokio::sync::Semaphore;
 
-use super::LinkKey;
 use super::metrics::Made;
 use super::slots::Present;
-use super::{Links, jitter};
+use super::{LinkKey, Links, jitter};
+use crate::state::config_store::Live;
 use crate::upstream::pool::slots::{WARM_RETRY, WARM_RETRY_MAX};
 
 /// Links made before a call needs them, beside those that are there.

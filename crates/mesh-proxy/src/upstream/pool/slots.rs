@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use hashbrown::HashMap;
 use mesh_core::identity::SpiffeId;
+use mesh_link::{LinkClient, Load};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
 use super::LinkKey;
 use super::choose::{Choice, Crowded, choose};
 use super::metrics::{LinkMetrics, Retired};
-use mesh_link::{LinkClient, Load};
 use crate::upstream::pool::choose::LINKS_PER_KEY_MAX;
 
 /// Of which this part at once, lest all be made anew.

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use mesh_core::resource::{Circuit, Protocol, Resilience};
+use mesh_traffic::breaker::{Calls, State};
+use mesh_traffic::concurrency::{Limit, Sample};
+use mesh_traffic::retry::Outcome;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 use super::Guard;
-use mesh_traffic::breaker::{Calls, State};
-use mesh_traffic::concurrency::{Limit, Sample};
-use mesh_traffic::retry::Outcome;
 
 /// Counts of calls, and what holds for the next ones.
 #[derive(Debug)]

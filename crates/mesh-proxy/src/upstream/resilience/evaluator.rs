@@ -7,13 +7,13 @@ use std::time::Duration;
 use mesh_core::name::ServiceName;
 use mesh_core::resource::{Circuit, Endpoint, Outlier};
 use mesh_core::snapshot::ProxySnapshot;
-use tokio::time::sleep;
-
-use crate::state::config_store::Live;
-use super::{Guard, Guards, KeyRef, Learned};
-use crate::upstream::resilience::GUARD_LOOK;
 use mesh_traffic::breaker::State;
 use mesh_traffic::outlier::{Standing, step};
+use tokio::time::sleep;
+
+use super::{Guard, Guards, KeyRef, Learned};
+use crate::state::config_store::Live;
+use crate::upstream::resilience::GUARD_LOOK;
 
 /// ... and how soon after something was seen that may change what holds.
 const GUARD_PAUSE: Duration = Duration::from_millis(2);

@@ -1,13 +1,12 @@
 //! What is counted of services that are slow, failing or busy.
 
 use mesh_core::name::ServiceName;
+use mesh_traffic::retry::Outcome;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-
-use mesh_traffic::retry::Outcome;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct To {

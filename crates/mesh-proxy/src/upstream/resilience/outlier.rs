@@ -4,10 +4,9 @@ use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use mesh_core::resource::Outlier;
-use tokio::sync::Notify;
-
 use mesh_traffic::outlier::{Fault, Record, Seen, Standing};
 use mesh_traffic::retry::Outcome;
+use tokio::sync::Notify;
 
 /// What was seen of an endpoint, and what follows from it.
 #[derive(Debug, Default)]

@@ -8,12 +8,12 @@ use mesh_core::resource::{
 };
 use mesh_core::revision::Revision;
 use mesh_core::snapshot::ProxySnapshot;
+use mesh_traffic::retry::Outcome;
 use tokio::time::{Instant, timeout};
 
 use super::concurrency::NoPlace;
 use super::*;
 use crate::testing::empty;
-use mesh_traffic::retry::Outcome;
 
 fn guards() -> Arc<Guards> {
     Guards::new(GuardMetrics::default(), Arc::default())

@@ -4,10 +4,10 @@ use mesh_core::flow::{Verdict, Wire};
 use mesh_core::time::UnixMillis;
 use proptest::prelude::*;
 
+use super::*;
 use crate::access_log::entry::{Batch, Ended, Keeps, Sizes};
 use crate::access_log::frames::{Framer, Wrap};
 use crate::access_log::testing::seen;
-use super::*;
 
 fn entry(path: &str, why: &str) -> Batch {
     kept(path, why, Keeps::Values)

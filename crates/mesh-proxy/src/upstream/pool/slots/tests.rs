@@ -1,13 +1,13 @@
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use futures_util::future::join_all;
+use mesh_http::message::Fields;
+use mesh_link::{Config, LinkServer, LinkStream, Target, TcpOpen};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, DuplexStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::*;
-use mesh_link::{Config, LinkServer, LinkStream, Target, TcpOpen};
-use mesh_http::message::Fields;
 
 fn key(at: u8) -> LinkKey {
     let id = |name: &str| format!("spiffe://td/ns/default/dc/dc1/svc/{name}").parse().unwrap();
