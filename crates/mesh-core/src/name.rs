@@ -99,9 +99,23 @@ macro_rules! names {
         ///
         /// Holds 1 to 63 bytes of `[a-z0-9]([a-z0-9-]*[a-z0-9])?`; no other value can exist.
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-        #[cfg_attr(feature = "schema", schemars(inline, with = "crate::schema::Name"))]
         pub struct $name(SmolStr);
+
+        // All name types share the OpenAPI component `Name`.
+        #[cfg(feature = "schema")]
+        impl schemars::JsonSchema for $name {
+            fn schema_name() -> std::borrow::Cow<'static, str> {
+                "Name".into()
+            }
+
+            fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
+                schemars::json_schema!({
+                    "description": "A lowercase RFC 1123 label of 1 to 63 characters.",
+                    "type": "string",
+                    "pattern": "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$",
+                })
+            }
+        }
 
         impl<'de> Deserialize<'de> for $name {
             fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {

@@ -7,11 +7,6 @@
 
 use schemars::JsonSchema;
 
-/// A lowercase RFC 1123 label of 1 to 63 characters.
-#[derive(JsonSchema)]
-#[schemars(rename = "Name")]
-pub(crate) struct Name(#[schemars(pattern(r"^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$"))] String);
-
 /// An HTTP header, as its name and its value.
 #[derive(JsonSchema)]
 #[schemars(rename = "Header")]

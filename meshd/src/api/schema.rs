@@ -178,10 +178,7 @@ pub(super) fn check(value: &Value, schema: &Value, at: &str) -> Result<(), Strin
             continue;
         }
         let of_map = Some(&schema["additionalProperties"]).filter(|schema| schema.is_object());
-        let by_pattern =
-            schema["patternProperties"].as_object().and_then(|all| all.values().next());
-        let inner =
-            known.or(of_map).or(by_pattern).ok_or_else(|| format!("{at}: unknown {name}"))?;
+        let inner = known.or(of_map).ok_or_else(|| format!("{at}: unknown {name}"))?;
         check(item, inner, &format!("{at}.{name}"))?;
     }
     for name in schema["required"].as_array().into_iter().flatten() {

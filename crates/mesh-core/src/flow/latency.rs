@@ -11,7 +11,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
-pub struct Latency(BTreeMap<u32, u64>);
+pub struct Latency(
+    #[cfg_attr(feature = "schema", schemars(with = "BTreeMap<String, u64>"))] BTreeMap<u32, u64>,
+);
 
 /// The power of two at which the second bucket begins, in microseconds.
 const FIRST: u32 = 6;

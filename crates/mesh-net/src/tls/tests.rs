@@ -469,7 +469,7 @@ fn bounds_of_chains_and_bundles_hold() {
     assert!(matches!(TrustStore::new(&bundle), Err(TlsError::Roots { found: 0 })));
     bundle.roots = vec![ca.bundle().roots[0].clone(); ROOTS_MAX + 1];
     assert!(matches!(TrustStore::new(&bundle), Err(TlsError::Roots { .. })));
-    bundle.roots = vec![mesh_core::trust::CertDer(vec![1, 2, 3])];
+    bundle.roots = vec![CertDer(vec![1, 2, 3])];
     assert!(matches!(TrustStore::new(&bundle), Err(TlsError::Root { index: 0, .. })));
     assert_eq!(roots_from_pem(&ca.root_pem()).unwrap(), ca.bundle().roots);
     assert!(roots_from_pem("nothing").is_err());
