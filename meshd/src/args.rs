@@ -11,7 +11,9 @@ use mesh_core::policy::AccessMode;
 use crate::config::{Config, ConfigError, SETTINGS};
 use crate::init::InitOptions;
 use crate::join::JoinOptions;
-use crate::limits::init::TOKEN_DAYS_MAX;
+
+/// The longest that it may, in days.
+const TOKEN_DAYS_MAX: u64 = mesh_core::limits::TOKEN_SECONDS_MAX / 86_400;
 
 /// Where settings are read from unless `--config` says otherwise.
 pub const CONFIG_FILE: &str = "/etc/mesh/meshd.toml";

@@ -24,9 +24,14 @@ use mesh_net::tasks::Stop;
 use mesh_net::telemetry::Chain;
 
 use crate::config::Backups as Settings;
-use crate::limits::backups::{FRESH_MAX, LOOK_EVERY, RETRY_AFTER};
 use crate::raft::{BackupError, ReadError, decode_backup, peek};
 use crate::server::Server;
+
+const FRESH_MAX: Duration = Duration::from_secs(10);
+/// The longest sleep: by the wall clock, which may be set, a backup may be due sooner.
+const LOOK_EVERY: Duration = Duration::from_secs(60);
+/// After one that failed.
+const RETRY_AFTER: Duration = Duration::from_secs(30);
 
 /// Why a backup was not made.
 #[derive(Debug, thiserror::Error)]

@@ -13,7 +13,7 @@ use mesh_core::name::ServerName;
 use mesh_net::settings::{Key, Kind, Table};
 use mesh_net::telemetry::LogFormat;
 
-use crate::limits::ca::LEAF_LIFETIME;
+use crate::ca::LEAF_LIFETIME;
 use crate::raft::Timing;
 
 pub use mesh_net::settings::{Settings, SettingsError as ConfigError, Wrong};

@@ -19,8 +19,10 @@ use mesh_net::files::{self, FileError};
 use mesh_net::tls::{self, Svid, SvidSource, TlsError, TrustStore};
 use zeroize::Zeroizing;
 
-use crate::limits::disk::FILE_BYTES_MAX;
 use crate::raft::ServerIdentity;
+
+/// Most bytes of any file here.
+const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Why the data directory is of no use.
 #[derive(Debug, thiserror::Error)]

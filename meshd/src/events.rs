@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use mesh_core::api::{Event, EventsAnswer};
 use mesh_core::name::ServerName;
@@ -16,11 +17,21 @@ use mesh_core::trust::Principal;
 use mesh_net::clock;
 use mesh_net::tasks::Stop;
 
-use crate::limits::events::{
-    EVENTS_MAX, LEADER_LOOK, REFUSED_EVERY_MS, REFUSED_MAX, TAP_DENIAL_EVERY_MS, TAP_DENIALS_MAX,
-    TEXT_BYTES_MAX,
-};
 use crate::server::{Server, next_change};
+
+/// Events that are kept.
+const EVENTS_MAX: usize = 10_000;
+/// Bytes of one text of them.
+const TEXT_BYTES_MAX: usize = 1024;
+/// Certificates that were refused of which is told, within this time: ten minutes.
+const REFUSED_MAX: usize = 20;
+const REFUSED_EVERY_MS: u64 = 600_000;
+/// Of how many people the audit log says within `TAP_DENIAL_EVERY_MS`, by each server, that they may not
+/// look at calls: once of each.
+const TAP_DENIALS_MAX: usize = 32;
+const TAP_DENIAL_EVERY_MS: u64 = 3_600_000;
+/// How often it is looked who leads.
+const LEADER_LOOK: Duration = Duration::from_millis(500);
 
 /// The last events.
 #[derive(Debug)]

@@ -22,6 +22,7 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use mesh_core::flow::{FlowKey, FlowReport1, FlowsTaken1};
@@ -36,7 +37,6 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
-use crate::limits::flows::{JOINED_MAX, SAVE_EVERY, SAVED_MAX, TELL_AGAIN, TELL_BYTES, TELL_MAX};
 use crate::server::Server;
 pub(crate) use answer::Asked;
 use kept::Kept;
@@ -44,6 +44,16 @@ use records::Write;
 use store::{Store, StoreError};
 
 pub(crate) use adopt::{CALL as ALL, SOON};
+
+const SAVE_EVERY: Duration = Duration::from_secs(1);
+/// Of one message to another server, which has one report at least.
+const TELL_BYTES: usize = 3 << 20;
+const TELL_MAX: Duration = Duration::from_secs(5);
+const TELL_AGAIN: Duration = Duration::from_secs(1);
+/// How long the other server waits for its disk: less than that.
+const SAVED_MAX: Duration = Duration::from_secs(4);
+/// How long a server that is new waits to know the others.
+const JOINED_MAX: Duration = Duration::from_secs(10);
 
 /// Reports of agents that are connected to another server, in a call of that one.
 pub(crate) const CALL: &str = "flows";

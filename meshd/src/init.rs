@@ -17,11 +17,14 @@ use crate::api::ListenError;
 use crate::ca::{self, CaError, CsrKey, Issuer, Kek, KekError, LEAF_LIFETIME, pem};
 use crate::config::{Config, KekSource};
 use crate::disk::{Disk, DiskError};
-use crate::limits::init::COMMIT_MAX;
-pub use crate::limits::init::TOKEN_LIFE;
 use crate::raft::{Node, OpenError, ProposeError, ServerIdentity, Start};
 use crate::run::{load_kek, load_passphrase, parts};
 use crate::tokens::{self, NewToken, NoRandomness};
+
+/// A cluster of one elects itself within an election timeout.
+const COMMIT_MAX: Duration = Duration::from_secs(20);
+/// How long the first admin token lasts unless asked otherwise: 90 days.
+pub const TOKEN_LIFE: Duration = Duration::from_secs(90 * 86_400);
 
 /// What the new mesh is to be.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,7 +8,6 @@
 #![forbid(unsafe_code)]
 
 pub mod args;
-mod limits;
 
 pub mod config;
 

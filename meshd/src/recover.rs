@@ -1,5 +1,7 @@
 //! `mesh server recover`: goes on with this server alone when a majority is lost for good.
 
+use std::time::Duration;
+
 use mesh_core::command::FEATURE_LEVEL;
 use mesh_core::name::ServerName;
 use mesh_core::revision::Revision;
@@ -9,9 +11,10 @@ use mesh_net::clock;
 
 use crate::config::Config;
 use crate::disk::{Disk, DiskError};
-use crate::limits::recover::DIAL_MAX;
 use crate::raft::votes::majority;
 use crate::raft::{RecoverError, Recovery, ServerNode, listens};
+
+pub(crate) const DIAL_MAX: Duration = Duration::from_secs(1);
 
 /// What this server would go on with, and without.
 #[derive(Debug)]

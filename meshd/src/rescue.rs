@@ -12,7 +12,10 @@ use mesh_net::client::{ClientBuilder, ClientError, ErrorKind, Trust};
 
 use crate::config::Config;
 use crate::disk::{Disk, DiskError};
-use crate::limits::rescue::{AGAIN_AFTER, LEADER_WITHIN};
+
+/// A cluster that has just started elects a leader within this, also with `wan`.
+const LEADER_WITHIN: Duration = Duration::from_secs(20);
+const AGAIN_AFTER: Duration = Duration::from_millis(300);
 
 /// Why there is no token.
 #[derive(Debug, thiserror::Error)]

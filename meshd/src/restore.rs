@@ -14,14 +14,16 @@ use mesh_net::{clock, csr};
 use crate::ca::{CsrKey, Issuer, Kek, KekError, LEAF_LIFETIME, pem};
 use crate::config::Config;
 use crate::disk::{Disk, DiskError};
-use crate::limits::api::CLOCK_AHEAD_MS_MAX;
-use crate::limits::recover::DIAL_MAX;
 use crate::raft::{
     BackupError, LevelUnknown, RecoverError, Recovery, ServerIdentity, ServerNode, decode_backup,
     listens,
 };
+use crate::recover::DIAL_MAX;
 use crate::recover::least_epoch;
 use crate::run::load_kek;
+
+/// How far ahead of this server's clock a backup's may be: no two are the same.
+const CLOCK_AHEAD_MS_MAX: u64 = 24 * 3_600_000;
 
 /// Why no mesh begins with a backup.
 #[derive(Debug, thiserror::Error)]

@@ -27,7 +27,6 @@ use crate::error::RunError;
 use crate::events::{self, Events};
 use crate::flows::{self, Flows};
 use crate::lease::{self, Agents, App, Balance, Rules};
-use crate::limits::run::{HAND_OVER_MAX, STOP_MAX, STREAMS_MAX};
 use crate::metrics::Metrics;
 use crate::raft::wal::RealVfs;
 use crate::raft::{Clock, Node, Options, Parts, ServerIdentity, Start};
@@ -35,6 +34,11 @@ use crate::server::{self, IssuerCell, Server};
 use crate::shares::Shares;
 use crate::trial;
 use crate::watch::{Cache, Gate, History, Subscribers, announce};
+
+const HAND_OVER_MAX: Duration = Duration::from_secs(5);
+/// The API drains for less than this.
+const STOP_MAX: Duration = Duration::from_secs(5);
+const STREAMS_MAX: Duration = Duration::from_secs(2);
 
 /// What a server gets from outside.
 pub struct Deps {

@@ -29,11 +29,15 @@ use crate::disk::Disk;
 use crate::events::Events;
 use crate::flows::Flows;
 use crate::lease::{Agents, Balance, Rules};
-use crate::limits::server::{CHANGES_APART, LOOK_EVERY};
 use crate::metrics::Metrics;
 use crate::raft::Node;
 use crate::shares::Shares;
 use crate::watch::{Cache, Gate, History, Subscribers};
+
+/// While writes follow each other closely, what is not urgent looks at the state this often.
+const CHANGES_APART: Duration = Duration::from_millis(10);
+/// How often this server looks at its certificate's age.
+const LOOK_EVERY: Duration = Duration::from_secs(30);
 
 /// One running control server.
 pub(crate) struct Server {

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use mesh_core::limits::{LIMITS_PER_REPORT_MAX, SHARE_LEASE_MS};
@@ -17,8 +18,10 @@ use mesh_net::pack;
 use serde::{Deserialize, Serialize};
 
 use crate::lease::Tick;
-use crate::limits::shares::CALL_MAX;
 use crate::server::Server;
+
+/// Agents report twice a second.
+const CALL_MAX: Duration = Duration::from_secs(1);
 
 /// A report of an agent of another server, for the leader.
 pub(crate) const CALL: &str = "shares";

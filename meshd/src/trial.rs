@@ -4,14 +4,18 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use mesh_core::trust::Principal;
 use mesh_net::clock;
 use mesh_net::tasks::Stop;
 use tokio::time::MissedTickBehavior;
 
-use crate::limits::trial::{LOOK_EVERY, PROPOSE_MAX};
 use crate::server::Server;
+
+/// How often the leader looks whether a version of policy is to be taken back.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+const PROPOSE_MAX: Duration = Duration::from_secs(5);
 
 /// Runs until `stop`.
 pub(crate) async fn run(server: Arc<Server>, mut stop: Stop) -> Result<(), Infallible> {

@@ -5,9 +5,9 @@ use mesh_core::command::CommandKind;
 
 use super::Answer;
 use super::error::{Failure, Kind};
+use super::fleet::NODES_FRESH_MAX;
 use super::read::mesh;
 use super::request::Call;
-use crate::limits::api::NODES_FRESH_MAX;
 
 pub(super) async fn set(call: &Call) -> Result<Answer, Failure> {
     let SetAccessRequest { mode, dry_run } = call.json()?;

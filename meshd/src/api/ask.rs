@@ -24,9 +24,12 @@ use super::request::{ASKED_LEVEL, Call};
 use super::{Answer, JSON, LINES};
 use super::{flows, read};
 use crate::ask::{self, NoAnswer, Tap};
-use crate::limits::api::SLOW_SINCE;
-use crate::limits::events::TAP_DENIAL_WITHIN;
 use crate::server::Server;
+
+/// How far back slow calls are told of, unless asked otherwise.
+const SLOW_SINCE: Duration = Duration::from_secs(900);
+/// How long such a refusal waits for the log.
+const TAP_DENIAL_WITHIN: Duration = Duration::from_secs(1);
 
 /// What the agent of the node in the path answers.
 pub(super) async fn node(call: &Call, question: Question) -> Result<Answer, Failure> {

@@ -1,6 +1,7 @@
 //! Backups of the whole state, and coming back from one.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use mesh_core::api::Written;
 use mesh_core::command::{CommandKind, Rejected, Restore1};
@@ -9,10 +10,14 @@ use mesh_core::state::MeshState;
 use super::error::{Failure, Kind};
 use super::request::Call;
 use super::{Answer, BINARY};
-use crate::limits::api::{BACKUP_FRESH_MAX, EPOCHS_AHEAD_MAX};
 use crate::raft::{ProposeError, decode_backup};
 use crate::server::Server;
 use crate::{lease, restore};
+
+const BACKUP_FRESH_MAX: Duration = Duration::from_secs(5);
+/// How far ahead of the servers an agent's epoch may be, after a restore from an old disk: a server
+/// that goes on alone counts in seconds since the mesh was made.
+const EPOCHS_AHEAD_MAX: u64 = 10_000_000_000;
 
 pub(super) async fn save(call: &Call) -> Result<Answer, Failure> {
     // A backup must hold every write that was acknowledged before it was asked for.

@@ -10,7 +10,11 @@ use std::time::Instant;
 use tokio::sync::Semaphore;
 
 use super::error::{Failure, Kind};
-use crate::limits::api::{GUESSES_MAX, GUESSES_TOTAL_MAX, ISSUES_MAX, STRANGERS_MAX};
+
+const GUESSES_MAX: usize = 10;
+const GUESSES_TOTAL_MAX: usize = 100;
+pub(super) const ISSUES_MAX: usize = 60;
+const STRANGERS_MAX: usize = 256;
 
 /// All budgets of a server. State kind: *ephemeral*.
 #[derive(Debug)]

@@ -1,6 +1,7 @@
 //! The CA: how it stands, rotating it, and anchors that somebody else signs.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use mesh_core::api::{
     CaStepAsked, CaStepRequest, CaWritten, CsrAnswer, ImportRequest, RotateRequest,
@@ -19,8 +20,9 @@ use super::request::Call;
 use crate::ca::report::{self, rules};
 use crate::ca::{Stage, StageError};
 use crate::lease;
-use crate::limits::api::CA_FRESH_MAX;
 use crate::raft::ProposeError;
+
+const CA_FRESH_MAX: Duration = Duration::from_secs(5);
 
 pub(super) async fn status(call: &Call) -> Result<Answer, Failure> {
     let agents = match call.query.stale {

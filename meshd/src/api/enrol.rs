@@ -3,6 +3,8 @@
 //! A request for a certificate gives a public key and the proof that its sender holds it; whom the
 //! certificate names comes from the state.
 
+use std::time::Duration;
+
 use mesh_core::api::{EnrolAnswer, EnrolRequest, IssueRequest, LeafAnswer, RenewRequest};
 use mesh_core::catalog::KeyHash;
 use mesh_core::command::{CommandKind, EnrolNode1, Outcome, Rejected};
@@ -20,10 +22,11 @@ use super::nodes::{check_address, own};
 use super::read::mesh;
 use super::request::Call;
 use crate::ca::{CsrKey, LEAF_LIFETIME, Leaf};
-use crate::limits::api::ENROL_FRESH_MAX;
 use crate::raft::ProposeError;
 use crate::server::roots_pem;
 use crate::tokens;
+
+const ENROL_FRESH_MAX: Duration = Duration::from_secs(5);
 
 pub(super) async fn enrol(call: &Call) -> Result<Answer, Failure> {
     let EnrolRequest { token, secret, node, address, port, csr_pem } = call.json()?;

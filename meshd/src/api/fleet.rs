@@ -1,5 +1,7 @@
 //! What operators decide about nodes that are out of service, lost or long gone.
 
+use std::time::Duration;
+
 use mesh_core::api::{DrainRequest, NodesWritten, PruneRequest};
 use mesh_core::catalog::{Liveness, Node};
 use mesh_core::command::{AcceptLoss1, CommandKind, DrainNode1, ForgetNodes1};
@@ -11,10 +13,12 @@ use mesh_net::clock;
 
 use super::Answer;
 use super::error::Failure;
+use super::nodes::REASON_BYTES_MAX;
 use super::nodes::{check_text, write};
 use super::request::Call;
-use crate::limits::api::{NODES_FRESH_MAX, REASON_BYTES_MAX};
-use crate::limits::lease::FORGET_BATCH;
+use crate::lease::FORGET_BATCH;
+
+pub(super) const NODES_FRESH_MAX: Duration = Duration::from_secs(5);
 
 pub(super) async fn drain(call: &Call) -> Result<Answer, Failure> {
     let DrainRequest { drained, reason } = call.json()?;

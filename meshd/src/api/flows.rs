@@ -12,7 +12,9 @@ use super::Answer;
 use super::error::Failure;
 use super::request::Call;
 use crate::flows::Asked;
-use crate::limits::api::FLOWS_SINCE;
+
+/// How far back flows are told unless asked otherwise.
+const FLOWS_SINCE: Duration = Duration::from_secs(300);
 
 pub(super) fn flows(call: &Call) -> Result<Answer, Failure> {
     let refused = |key: &FlowKey| matches!(key.verdict, Verdict::Denied | Verdict::Limited);

@@ -5,6 +5,7 @@ use std::io;
 use std::net::{SocketAddr, TcpListener as StdListener};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
@@ -30,11 +31,24 @@ use tower::ServiceExt;
 
 use super::{Peer, router};
 use crate::gather::Gathered;
-use crate::limits::api::{
-    ACCEPT_PAUSE, DRAIN_MAX, HANDSHAKE_COUNTED, HANDSHAKE_MAX, HANDSHAKE_WAIT_MAX,
-    HANDSHAKES_AT_ONCE, HEADER_MAX, PING_EVERY, PONG_MAX, STRANGER_REST, STRANGERS_SHARE,
-};
 use crate::server::Server;
+
+const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
+/// Handshakes at once, each counted for a moment only, lest the slow keep out the others; and
+/// how long one may wait for its turn: clients give up after two seconds.
+const HANDSHAKES_AT_ONCE: usize = 64;
+const HANDSHAKE_COUNTED: Duration = Duration::from_millis(100);
+const HANDSHAKE_WAIT_MAX: Duration = Duration::from_millis(1_500);
+const HEADER_MAX: Duration = Duration::from_secs(10);
+/// Who shows no certificate may have one connection of so many, lest agents find no room ...
+const STRANGERS_SHARE: usize = 4;
+/// ... and is let go once it has asked nothing for so long.
+const STRANGER_REST: Duration = Duration::from_secs(60);
+const PING_EVERY: Duration = Duration::from_secs(20);
+const PONG_MAX: Duration = Duration::from_secs(5);
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// How long requests under way may take to end.
+const DRAIN_MAX: Duration = Duration::from_secs(4);
 
 /// The port, bound and ready to serve.
 pub(crate) struct Listener {

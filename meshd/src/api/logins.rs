@@ -19,7 +19,9 @@ use super::error::Failure;
 use super::read::mesh;
 use super::request::Call;
 use crate::ca::{CsrKey, Leaf};
-use crate::limits::api::LOGIN_SECONDS_MIN;
+
+/// Least life of an operator's certificate.
+const LOGIN_SECONDS_MIN: u64 = 60;
 
 /// The certificate is made first, and counts once it is on record.
 pub(super) async fn login(call: &Call) -> Result<Answer, Failure> {

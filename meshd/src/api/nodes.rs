@@ -15,7 +15,12 @@ use mesh_net::{clock, pack};
 use super::Answer;
 use super::error::{Failure, Kind};
 use super::request::Call;
-use crate::limits::api::{NODE_BYTES_MAX, REASON_BYTES_MAX, SERIAL_CHARS_MAX};
+
+pub(super) const REASON_BYTES_MAX: usize = 256;
+/// Bytes of all instances of one node: 4 KiB for each, where it has the most that it may.
+const NODE_BYTES_MAX: usize = 4 << 20;
+/// 21 bytes, for a zero in front is common, as pairs with colons between.
+const SERIAL_CHARS_MAX: usize = 62;
 
 /// Writes `kind` on behalf of the caller.
 pub(super) async fn write(call: &Call, kind: CommandKind) -> Result<Answer, Failure> {

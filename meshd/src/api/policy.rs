@@ -6,7 +6,7 @@ mod history;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use mesh_core::api::{ApplyAnswer, ApplyRequest, DeleteRequest};
 use mesh_core::command::{ApplyPolicy1, CommandKind, Outcome};
@@ -25,9 +25,12 @@ use super::enrol::catch_up;
 use super::error::{Failure, Kind};
 use super::nodes::check_text;
 use super::request::Call;
-use crate::limits::api::{DIFF_WARNINGS_MAX, MESSAGE_BYTES_MAX, POLICY_FRESH_MAX};
+use diff::DIFF_WARNINGS_MAX;
 use diff::{Diff, diff};
 pub(super) use history::{confirm, page, rollback, texts};
+
+const MESSAGE_BYTES_MAX: usize = 1024;
+const POLICY_FRESH_MAX: Duration = Duration::from_secs(5);
 
 /// What to put in force and what to remove.
 struct Change {

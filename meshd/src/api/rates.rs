@@ -12,10 +12,19 @@ use mesh_core::trust::Principal;
 
 use super::budget::canonical;
 use super::error::{Failure, Kind};
-use crate::limits::api::{
-    CALLERS_MAX, NAME_EVERY, NAMES_AT_ONCE, REQUEST_EVERY, REQUESTS_AT_ONCE, WATCH_RETRY_SECONDS,
-    WATCHES_EACH_MAX,
-};
+
+/// Requests that one caller may make at once, and how often beyond that.
+const REQUESTS_AT_ONCE: u32 = 2_000;
+const REQUEST_EVERY: Duration = Duration::from_millis(2);
+/// Callers whose requests are counted at once: more than there may be nodes and connections.
+const CALLERS_MAX: usize = 65_536;
+/// Services of names that were never used before, which one node may bring at once, and how often
+/// beyond that: each takes an address for good.
+const NAMES_AT_ONCE: u32 = 1_024;
+const NAME_EVERY: Duration = Duration::from_secs(60);
+/// Blocking queries of one caller.
+pub(super) const WATCHES_EACH_MAX: usize = 256;
+pub(super) const WATCH_RETRY_SECONDS: u64 = 5;
 
 /// Who counts as one caller: a principal, or the network of somebody unknown.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -28,14 +28,19 @@ use super::error::{Failure, Kind};
 use super::logins;
 use super::nodes;
 use super::policy as policies;
+use super::rates::WATCH_RETRY_SECONDS;
 use super::request::Call;
 use super::tokens;
 use crate::autopilot;
 use crate::backups::{self, Backups};
 use crate::lease;
-use crate::limits::api::{CONSISTENT_MAX, WAIT_DEFAULT, WATCH_RETRY_SECONDS};
-use crate::limits::events::PAGE_MAX;
 use crate::raft::Role;
+
+/// Long enough for an election; the answer is to come within five seconds.
+const CONSISTENT_MAX: Duration = Duration::from_secs(4);
+const WAIT_DEFAULT: Duration = Duration::from_secs(60);
+/// Events in one answer, unless asked for fewer.
+const PAGE_MAX: usize = 1_000;
 
 /// One of the routes that can wait for a change.
 pub(super) async fn watched(call: &Call) -> Result<Answer, Failure> {

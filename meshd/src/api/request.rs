@@ -25,9 +25,12 @@ use tokio::time::timeout;
 
 use super::Peer;
 use super::error::{Failure, Kind};
-use crate::limits::api::{BODY_WAIT, JOIN_BYTES_MAX, RESTORE_WAIT};
 use crate::raft::ProposeError;
 use crate::server::Server;
+
+const JOIN_BYTES_MAX: usize = 64 << 10;
+const BODY_WAIT: Duration = Duration::from_secs(30);
+const RESTORE_WAIT: Duration = Duration::from_secs(120);
 
 /// One request of somebody who may make it.
 pub(super) struct Call {

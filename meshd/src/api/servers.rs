@@ -14,8 +14,8 @@ use super::error::{Failure, Kind};
 use super::read::{mesh, servers};
 use super::request::Call;
 use crate::autopilot;
+use crate::autopilot::rule::SILENT_MS_MAX;
 use crate::ca::CsrKey;
-use crate::limits::autopilot::SILENT_MS_MAX;
 use crate::server::roots_pem;
 use mesh_net::settings::is_host_port;
 

@@ -14,8 +14,9 @@ use super::error::Failure;
 use super::nodes::{check_text, write};
 use super::read::mesh;
 use super::request::Call;
-use crate::limits::api::NOTE_BYTES_MAX;
 use crate::tokens::{self, NewToken};
+
+const NOTE_BYTES_MAX: usize = 256;
 
 pub(super) async fn create(call: &Call) -> Result<Answer, Failure> {
     let CreateTokenRequest { purpose, ttl_seconds, note } = call.json()?;

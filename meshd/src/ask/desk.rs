@@ -5,14 +5,21 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mesh_core::ask::{Ask1, Part, Question, Told1, Unask1};
-use mesh_core::limits::QUESTIONS_PER_NODE_MAX;
+use mesh_core::limits::{ANSWER_BYTES_MAX, ANSWER_PIECE_BYTES_MAX, QUESTIONS_PER_NODE_MAX};
 use mesh_core::name::NodeName;
 use mesh_core::stream::ToAgent;
 use mesh_core::trust::Principal;
 use tokio::sync::mpsc;
 
 use super::NoAnswer;
-use crate::limits::ask::{LINE_MAX, PARTS_MAX, TURNS_EACH_MAX, TURNS_MAX};
+
+/// Questions that wait to be sent to one agent.
+const LINE_MAX: usize = 32;
+/// Parts of one answer that wait for who asked: the largest one whole.
+const PARTS_MAX: usize = ANSWER_BYTES_MAX / ANSWER_PIECE_BYTES_MAX + 2;
+/// Questions that one principal waits for, and all together.
+const TURNS_EACH_MAX: usize = 8;
+const TURNS_MAX: usize = 32;
 
 /// State kind: *ephemeral*.
 #[derive(Debug, Default)]

@@ -19,8 +19,17 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::{Answer, NoAnswer};
-use crate::limits::ask::{CALL_MAX, MORE_PARTS, MORE_WAIT, PARTS_AHEAD, REST_MAX};
 use crate::server::Server;
+
+/// For one call to the server that holds a stream, longer than that waits for a part ...
+const CALL_MAX: Duration = Duration::from_secs(3);
+const MORE_WAIT: Duration = Duration::from_secs(1);
+/// ... and the parts that it gives: half a megabyte.
+const MORE_PARTS: usize = 8;
+/// Parts that were fetched and wait for who asked.
+const PARTS_AHEAD: usize = 8;
+/// An answer that another server fetches no more goes after this.
+const REST_MAX: Duration = Duration::from_secs(10);
 
 /// Asks the agent of a node, if its stream is there.
 const ASK: &str = "ask";

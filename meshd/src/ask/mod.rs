@@ -24,8 +24,10 @@ pub(crate) use far::{Held, answer};
 pub(crate) use slow::slow;
 pub(crate) use tap::{Tap, look};
 
-use crate::limits::ask::DOCUMENT_MAX;
 use crate::server::Server;
+
+/// For an answer that has an end: less than a client waits.
+const DOCUMENT_MAX: Duration = Duration::from_secs(8);
 
 /// Why a question has no answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

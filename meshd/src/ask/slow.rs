@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use mesh_core::api::SlowAnswer;
@@ -11,8 +12,13 @@ use mesh_core::name::NodeName;
 use tokio::time::timeout;
 
 use super::document;
-use crate::limits::ask::{ALL_MAX, HOSTS_AT_ONCE, SLOW_BYTES_MAX};
 use crate::server::Server;
+
+/// Bytes of one host's slow calls: 50 of them, with all their texts, are less.
+const SLOW_BYTES_MAX: usize = 256 << 10;
+/// Hosts that are asked the same at once, and how long all of them together.
+const HOSTS_AT_ONCE: usize = 64;
+const ALL_MAX: Duration = Duration::from_secs(7);
 
 /// What the agents of `nodes` say, as far as `shows` lets it be seen. Who does not answer in time is
 /// missing.

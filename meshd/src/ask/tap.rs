@@ -14,8 +14,16 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Turn, ask};
-use crate::limits::ask::{LINES_AHEAD, SIGN_EVERY, TAP_AGAIN, UNREAD_MAX};
 use crate::server::Server;
+
+/// Lines about calls that wait to be read.
+const LINES_AHEAD: usize = 64;
+/// How often who looks at calls gets a sign that it goes on.
+const SIGN_EVERY: Duration = Duration::from_secs(1);
+/// How long he may read nothing.
+const UNREAD_MAX: Duration = Duration::from_secs(10);
+/// After which time an agent that went is asked again for its calls.
+const TAP_AGAIN: Duration = Duration::from_secs(1);
 
 /// What somebody looks at.
 pub(crate) struct Tap {

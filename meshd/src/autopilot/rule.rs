@@ -7,8 +7,14 @@ use std::collections::BTreeMap;
 
 use mesh_core::name::ServerName;
 
-use crate::limits::autopilot::{BEHIND_MAX, FRESH_MS_MAX, SILENT_MS_MAX};
 use crate::raft::votes::{Count, Vote};
+
+/// A server that answered nothing for so long is not well: many heartbeats, also of `wan`.
+pub(crate) const SILENT_MS_MAX: u64 = 5_000;
+/// Who counts for a change answered within this: some heartbeats, also of `wan`.
+const FRESH_MS_MAX: u64 = 900;
+/// How many entries a server that keeps up may lack.
+pub(super) const BEHIND_MAX: u64 = 250;
 
 /// What the leader goes by: its own settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mesh_core::api::ServerHealth;
@@ -20,9 +20,15 @@ use tokio::time::{MissedTickBehavior, timeout};
 use super::clocks;
 use super::rule::{Change, Health, Memory, Part, Seen, step};
 use crate::levels;
-use crate::limits::autopilot::{CALL_MAX, CHANGE_MAX, DIAL_MAX, EVERY};
 use crate::raft::{Member, listens};
 use crate::server::Server;
+
+const EVERY: Duration = Duration::from_secs(1);
+const DIAL_MAX: Duration = Duration::from_secs(1);
+/// A change that takes longer is waited for no more: it ends by itself, or is made again.
+const CHANGE_MAX: Duration = Duration::from_secs(10);
+/// What a server is asked for at each look.
+const CALL_MAX: Duration = Duration::from_secs(1);
 
 /// What the leader saw of the servers at its last look.
 #[derive(Default)]

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_core::name::ServerName;
 
+use super::rule::BEHIND_MAX;
+use super::rule::SILENT_MS_MAX;
 use super::rule::{Change, Memory, Part, Rules, Seen, step};
-use crate::limits::autopilot::{BEHIND_MAX, SILENT_MS_MAX};
 use crate::raft::votes::majority;
 
 const RULES: Rules = Rules { dead_after_ms: Some(60_000), stable_after_ms: 10_000, voters_min: 3 };

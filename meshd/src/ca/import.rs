@@ -15,7 +15,11 @@ use x509_parser::prelude::FromDer;
 
 use super::key::CaKey;
 use super::subject;
-use crate::limits::ca::{ANCHOR_LIFE_MIN_MS, IMPORT_CERTS_MAX};
+
+/// Certificates in what is imported: the anchor's, and those above it that come along.
+const IMPORT_CERTS_MAX: usize = 16;
+/// Least life that an imported anchor has left: 30 days.
+const ANCHOR_LIFE_MIN_MS: u64 = 30 * 86_400_000;
 
 /// Why a certificate does not become the anchor.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -21,7 +21,9 @@ use super::authority::{BACKDATE_MS, CaError, date_time, lives, random_serial, se
 use super::key::CaKey;
 use super::seal::KeyName;
 use super::{CsrKey, Kek, pem};
-pub use crate::limits::ca::LEAF_LIFETIME;
+
+/// The life of a leaf unless asked otherwise, and the longest: a former anchor stays for that long.
+pub const LEAF_LIFETIME: Duration = Duration::from_secs(86_400);
 
 /// The CA, opened: signs leaves. Holds the intermediates' keys, in memory only; not the root's,
 /// which issuing does not need.

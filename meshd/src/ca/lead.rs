@@ -6,7 +6,7 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use mesh_core::command::CommandKind;
 use mesh_core::rotation::{Next, next, waiting};
@@ -18,9 +18,18 @@ use tokio::time::MissedTickBehavior;
 
 use super::report::{self, rules};
 use super::stage::{Stage, StageError};
-use crate::limits::ca::{LOOK_EVERY, PROPOSE_MAX, RENEW_AGAIN, ROTATE_EVERY, WARN_EVERY};
 use crate::server::Server;
 use crate::tokens;
+
+/// How often the leader looks whether the CA is to go on.
+pub(crate) const ROTATE_EVERY: Duration = Duration::from_secs(1);
+const PROPOSE_MAX: Duration = Duration::from_secs(5);
+/// How long after a failure intermediates are made again.
+const RENEW_AGAIN: Duration = Duration::from_secs(60);
+/// How often the leader looks at what ends soon of tokens and of agents' certificates.
+const LOOK_EVERY: Duration = Duration::from_secs(30);
+/// How often a warning that stays is logged again: six hours.
+const WARN_EVERY: Duration = Duration::from_secs(6 * 3600);
 
 /// Runs until `stop`.
 pub(crate) async fn run(server: Arc<Server>, mut stop: Stop) -> Result<(), Infallible> {

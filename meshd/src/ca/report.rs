@@ -20,7 +20,13 @@ use x509_parser::prelude::FromDer;
 use super::LEAF_LIFETIME;
 use super::authority::{CaError, lives};
 use super::seal::KeyName;
-use crate::limits::ca::{INTERMEDIATE_WARN_PERMILLE, ROOT_WARN_PERMILLE, SKEW_MS};
+
+/// How far the clocks of servers may be apart: ten minutes.
+const SKEW_MS: u64 = 600_000;
+/// Permille of a root's life that are left when its end is warned of.
+const ROOT_WARN_PERMILLE: u64 = 100;
+/// The same of an intermediate's, which is replaced at half of its life.
+const INTERMEDIATE_WARN_PERMILLE: u64 = 400;
 
 /// What rotations go by.
 pub(crate) fn rules() -> Rules {

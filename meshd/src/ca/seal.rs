@@ -12,7 +12,9 @@ use mesh_core::trust::SealedKey;
 use zeroize::Zeroizing;
 
 use super::Kek;
-use crate::limits::ca::KEY_LEN_MAX;
+
+/// Bytes of a PKCS#8 key that is worth looking at.
+const KEY_LEN_MAX: usize = 16 << 10;
 
 /// The form of sealed keys. A change of it or of the authenticated name is a new version.
 const VERSION: u8 = 1;

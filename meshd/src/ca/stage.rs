@@ -3,6 +3,8 @@
 //! What is made is tried before it is staged: leaves of it must verify at hosts that know the new
 //! anchor only, and at hosts that know one of the older ones only.
 
+use std::time::Duration;
+
 use mesh_core::catalog::KeyHash;
 use mesh_core::command::{AnchorRequest1, StageCa1};
 use mesh_core::identity::{CaRole, SpiffeId};
@@ -18,7 +20,9 @@ use super::import::{self, ImportError};
 use super::issue::{IssueError, Issuer};
 use super::key::{CaKey, Curve};
 use super::{CsrKey, Kek};
-use crate::limits::ca::TRIAL_LIFE;
+
+/// The life of leaves by which a CA is tried before it is staged.
+const TRIAL_LIFE: Duration = Duration::from_secs(60);
 
 /// Why no CA was staged.
 #[derive(Debug, thiserror::Error)]

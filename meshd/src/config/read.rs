@@ -8,8 +8,11 @@ use mesh_core::limits::FORGET_LEAST_MS;
 use mesh_net::settings::{self, Settings, is_host_port};
 
 use super::{Autopilot, Backups, Config, ConfigError, KekSource, Limits};
-use crate::limits::ca::{LEAF_LEAST, LEAF_LIFETIME};
+use crate::ca::LEAF_LIFETIME;
 use crate::raft::Timing;
+
+/// The shortest that agents can live with: they renew at half of it.
+const LEAF_LEAST: Duration = Duration::from_secs(20);
 
 pub(super) fn config(given: &Settings, host: &str) -> Result<Config, ConfigError> {
     let mut reader = Reader(settings::Reader::new(given));

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::future::join_all;
@@ -12,11 +13,18 @@ use mesh_core::name::ServerName;
 use tokio::time::{Instant, sleep};
 
 use super::Flows;
+use super::TELL_AGAIN;
+use super::TELL_BYTES;
+use super::TELL_MAX;
 use super::kept::{Kept, parts, push};
 use super::records::Write;
 use super::store::Pairs;
-use crate::limits::flows::{ADOPT_MAX, COPY_MAX, TELL_AGAIN, TELL_BYTES, TELL_MAX};
 use crate::server::Server;
+
+/// Records taken over from another server: more than one may have.
+const COPY_MAX: usize = 1_000_000;
+/// How long others are asked for them.
+const ADOPT_MAX: Duration = Duration::from_secs(10);
 
 /// A page of all flows of a server.
 pub(crate) const CALL: &str = "flows-all";

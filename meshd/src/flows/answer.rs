@@ -11,7 +11,9 @@ use mesh_core::time::UnixMillis;
 use super::Flows;
 use super::kept::Kept;
 use super::ring::Grain;
-use crate::limits::flows::REPORTED_MS;
+
+/// Agents report as often at least, in milliseconds.
+const REPORTED_MS: u64 = 10_000;
 
 /// What is asked for.
 pub(crate) struct Asked<F> {

@@ -10,10 +10,15 @@ use mesh_core::name::{NodeName, ServerName};
 use mesh_core::time::UnixMillis;
 use mesh_net::pack::PackError;
 
+use super::TELL_BYTES;
 use super::records::{self, Record, Write};
 use super::ring::Ring;
 use super::seen::Seen;
-use crate::limits::flows::{GAPS_MAX, TELL_BYTES, UNTOLD_BYTES_MAX};
+
+/// Times that are missing.
+const GAPS_MAX: usize = 1_000;
+/// What is kept for servers that do not answer.
+const UNTOLD_BYTES_MAX: usize = 32 << 20;
 
 /// See the module.
 #[derive(Clone, Debug, Default)]

@@ -15,7 +15,15 @@ use mesh_core::flow::{FlowKey, Flows, Sums};
 use mesh_core::limits::{EDGES_MS_MAX, FLOWS_MS_MAX};
 use mesh_core::time::UnixMillis;
 
-use crate::limits::flows::{EDGES_PER_SLOT_MAX, NOW_MS, PATHS_PER_SLOT_MAX, REPORT_PART};
+/// How far back flows are known by ten seconds, in milliseconds.
+const NOW_MS: u64 = 120_000;
+/// Flows with a path in one slot of ten seconds or of a minute; further ones are summed up by who
+/// calls whom and what came of it ...
+const PATHS_PER_SLOT_MAX: usize = 1536;
+/// ... which are so many in any slot.
+const EDGES_PER_SLOT_MAX: usize = 4096;
+/// Once half of the room for paths is taken, one report takes at most one part of so many of what is left.
+const REPORT_PART: usize = 8;
 
 /// Which tier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

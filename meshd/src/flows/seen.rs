@@ -7,7 +7,14 @@ use mesh_core::name::NodeName;
 use mesh_core::time::UnixMillis;
 use serde::{Deserialize, Serialize};
 
-use crate::limits::flows::{PROCESSES_EACH_MAX, PROCESSES_MAX, RANGES_MAX, SEEN_MS};
+/// Processes of agents whose reports are known: some of each node.
+const PROCESSES_MAX: usize = 100_000;
+/// The same of one node.
+const PROCESSES_EACH_MAX: usize = 256;
+/// Runs of reports of one process with something missing between them.
+const RANGES_MAX: usize = 64;
+/// How long a process that is silent is known, in milliseconds: longer than what it counted.
+const SEEN_MS: u64 = 12 * 3_600_000;
 
 /// A process of a node's agent.
 pub(super) type Process = (NodeName, u64);

@@ -9,15 +9,26 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
+use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::records::Write;
-use crate::limits::flows::{
-    CACHE_BYTES, CLOSE_MAX, DISK_BYTES_MAX, LOCK_PAUSE, LOCK_TRIES, OPEN_MAX, OPENINGS_MAX,
-    SAVE_MAX,
-};
+
+/// sled may hang on damaged files.
+const OPEN_MAX: Duration = Duration::from_secs(30);
+/// How often files that are still held are tried again, and how long after.
+const LOCK_TRIES: u32 = 20;
+const LOCK_PAUSE: Duration = Duration::from_millis(100);
+const SAVE_MAX: Duration = Duration::from_secs(30);
+const CLOSE_MAX: Duration = Duration::from_secs(3);
+/// Times that a server may end while it opens the store, before that is set aside.
+const OPENINGS_MAX: u32 = 3;
+/// Of the store's files; beyond it they are written anew.
+const DISK_BYTES_MAX: u64 = 512 << 20;
+/// What sled keeps of them in memory.
+const CACHE_BYTES: u64 = 8 << 20;
 
 /// A store that was opened.
 #[derive(Debug)]

@@ -9,9 +9,9 @@ use mesh_core::name::{NodeName, ServerName};
 use mesh_core::time::UnixMillis;
 use mesh_net::pack;
 
+use super::TELL_BYTES;
 use super::kept::{self, Kept};
 use super::records::Write;
-use crate::limits::flows::TELL_BYTES;
 
 /// A call of `orders` that was answered.
 pub(crate) fn flow(src: &str, path: &str) -> FlowKey {

@@ -12,11 +12,22 @@ use mesh_core::stream::Redirect1;
 use tokio::sync::Notify;
 
 use super::reach::{Reach, patience};
+use super::task::PAUSE_MAX_MS;
 use super::{Rules, Tick};
-use crate::limits::lease::{
-    AVOIDED_MS, GO_SHARE, PAUSE_MAX_MS, SETTLED_LEASES, SHOWS_MS, SLACK_LEAST, SLACK_PERCENT,
-};
 use crate::server::Server;
+
+/// Agents asked to go elsewhere in one turn, by the streams that a server has: one in a
+/// hundred.
+const GO_SHARE: usize = 100;
+/// How far above the mean, in percent and at least in streams, a server may stay.
+const SLACK_PERCENT: usize = 10;
+const SLACK_LEAST: usize = 2;
+/// Leases that a server has been there for, and a stream open, before agents are moved.
+const SETTLED_LEASES: u64 = 6;
+/// How long none of the agents sent to a server may show there, and how long none is sent there
+/// after that: they cannot reach it.
+const SHOWS_MS: u64 = 10_000;
+const AVOIDED_MS: u64 = 600_000;
 
 /// How many agents each server has that has been there for a while.
 pub(super) type Spread = BTreeMap<ServerName, usize>;

@@ -1,6 +1,7 @@
 //! What servers ask each other about agents, over the Raft port.
 
 use std::sync::Weak;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, join_all};
@@ -17,11 +18,18 @@ use super::agents::AgentReport;
 use crate::ask;
 use crate::autopilot;
 use crate::flows;
-pub(super) use crate::limits::lease::CALL_BYTES_MAX;
-use crate::limits::lease::{CALL_AGENTS, CALL_MAX, KNOW_LOOK, KNOW_MAX};
 use crate::raft::{AppHandler, CallError};
 use crate::server::Server;
 use crate::shares;
+use crate::watch::KNOW_LOOK;
+
+/// Agents in one answer, or less where reports are large.
+const CALL_AGENTS: usize = 500;
+/// Below the 4 MiB of a call. One report alone is below it, too: what it may hold is bounded.
+pub(super) const CALL_BYTES_MAX: usize = 3 << 20;
+const CALL_MAX: Duration = Duration::from_secs(5);
+/// How long agents have to acknowledge that instances take no new calls.
+const KNOW_MAX: Duration = Duration::from_secs(1);
 
 /// A server's agents, for the leader.
 pub(super) const HEARTBEATS: &str = "heartbeats";

@@ -11,8 +11,12 @@ use mesh_core::trust::Principal;
 use mesh_net::tls::OFFLINE_GRACE_MS;
 
 use super::rule::{Leases, Time};
-use crate::limits::lease::{FORGET_BATCH, FORGET_EVERY_MS, PROPOSE_MAX};
+use super::task::PROPOSE_MAX;
 use crate::server::Server;
+
+/// How often the leader looks for nodes to forget, and how many it forgets in one command.
+const FORGET_EVERY_MS: u64 = 60_000;
+pub(crate) const FORGET_BATCH: usize = 1_000;
 
 /// Writes what is to be forgotten, now and then.
 pub(super) async fn forget(server: &Server, leases: &mut Leases, now: Time) {

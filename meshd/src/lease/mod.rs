@@ -18,6 +18,7 @@ mod tests;
 pub(crate) use agents::{Agents, Opened};
 pub(crate) use balance::Balance;
 pub(crate) use calls::{App, all_agents, all_know};
+pub(crate) use forget::FORGET_BATCH;
 pub(crate) use rule::Rules;
 pub(crate) use task::run;
 

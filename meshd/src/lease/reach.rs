@@ -6,13 +6,18 @@
 //! reaches no other at all, whose agents may be cut off with it.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use mesh_core::name::ServerName;
 use mesh_net::client::{ClientBuilder, Trust};
 
 use super::{Rules, Tick};
-use crate::limits::lease::{READY_MAX, UNHEARD_PERCENT};
 use crate::server::Server;
+
+/// For how much of a lease, in percent, no leader may hear a server before its agents go to another.
+const UNHEARD_PERCENT: u64 = 20;
+/// For the other servers to say whether they know one.
+const READY_MAX: Duration = Duration::from_secs(2);
 
 /// See the module. State kind: *ephemeral*.
 #[derive(Debug, Default)]

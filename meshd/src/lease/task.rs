@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use mesh_core::command::CommandKind;
 use mesh_core::name::ServerName;
@@ -16,8 +17,15 @@ use super::balance::Spread;
 use super::calls::{HEARTBEATS, bodies, read};
 use super::rule::{Leases, Rules, Time, step};
 use super::{forget, reach};
-use crate::limits::lease::{PAUSE_MAX_MS, PROPOSE_MAX, SEEN_BATCH, SEEN_CALL_MAX, TURN_EVERY};
 use crate::server::Server;
+
+const TURN_EVERY: Duration = Duration::from_secs(1);
+/// Agents in one call: well below its bound.
+const SEEN_BATCH: usize = 500;
+const SEEN_CALL_MAX: Duration = Duration::from_secs(2);
+pub(super) const PROPOSE_MAX: Duration = Duration::from_secs(3);
+/// Longer than a leader's turn takes at most.
+pub(super) const PAUSE_MAX_MS: u64 = 6_000;
 
 /// Runs until `stop`.
 pub(crate) async fn run(

@@ -4,7 +4,8 @@ use std::{panic, thread};
 
 use rustix::process::{getpriority_process, setpriority_process};
 
-use crate::limits::raft::CHECKPOINT_NICE;
+/// The niceness at which a checkpoint is written: a tenth of a core that Raft would take whole.
+const CHECKPOINT_NICE: i32 = 10;
 
 /// Does `work` at a low priority, and blocks until it is done: on a thread of its own, for no thread
 /// gets its priority back (setpriority(2); on Linux each thread has its own).

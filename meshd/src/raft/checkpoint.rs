@@ -20,8 +20,10 @@ use super::codec::{self, CodecError};
 use super::identity::LOG;
 use super::types::{LogId, Membership, SnapshotMeta};
 use super::wal::{Vfs, Wal};
-use crate::limits::raft::{CHECKPOINTS_KEPT, MANIFEST_BYTES_MAX};
 use segments::JoinError;
+
+pub(super) const CHECKPOINTS_KEPT: usize = 2;
+const MANIFEST_BYTES_MAX: u64 = 1 << 20;
 
 /// Why a checkpoint could not be written, or read.
 #[derive(Debug, thiserror::Error)]

@@ -24,7 +24,8 @@ use super::peers::{CallError, Peer, Peers, describe};
 use super::quorum::Quorum;
 use super::types::{Request, ServerNode, TypeConfig};
 use super::wire::{self, Change, ChangeReply, Propose, ProposeReply, ReadIndex, ReadReply, millis};
-use crate::limits::raft::RETRY_PAUSE;
+
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Why a write has no outcome.
 #[derive(Clone, Debug, thiserror::Error)]

@@ -4,10 +4,19 @@
 //! of a busy client wait for two round trips; sent with each entry, it would have the follower apply,
 //! hash and publish a state for each while the leader waits for it.
 
+use std::time::Duration;
+
 use futures_util::{Stream, StreamExt, stream};
 use tokio::time::{Instant, timeout_at};
 
-use crate::limits::raft::{BUSY_GAP, BUSY_MESSAGES, COMMIT_WAIT, COMMITS_APART};
+/// A follower is busy after so many messages in a row ...
+pub(super) const BUSY_MESSAGES: u32 = 32;
+/// ... for each of which it waited less than this.
+const BUSY_GAP: Duration = Duration::from_millis(5);
+/// It then hears of commits so far apart ...
+const COMMITS_APART: Duration = Duration::from_millis(5);
+/// ... or so much later, if there are no entries for the news to go with.
+const COMMIT_WAIT: Duration = Duration::from_millis(2);
 
 /// What a leader sends: entries, and how far its log is committed.
 pub(super) trait Message {

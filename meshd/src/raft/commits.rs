@@ -7,7 +7,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::time::Instant;
 
-use crate::limits::raft::COMMITS_KEPT;
+/// Commits of which the time is kept.
+const COMMITS_KEPT: usize = 4096;
 
 /// The last rises of the commit index, each with its time.
 #[derive(Debug, Default)]

@@ -5,15 +5,19 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio_util::sync::CancellationToken;
 
 use super::checkpoint;
+use super::checkpoint::CHECKPOINTS_KEPT;
 use super::cluster::Cluster;
 use super::options::Options;
 use super::wal::{Wal, WalState};
-use crate::limits::raft::{CHECKPOINTS_KEPT, COMPACT_EVERY};
+
+/// How often the log's bytes are looked at.
+const COMPACT_EVERY: Duration = Duration::from_secs(1);
 
 /// How long the log is.
 #[derive(Clone, Debug, PartialEq, Eq)]

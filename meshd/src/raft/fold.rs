@@ -11,7 +11,9 @@ use mesh_core::state::{Changes, MeshState};
 use serde::Serialize;
 
 use super::codec;
-use crate::limits::raft::HASHES_KEPT;
+
+/// Hashes of the state kept, one per batch: as far as a server may be behind and be compared.
+const HASHES_KEPT: usize = 4096;
 
 /// The sum of a state's objects, each hashed with its map and key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

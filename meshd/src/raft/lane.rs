@@ -20,14 +20,19 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::client::TlsStream;
 
 use super::codec;
+use super::peers::KEEP_ALIVE;
 use super::peers::{self, CallError, Peer, describe};
+use super::service::SERVICE_BODY_MAX;
 use super::service::{Refusal, Service};
 use super::types::TypeConfig;
+use super::wire::SERVER_HANDSHAKE_MAX;
 use super::wire::{self, Caller};
-use crate::limits::raft::{
-    CALLER_BYTES_MAX, KEEP_ALIVE, LANE_AGAIN, LANE_SILENT_MS_MAX, SERVER_HANDSHAKE_MAX,
-    SERVICE_BODY_MAX,
-};
+
+/// A lane ends once the other host has acknowledged nothing for so long.
+const LANE_SILENT_MS_MAX: u32 = 4_000;
+/// How long after a lane could not be made it is tried again.
+const LANE_AGAIN: Duration = Duration::from_secs(60);
+pub(super) const CALLER_BYTES_MAX: usize = 1 << 10;
 
 /// Names the protocol, and its version, in the handshake.
 pub(crate) const ALPN: &[u8] = b"mesh-append/1";

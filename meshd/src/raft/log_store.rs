@@ -24,9 +24,11 @@ use tokio::time::Instant;
 use super::TypeConfig;
 use super::commits::Commits;
 use super::wal::{Mark, Wal, WalError};
-use crate::limits::raft::REPLICATE_BYTES;
 use chunks::Chunks;
 use recent::Recent;
+
+/// Entries for one replication message stop at this many bytes; one entry always goes.
+const REPLICATE_BYTES: usize = 1 << 20;
 
 /// Raft's log store; also its reader. Clones share the log.
 #[derive(Clone, Debug)]

@@ -21,7 +21,10 @@ use super::peers::describe;
 use super::types::{ServerNode, TypeConfig};
 use super::votes::{Count, Vote};
 use super::wire::{Change, ChangeReply, ProposeReply, Removal};
-use crate::limits::raft::{MEMBERS_CHANGE_MAX, MEMBERS_WRITE_MAX};
+
+/// A newcomer has this long to catch up.
+const MEMBERS_CHANGE_MAX: Duration = Duration::from_secs(90);
+const MEMBERS_WRITE_MAX: Duration = Duration::from_secs(10);
 
 /// A change and who waits for it.
 pub(crate) type Asked = (Change, oneshot::Sender<ChangeReply>);

@@ -29,7 +29,9 @@ use super::peers::{Peer, Peers};
 use super::quorum::Quorum;
 use super::types::{ServerNode, TypeConfig};
 use super::wire::{self, Append, SnapshotHead, millis};
-use crate::limits::raft::SNAPSHOTS_APART;
+
+/// At least this long from one snapshot to the next for the same member.
+const SNAPSHOTS_APART: Duration = Duration::from_secs(2);
 
 /// Makes a [`Network`] for each peer.
 pub(crate) struct Factory {

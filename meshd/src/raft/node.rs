@@ -41,8 +41,14 @@ use super::service::{AppHandler, Service};
 use super::types::ServerNode;
 use super::wal::{Wal, WalError};
 use super::wire::{Change, ChangeReply, ProposeReply, Removal};
-use crate::limits::raft::{CHANGES_MAX, MEMBERS_MAX, PROPOSE_MAX, STOP_MAX, TRANSFER_MAX};
 use disk::open_disk;
+
+const PROPOSE_MAX: Duration = Duration::from_secs(10);
+const TRANSFER_MAX: Duration = Duration::from_secs(20);
+const MEMBERS_MAX: Duration = Duration::from_secs(100);
+const STOP_MAX: Duration = Duration::from_secs(5);
+/// Changes of membership that may wait.
+const CHANGES_MAX: usize = 16;
 
 /// This server's part in the cluster. Clones share it; end it with [`Node::shutdown`].
 #[derive(Clone)]

@@ -27,8 +27,14 @@ use tokio_util::task::AbortOnDropHandle;
 use super::types::ServerNode;
 use super::wire;
 use crate::gather::Gathered;
-pub(crate) use crate::limits::raft::{KEEP_ALIVE, KEEP_ALIVE_MAX, WINDOW};
-use crate::limits::raft::{PEERS_CONNECT_MAX, PEERS_TEXT_MAX};
+
+const PEERS_CONNECT_MAX: Duration = Duration::from_secs(3);
+pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(1);
+pub(super) const KEEP_ALIVE_MAX: Duration = Duration::from_secs(2);
+/// Bytes under way before the receiver says it took them.
+pub(super) const WINDOW: u32 = 4 << 20;
+/// Bytes kept of a peer's refusal.
+const PEERS_TEXT_MAX: usize = 1024;
 
 /// Who this server is among its peers.
 #[derive(Clone, Debug)]

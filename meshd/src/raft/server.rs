@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::Request;
 use http_body_util::BodyExt;
@@ -22,10 +23,17 @@ use tokio_util::sync::CancellationToken;
 use super::lane;
 use super::peers::{KEEP_ALIVE, KEEP_ALIVE_MAX, Me, WINDOW, describe};
 use super::service::Service;
-use crate::limits::raft::{
-    HEADER_BYTES_MAX, SERVER_ACCEPT_PAUSE, SERVER_CONNECTIONS_MAX, SERVER_HANDSHAKE_MAX,
-    SERVER_HANDSHAKES_EACH_MAX, SERVER_HANDSHAKES_MAX, SERVER_STREAMS_MAX,
-};
+use super::wire::SERVER_HANDSHAKE_MAX;
+
+/// A cluster has five members at most; the rest is room for reconnects.
+pub(super) const SERVER_CONNECTIONS_MAX: usize = 64;
+const SERVER_STREAMS_MAX: u32 = 256;
+const HEADER_BYTES_MAX: u32 = 8 << 10;
+/// Handshakes under way, of anybody ...
+const SERVER_HANDSHAKES_MAX: usize = 256;
+/// ... and of one address: a member makes one or two.
+const SERVER_HANDSHAKES_EACH_MAX: usize = 8;
+const SERVER_ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Who may even finish a handshake here.
 pub(crate) fn acceptor(me: &Me, protocols: &[&[u8]]) -> Result<TlsAcceptor, TlsError> {

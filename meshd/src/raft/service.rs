@@ -28,7 +28,8 @@ use super::machine::LevelUnknown;
 use super::peers::describe;
 use super::types::{Request as Entry, TypeConfig};
 use super::wire::{self, Caller, ProposeReply, ReadReply, SnapshotHead};
-use crate::limits::raft::SERVICE_BODY_MAX;
+
+pub(super) const SERVICE_BODY_MAX: Duration = Duration::from_secs(60);
 
 /// Answers calls that are not Raft's own: heartbeats of agents, joining.
 pub trait AppHandler: Send + Sync {

@@ -7,15 +7,26 @@
 use std::time::Duration;
 
 use mesh_core::command::{CommandKind, Outcome, ServerRecord};
+use mesh_core::limits::RESTORE_BYTES_MAX;
 use mesh_core::name::{RequestId, ServerName};
 use mesh_core::trust::Principal;
 use serde::{Deserialize, Serialize};
 
 use super::types::{SnapshotMeta, Vote};
-pub(crate) use crate::limits::raft::{
-    APPEND_BYTES_MAX, CALL_BYTES_MAX, COMMAND_BYTES_MAX, FORWARD_MAX, META_BYTES_MAX,
-    SNAPSHOT_BYTES_MAX,
-};
+
+pub(super) const SERVER_HANDSHAKE_MAX: Duration = Duration::from_secs(5);
+/// Bytes of a command in the log. The log takes no record over 16 MiB.
+pub(super) const COMMAND_BYTES_MAX: usize = 15 << 20;
+/// Bytes of one append: one command of the largest size, or many that stop at 1 MiB.
+pub(super) const APPEND_BYTES_MAX: usize = 18 << 20;
+/// Bytes of a snapshot with its meta.
+pub(super) const SNAPSHOT_BYTES_MAX: usize = RESTORE_BYTES_MAX + META_BYTES_MAX;
+/// Bytes of a vote, a transfer, and of every answer but a call's.
+pub(super) const META_BYTES_MAX: usize = 1 << 20;
+/// Bytes of a generic call, and of its answer.
+pub(super) const CALL_BYTES_MAX: usize = 4 << 20;
+/// The longest time a server works on somebody's forwarded request.
+pub(super) const FORWARD_MAX: Duration = Duration::from_secs(120);
 
 pub(crate) const CLUSTER: &str = "mesh-cluster";
 pub(crate) const TO: &str = "mesh-to";

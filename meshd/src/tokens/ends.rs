@@ -7,7 +7,12 @@ use mesh_core::time::UnixMillis;
 use mesh_core::trust::{Role, Token, TokenGrant};
 use mesh_net::tls::OFFLINE_GRACE_MS;
 
-use crate::limits::tokens::{LASTING_MS, WARN_PERMILLE, WARNINGS_MAX};
+/// Tokens of a shorter life end as they were meant to: a week.
+const LASTING_MS: u64 = 7 * 86_400_000;
+/// Permille of a token's life that are left when its end is warned of.
+const WARN_PERMILLE: u64 = 100;
+/// Tokens named in one answer.
+const WARNINGS_MAX: usize = 8;
 
 /// When the last of the admins' tokens ends; none if none is left at `now`.
 pub(crate) fn last_admin(state: &MeshState, now: UnixMillis) -> Option<UnixMillis> {

@@ -2,14 +2,18 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use mesh_core::compile::{self, Touched};
 use mesh_core::state::MeshState;
 use mesh_net::tasks::Stop;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::limits::watch::{REMIND_EVERY, REMINDED_MAX};
 use crate::server::Server;
+
+/// ... and how many are, in what time: 500 a second.
+const REMINDED_MAX: usize = 25;
+const REMIND_EVERY: Duration = Duration::from_millis(50);
 
 /// Runs until `stop`.
 pub(crate) async fn run(server: Arc<Server>, mut stop: Stop) -> Result<(), Infallible> {

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 
-use crate::limits::watch::{CACHE_BYTES_MAX, CACHE_FRAMES_MAX};
 use bytes::Bytes;
 use mesh_core::compile;
 use mesh_core::resource::{EndpointsDelta, ResourceKey};
@@ -13,6 +12,9 @@ use mesh_core::stream::ToAgent;
 use mesh_net::{pack, stream};
 
 use super::history::History;
+
+const CACHE_FRAMES_MAX: usize = 16_384;
+const CACHE_BYTES_MAX: usize = 64 << 20;
 
 /// Frames of resources, by key, each of the last revision asked for. State kind: *derived*.
 #[derive(Debug, Default)]

@@ -1,6 +1,7 @@
 //! Tells an agent when the callers of what it took out of service know that.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use mesh_core::catalog::Health;
 use mesh_core::limits::INSTANCES_PER_NODE_MAX;
@@ -12,7 +13,9 @@ use tokio::time::timeout;
 
 use super::stream::Link;
 use crate::lease;
-use crate::limits::watch::OUT_MAX;
+
+/// How long what an agent took out of service may take into the log before it is told no.
+const OUT_MAX: Duration = Duration::from_secs(2);
 
 impl Link<'_> {
     /// Takes a question in; the newest one counts.

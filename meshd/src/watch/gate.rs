@@ -3,7 +3,13 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::limits::watch::{OPEN_AT_ONCE, OPEN_EVERY, PAUSE_LEAST, PAUSE_MAX};
+/// Streams opened at once, and how far apart further ones are: 200 a second.
+const OPEN_AT_ONCE: u32 = 100;
+const OPEN_EVERY: Duration = Duration::from_millis(5);
+/// What agents that are turned away are told to wait; by chance they wait up to twice that,
+/// which stays within `RECONNECT_MS_MAX`.
+const PAUSE_LEAST: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_millis(2_500);
 
 /// When the streams opened so far would be over if they came evenly. State kind: *ephemeral*.
 #[derive(Debug)]

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use mesh_core::catalog::{CheckStatus, Health, Instance};
 use mesh_core::command::{CommandKind, HealthChange, SetHealth1};
@@ -18,8 +19,9 @@ use mesh_core::trust::Principal;
 
 use super::stream::{Link, lock};
 use crate::lease;
-use crate::limits::watch::HEALTH_EVERY;
 use crate::raft::ProposeError;
+
+const HEALTH_EVERY: Duration = Duration::from_millis(250);
 
 impl Link<'_> {
     /// Takes in what changed; nothing any more once the agent leaves.

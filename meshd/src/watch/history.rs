@@ -8,7 +8,8 @@ use mesh_core::resource::ResourceKey;
 use mesh_core::revision::Revision;
 use mesh_core::state::MeshState;
 
-use crate::limits::watch::HISTORY_MAX;
+/// States kept for deltas to begin at: an agent that is further behind gets all.
+const HISTORY_MAX: usize = 32;
 
 /// States in order. State kind: *ephemeral*.
 #[derive(Debug, Default)]

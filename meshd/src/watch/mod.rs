@@ -26,4 +26,4 @@ pub(crate) use cache::Cache;
 pub(crate) use gate::Gate;
 pub(crate) use history::History;
 pub(crate) use stream::{Caller, open};
-pub(crate) use subscribers::Subscribers;
+pub(crate) use subscribers::{KNOW_LOOK, Subscribers};

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::channel::Channel;
@@ -32,16 +33,23 @@ use super::newest::Newest;
 use super::options;
 use super::plan::{Held, Plan, pieces, plan, services, take_up, wanted};
 use super::queue::Queue;
+use super::subscribers::EMPTY_EVERY;
 use super::subscribers::Subscription;
+use super::wire::CHUNKS_MAX;
 use super::wire::{Incoming, Out, Reader};
 use crate::ask::Line;
 use crate::lease::Opened;
-use crate::limits::flows::WAITING_MAX;
-use crate::limits::watch::{
-    CHUNKS_MAX, EMPTY_EVERY, GOODBYE_MAX, GUARD_EVERY, HELLO_MAX, UNACKED_MAX,
-};
 use crate::server::Server;
 use crate::shares;
+
+/// Reports of one agent that wait to be counted.
+const WAITING_MAX: usize = 64;
+const HELLO_MAX: Duration = Duration::from_secs(10);
+/// Batches of one agent that are timed at once.
+const UNACKED_MAX: usize = 32;
+const GOODBYE_MAX: Duration = Duration::from_secs(1);
+/// How often a stream's caller is looked at, whatever the stream does.
+const GUARD_EVERY: Duration = Duration::from_secs(1);
 
 /// Who opened the stream: authenticated.
 #[derive(Clone, Debug)]

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use mesh_core::compile::Touched;
 use mesh_core::name::ServiceName;
@@ -12,8 +13,9 @@ use mesh_core::revision::Revision;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::limits::lease::KNOW_LOOK;
-use crate::limits::watch::EMPTY_EVERY;
+pub(crate) const KNOW_LOOK: Duration = Duration::from_millis(10);
+/// How often, at most, an agent is told of revisions that change nothing for it ...
+pub(super) const EMPTY_EVERY: Duration = Duration::from_secs(1);
 
 /// The streams of this server. Clones share them.
 #[derive(Clone, Debug, Default)]

@@ -10,7 +10,11 @@ use mesh_core::stream::{ToAgent, ToServer};
 use mesh_net::stream::{FrameReader, encode};
 use tokio::time::timeout;
 
-use crate::limits::watch::{CHUNK_BYTES, STUCK_MAX};
+/// Bytes of one chunk; with [`CHUNKS_MAX`], 256 KiB wait for an agent at most.
+const CHUNK_BYTES: usize = 64 << 10;
+pub(super) const CHUNKS_MAX: usize = 4;
+/// An agent that takes longer to read the next chunk is given up: it comes back.
+const STUCK_MAX: Duration = Duration::from_secs(10);
 
 /// The agent's messages, as the HTTP body gives them.
 pub(crate) trait Incoming:
@@ -85,7 +89,6 @@ mod tests {
     use tokio::time::{Instant, sleep};
 
     use super::*;
-    use crate::limits::watch::CHUNKS_MAX;
 
     #[tokio::test]
     async fn f_slowwatch_a_byte_a_second_is_given_up_with_little_in_memory() {

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::limits::api::DIFF_WARNINGS_MAX;
 use mesh_core::name::{Datacenter, NodeName, ServiceName};
 use mesh_core::policy::{PolicyFile, PolicyObject, Source, lint, text};
 use mesh_core::state::MeshState;
+
+pub(super) const DIFF_WARNINGS_MAX: usize = 50;
 
 /// Ids of objects, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

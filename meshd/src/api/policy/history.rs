@@ -8,13 +8,13 @@ use mesh_core::command::{CommandKind, EndTrial1};
 use mesh_core::limits::POLICY_VERSIONS_PAGE_MAX;
 use mesh_core::state::{MeshState, Texts, undo};
 
+use super::MESSAGE_BYTES_MAX;
 use super::diff::diff;
 use super::{Change, answer, newest, parse, propose, put};
 use crate::api::Answer;
 use crate::api::error::Failure;
 use crate::api::nodes::check_text;
 use crate::api::request::{Call, Query};
-use crate::limits::api::MESSAGE_BYTES_MAX;
 
 /// The newest versions below the one asked for.
 pub(in crate::api) fn page(state: &MeshState, query: &Query) -> PolicyHistory {

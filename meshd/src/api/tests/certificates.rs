@@ -12,8 +12,8 @@ use mesh_net::{clock, csr};
 
 use super::world::{World, config};
 use crate::api::auth::by_certificate;
+use crate::api::budget::ISSUES_MAX;
 use crate::ca::CsrKey;
-use crate::limits::api::ISSUES_MAX;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_token_enrols_once() {

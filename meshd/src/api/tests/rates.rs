@@ -11,7 +11,7 @@ use mesh_net::token::JoinToken;
 
 use super::raw::{Shown, ask};
 use super::world::World;
-use crate::limits::api::WATCHES_EACH_MAX;
+use crate::api::rates::WATCHES_EACH_MAX;
 
 const HOME: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 

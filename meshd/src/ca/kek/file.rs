@@ -10,7 +10,9 @@ use zeroize::Zeroizing;
 
 use super::passphrase::{self, Passphrase};
 use super::{Kek, KekError};
-use crate::limits::ca::SEALED_LEN_MAX;
+
+/// Bytes of a key-encryption key's file that is sealed by a passphrase.
+const SEALED_LEN_MAX: usize = 512;
 
 /// The name of the systemd credential.
 const CREDENTIAL: &str = "kek";

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use aws_lc_rs::rand;
 use zeroize::Zeroizing;
 
-use crate::limits::ca::PASSPHRASE_BYTES_MAX;
+use passphrase::PASSPHRASE_BYTES_MAX;
 
 pub use passphrase::Passphrase;
 pub use wrap::{WrapError, WrapKey};

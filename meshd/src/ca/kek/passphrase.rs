@@ -13,7 +13,12 @@ use zeroize::Zeroizing;
 
 use super::file::{self, Keeper};
 use super::{Kek, KekError};
-use crate::limits::ca::{KDF_MEMORY_KIB_MAX, KDF_PASSES_MAX, PASSPHRASE_BYTES_MAX};
+
+/// Bytes of a passphrase.
+pub(super) const PASSPHRASE_BYTES_MAX: usize = 1024;
+/// Memory, in KiB, and passes that a file may ask for to derive a key: 1 GiB, and 64.
+const KDF_MEMORY_KIB_MAX: u32 = 1 << 20;
+const KDF_PASSES_MAX: u32 = 64;
 
 /// What opens a sealed key-encryption key. Wiped when dropped; neither shown nor serialised.
 pub struct Passphrase(Zeroizing<Vec<u8>>);

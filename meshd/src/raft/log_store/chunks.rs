@@ -5,7 +5,8 @@
 
 use bytes::{Bytes, BytesMut};
 
-use crate::limits::raft::CHUNK_BYTES;
+/// Bytes of one piece of memory in which the log's small entries lie.
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// What is left of the chunk that is being filled. A chunk is freed with its last entry.
 #[derive(Clone, Debug, Default)]

@@ -6,7 +6,9 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::limits::raft::{RECENT_BYTES_MAX, RECENT_MAX};
+/// The last entries that are kept as they were before they were encoded, and their bytes in the log.
+const RECENT_MAX: usize = 1_024;
+const RECENT_BYTES_MAX: usize = 2 << 20;
 
 /// Entries of consecutive indices, each with its bytes in the log.
 #[derive(Debug)]

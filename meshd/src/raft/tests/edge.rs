@@ -9,7 +9,7 @@ use tokio::net::TcpSocket;
 
 use super::peers::{Me, Peer, Peers};
 use super::*;
-use crate::limits::raft::SERVER_CONNECTIONS_MAX;
+use crate::raft::server::SERVER_CONNECTIONS_MAX;
 
 /// A caller that claims to be what it likes, with a certificate of `id`.
 pub(super) fn caller(

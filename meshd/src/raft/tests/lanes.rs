@@ -11,8 +11,10 @@ use super::edge::caller;
 use super::lane::Lane;
 use super::peers::Peer;
 use super::*;
-use crate::limits::raft::{APPEND_BYTES_MAX, BUSY_MESSAGES, CALLER_BYTES_MAX};
+use crate::raft::coalesce::BUSY_MESSAGES;
+use crate::raft::lane::CALLER_BYTES_MAX;
 use crate::raft::types::Vote;
+use crate::raft::wire::APPEND_BYTES_MAX;
 use crate::raft::wire::{Append, Caller};
 
 const LIMIT: Duration = Duration::from_secs(10);

@@ -54,7 +54,7 @@ async fn a_write_without_a_leader_waits_and_does_not_spin() {
         write.as_mut().poll(cx)
     });
     assert!(matches!(told.await, Err(ProposeError::NoLeader(_))));
-    let most = LIMIT.as_millis() / crate::limits::raft::RETRY_PAUSE.as_millis() * 4;
+    let most = LIMIT.as_millis() / crate::raft::cluster::RETRY_PAUSE.as_millis() * 4;
     assert!(polls <= most, "it looked {polls} times within {LIMIT:?}");
     world.end().await;
 }

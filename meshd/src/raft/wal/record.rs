@@ -7,7 +7,9 @@
 use bytes::Bytes;
 
 use super::WalError;
-pub(super) use crate::limits::raft::RECORD_MAX;
+
+/// Most bytes of one record's type and body. Raft entries stay far below.
+pub(super) const RECORD_MAX: usize = 16 << 20;
 
 /// A log id as the log keeps it: the index it needs, and its owner's bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
