@@ -24,8 +24,8 @@ use mesh_net::tasks::Stop;
 use mesh_net::telemetry::Chain;
 
 use crate::config::Backups as Settings;
-use crate::raft::{BackupError, ReadError, decode_backup, peek};
-use crate::server::Server;
+use crate::metrics::Metrics;
+use crate::raft::{BackupError, Node, ReadError, decode_backup, peek};
 
 const FRESH_MAX: Duration = Duration::from_secs(10);
 /// The longest sleep: by the wall clock, which may be set, a backup may be due sooner.
@@ -104,16 +104,18 @@ pub(crate) fn warning(checkpoint_bytes: u64) -> Option<String> {
 }
 
 /// Makes backups when they are due; until `stop`.
-pub(crate) async fn run(server: Arc<Server>, mut stop: Stop) -> Result<(), Infallible> {
-    let Some(backups) = &server.backups else {
+pub(crate) async fn run(
+    backups: Option<Arc<Backups>>, node: Node, metrics: Metrics, mut stop: Stop,
+) -> Result<(), Infallible> {
+    let Some(backups) = &backups else {
         stop.requested().await;
         return Ok(());
     };
     let mut retry = Duration::ZERO;
     loop {
         let settings = backups.settings.clone();
-        let mesh = server.node.state().mesh.clone();
-        let wait = wait(backups, &server.name, mesh).await.max(retry);
+        let mesh = node.state().mesh.clone();
+        let wait = wait(backups, node.name(), mesh).await.max(retry);
         // Both are cancel safe. Long waits are cut, so that a clock that was set counts soon.
         tokio::select! {
             () = stop.requested() => return Ok(()),
@@ -126,19 +128,19 @@ pub(crate) async fn run(server: Arc<Server>, mut stop: Stop) -> Result<(), Infal
         let made = tokio::select! {
             // Cut off in between it leaves a file that is no backup by its name.
             () = stop.requested() => return Ok(()),
-            made = make(&server, &settings) => made,
+            made = make(&node, &settings) => made,
         };
         retry = match made {
             Ok(done) => {
                 tracing::info!(file = done.file, bytes = done.bytes, "made a backup");
-                server.metrics.backed_up(done.at, done.bytes);
+                metrics.backed_up(done.at, done.bytes);
                 *backups.said() = Said { last: Some(done), error: None };
                 Duration::ZERO
             }
             Err(error) => {
                 let error = Chain(&error).to_string();
                 tracing::error!(error, "no backup was made");
-                server.metrics.backups_failed.inc();
+                metrics.backups_failed.inc();
                 backups.said().error = Some(error);
                 RETRY_AFTER
             }
@@ -181,11 +183,11 @@ fn newest(
     lying.filter(|done| done.at <= now).max_by_key(|done| done.at)
 }
 
-async fn make(server: &Server, settings: &Settings) -> Result<BackupDone, Failed> {
+async fn make(node: &Node, settings: &Settings) -> Result<BackupDone, Failed> {
     // It must hold every write that was acknowledged before it was due.
-    server.node.linearizable(FRESH_MAX).await?;
-    let (at, bytes) = (clock::now(), server.node.checkpoint_bytes().await?);
-    let (settings, name) = (settings.clone(), server.name.clone());
+    node.linearizable(FRESH_MAX).await?;
+    let (at, bytes) = (clock::now(), node.checkpoint_bytes().await?);
+    let (settings, name) = (settings.clone(), node.name().clone());
     tokio::task::spawn_blocking(move || keep(&settings, &name, at, &bytes)).await?
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Every setting is one line of [`SETTINGS`].
 
+mod kek;
 mod read;
 
 use std::net::SocketAddr;
@@ -15,6 +16,7 @@ use mesh_net::telemetry::LogFormat;
 
 use crate::ca::LEAF_LIFETIME;
 use crate::raft::Timing;
+pub(crate) use kek::{load_kek, load_passphrase};
 
 pub use mesh_net::settings::{Settings, SettingsError as ConfigError, Wrong};
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use mesh_net::tasks::TaskError;
 
-pub use crate::api::ListenError;
+pub use crate::bind::ListenError;
 use crate::ca::KekError;
 pub use crate::disk::DiskError;
 use crate::raft::{NodeFailed, OpenError};

@@ -17,7 +17,8 @@ use mesh_core::trust::Principal;
 use mesh_net::clock;
 use mesh_net::tasks::Stop;
 
-use crate::server::{Server, next_change};
+use crate::raft::Node;
+use crate::state_changes::next_change;
 
 /// Events that are kept.
 const EVENTS_MAX: usize = 10_000;
@@ -178,21 +179,21 @@ impl Kept {
 }
 
 /// Notes what happens, until `stop`.
-pub(crate) async fn run(server: Arc<Server>, mut stop: Stop) -> Result<(), Infallible> {
-    let mut changed = server.node.changed();
+pub(crate) async fn run(log: Arc<Events>, node: Node, mut stop: Stop) -> Result<(), Infallible> {
+    let mut changed = node.changed();
     let (mut known, mut led) = (Arc::new(MeshState::default()), None);
     loop {
         changed.borrow_and_update();
-        let state = server.node.state();
+        let state = node.state();
         let events = state.events_since(&known);
         known = state;
-        let leader = server.node.leader();
+        let leader = node.leader();
         {
-            let mut kept = server.events.lock();
+            let mut kept = log.lock();
             events.into_iter().for_each(|event| kept.push(event));
         }
         if led.as_ref() != Some(&leader) {
-            server.events.led(leader.as_ref(), server.node.metrics().term);
+            log.led(leader.as_ref(), node.metrics().term);
             led = Some(leader);
         }
         // All branches are cancel safe.

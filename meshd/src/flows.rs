@@ -37,7 +37,8 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
-use crate::server::Server;
+use crate::metrics::Metrics;
+use crate::raft::Node;
 pub(crate) use answer::Asked;
 use kept::Kept;
 use records::Write;
@@ -187,17 +188,16 @@ fn is_own(state: &MeshState, node: &NodeName, key: &FlowKey) -> bool {
 
 /// Keeps what is known on disk, and tells the other servers; until `stop`.
 pub(crate) async fn run(
-    server: Arc<Server>, dir: PathBuf, mut stop: Stop,
+    flows: Arc<Flows>, node: Node, metrics: Metrics, dir: PathBuf, mut stop: Stop,
 ) -> Result<(), Infallible> {
-    let flows = &server.flows;
     // what is begun is of no use to who stops
     let mut store = tokio::select! {
-        store = begin(&server, &dir) => store,
+        store = begin(&flows, &node, &dir) => store,
         () = stop.requested() => return Ok(()),
     };
     let mut telling = Telling::default();
     // first, or what comes now would not be kept for the others
-    telling.meet(&server);
+    telling.meet(&flows, &node);
     flows.ready.send_replace(true);
     let mut ticks = interval(SAVE_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -207,13 +207,13 @@ pub(crate) async fn run(
             _ = ticks.tick() => false,
             () = stop.requested() => true,
         };
-        save(flows, &mut store, &dir).await;
+        save(&flows, &mut store, &dir).await;
         let known = flows.lock().ring.len();
-        server.metrics.flows.set(i64::try_from(known).unwrap_or(i64::MAX));
+        metrics.flows.set(i64::try_from(known).unwrap_or(i64::MAX));
         if stops {
             break;
         }
-        telling.meet(&server);
+        telling.meet(&flows, &node);
     }
     drop(telling);
     if let Some(store) = store {
@@ -224,20 +224,20 @@ pub(crate) async fn run(
 
 /// Begins with what is on disk, or else with what another server knows. `None` if there is no disk to
 /// write to.
-async fn begin(server: &Server, dir: &Path) -> Option<Store> {
+async fn begin(flows: &Flows, node: &Node, dir: &Path) -> Option<Store> {
     let (mut store, mut kept) = load(dir).await;
     if kept.is_new() {
         // one that has just joined does not know yet who the others are
-        let mut changed = server.node.changed();
-        let joined = changed.wait_for(|_| server.node.state().mesh.is_some());
+        let mut changed = node.changed();
+        let joined = changed.wait_for(|_| node.state().mesh.is_some());
         let _: Result<_, _> = timeout(JOINED_MAX, joined).await;
-        if let Some(known) = adopt::adopt(server, &others(server)).await {
+        if let Some(known) = adopt::adopt(node, &others(node)).await {
             kept = known;
             write_all(kept.all(), &mut store).await;
         }
     }
     kept.begin(clock::now());
-    *server.flows.lock() = kept;
+    *flows.lock() = kept;
     store
 }
 
@@ -315,9 +315,9 @@ async fn write_all(all: Result<Vec<Write>, PackError>, store: &mut Option<Store>
 }
 
 /// The other servers.
-fn others(server: &Server) -> BTreeSet<ServerName> {
-    let state = server.node.state();
-    state.servers.keys().filter(|name| **name != server.name).cloned().collect()
+fn others(node: &Node) -> BTreeSet<ServerName> {
+    let state = node.state();
+    state.servers.keys().filter(|name| **name != *node.name()).cloned().collect()
 }
 
 /// A task for each other server, which tells it what agents told this one.
@@ -329,12 +329,12 @@ struct Telling {
 
 impl Telling {
     /// Follows who the other servers are.
-    fn meet(&mut self, server: &Arc<Server>) {
-        let names = others(server);
+    fn meet(&mut self, flows: &Arc<Flows>, node: &Node) {
+        let names = others(node);
         if self.others.len() == names.len() && self.others.iter().all(|(n, _)| names.contains(n)) {
             return;
         }
-        server.flows.lock().meet(&names);
+        flows.lock().meet(&names);
         self.others.retain(|(name, task)| {
             let stays = names.contains(name);
             if !stays {
@@ -344,7 +344,7 @@ impl Telling {
         });
         for name in names {
             if !self.others.iter().any(|(known, _)| *known == name) {
-                let task = self.tasks.spawn(tell(Arc::clone(server), name.clone()));
+                let task = self.tasks.spawn(tell(Arc::clone(flows), node.clone(), name.clone()));
                 self.others.push((name, task));
             }
         }
@@ -353,8 +353,7 @@ impl Telling {
 }
 
 /// Tells `other` what it does not know yet, for good.
-async fn tell(server: Arc<Server>, other: ServerName) {
-    let flows = &server.flows;
+async fn tell(flows: Arc<Flows>, node: Node, other: ServerName) {
     let mut taken = flows.taken.subscribe();
     loop {
         taken.borrow_and_update();
@@ -365,7 +364,7 @@ async fn tell(server: Arc<Server>, other: ServerName) {
             }
             continue;
         };
-        let told = server.node.call(&other, CALL, body, TELL_MAX).await;
+        let told = node.call(&other, CALL, body, TELL_MAX).await;
         flows.lock().told(&other, told.is_ok().then_some(ticket));
         flows.settle();
         if let Err(why) = told {

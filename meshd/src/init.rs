@@ -13,12 +13,12 @@ use mesh_core::trust::{CertAuthority, Principal, Role, TokenGrant};
 use mesh_net::files::{self, FileError};
 use mesh_net::{clock, csr, hash};
 
-use crate::api::ListenError;
+use crate::bind::{ListenError, bind};
 use crate::ca::{self, CaError, CsrKey, Issuer, Kek, KekError, LEAF_LIFETIME, pem};
-use crate::config::{Config, KekSource};
+use crate::config::{Config, KekSource, load_kek, load_passphrase};
 use crate::disk::{Disk, DiskError};
 use crate::raft::{Node, OpenError, ProposeError, ServerIdentity, Start};
-use crate::run::{load_kek, load_passphrase, parts};
+use crate::raft_parts::parts;
 use crate::tokens::{self, NewToken, NoRandomness};
 
 /// A cluster of one elects itself within an election timeout.
@@ -227,7 +227,7 @@ async fn commit(
         let read = move || Ok::<_, DiskError>((disk.svid(&disk.key()?)?, disk.trust(&identity)?));
         tokio::task::spawn_blocking(read).await??
     };
-    let listener = crate::api::bind("raft", config.raft).await.map_err(Box::new)?;
+    let listener = bind("raft", config.raft).await.map_err(Box::new)?;
     let mut parts = parts(config, disk, identity.clone(), listener, &svid, &trust);
     parts.options.level = options.level;
     let node = Node::open(Start::Init, parts).await.map_err(Box::new)?;

@@ -13,10 +13,9 @@ use mesh_net::token::{InvalidToken, JoinToken, Secret, TokenKind};
 
 use crate::ca::kek::WrapError;
 use crate::ca::{Kek, KekError, WrapKey};
-use crate::config::{Config, KekSource};
+use crate::config::{Config, KekSource, load_kek, load_passphrase};
 use crate::disk::{Disk, DiskError};
 use crate::raft::ServerIdentity;
-use crate::run::{load_kek, load_passphrase};
 
 /// Which mesh to join, and as what.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use mesh_core::name::ServerName;
 use mesh_core::state::MeshState;
 use mesh_core::trust::Principal;
 
-use crate::server::Server;
+use crate::raft::Node;
 
 /// What the server `me`, which announces `level`, has to say now. Pure.
 fn next(state: &MeshState, me: &ServerName, level: u32, leader: bool) -> Option<CommandKind> {
@@ -23,14 +23,14 @@ fn next(state: &MeshState, me: &ServerName, level: u32, leader: bool) -> Option<
 }
 
 /// Says what is to be said. A failure is said again at the next look.
-pub(crate) async fn tell(server: &Server) {
-    let leader = server.node.is_leader();
-    let Some(kind) = next(&server.node.state(), &server.name, server.level, leader) else {
+pub(crate) async fn tell(node: &Node, level: u32) {
+    let leader = node.is_leader();
+    let Some(kind) = next(&node.state(), node.name(), level, leader) else {
         return;
     };
-    let by = Principal::Server(server.name.clone());
-    match server.node.propose(by, kind).await {
-        Ok(_) => tracing::info!(level = server.level, "told the feature level"),
+    let by = Principal::Server(node.name().clone());
+    match node.propose(by, kind).await {
+        Ok(_) => tracing::info!(level, "told the feature level"),
         Err(error) => tracing::debug!(%error, "the feature level was not told yet"),
     }
 }

@@ -27,7 +27,13 @@ pub mod error;
 
 mod disk;
 
-mod server;
+mod bind;
+mod clock_skew;
+mod credentials;
+mod raft_parts;
+mod rpc;
+mod rpc_codec;
+mod state_changes;
 
 mod api;
 

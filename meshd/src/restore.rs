@@ -12,7 +12,7 @@ use mesh_net::tls::{TrustStore, describe};
 use mesh_net::{clock, csr};
 
 use crate::ca::{CsrKey, Issuer, Kek, KekError, LEAF_LIFETIME, pem};
-use crate::config::Config;
+use crate::config::{Config, load_kek};
 use crate::disk::{Disk, DiskError};
 use crate::raft::{
     BackupError, LevelUnknown, RecoverError, Recovery, ServerIdentity, ServerNode, decode_backup,
@@ -20,7 +20,6 @@ use crate::raft::{
 };
 use crate::recover::DIAL_MAX;
 use crate::recover::least_epoch;
-use crate::run::load_kek;
 
 /// How far ahead of this server's clock a backup's may be: no two are the same.
 const CLOCK_AHEAD_MS_MAX: u64 = 24 * 3_600_000;

@@ -11,29 +11,31 @@ use mesh_net::tasks::{TaskError, Tasks};
 use mesh_net::tls::{SvidSource, TrustStore};
 use mesh_net::{clock, notify, open_files};
 use prometheus_client::registry::Registry;
-use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::api::{self, Budgets, Listener, Rates, bind};
-use crate::ask::Held;
-use crate::autopilot;
+use crate::api::{self, Budgets, Listener, Rates, Server};
+use crate::ask::{Held, QueryRouter};
+use crate::autopilot::{self, Autopilot};
 use crate::backups::{self, Backups};
-use crate::ca::{self, Kek, KekError, Passphrase};
-use crate::config::{Config, KekSource};
+use crate::bind::bind;
+use crate::ca::Kek;
+use crate::ca::lead::{self, CaController};
+use crate::config::{Config, load_kek};
+use crate::credentials::{self, Credentials, IssuerCell};
 use crate::disk::Disk;
 use crate::error::RunError;
 use crate::events::{self, Events};
 use crate::flows::{self, Flows};
-use crate::lease::{self, Agents, App, Balance, Rules};
+use crate::lease::{self, Agents, Balance, LivenessTracker, Rules};
 use crate::metrics::Metrics;
-use crate::raft::wal::RealVfs;
-use crate::raft::{Clock, Node, Options, Parts, ServerIdentity, Start};
-use crate::server::{self, IssuerCell, Server};
-use crate::shares::Shares;
+use crate::raft::{Clock, Node, ServerIdentity, Start};
+use crate::raft_parts::parts;
+use crate::rpc::{App, RpcTargets};
+use crate::shares::{self, Shares};
 use crate::trial;
-use crate::watch::{Cache, Gate, History, Subscribers, announce};
+use crate::watch::{Cache, Distributor, Gate, History, Subscribers, announce};
 
 const HAND_OVER_MAX: Duration = Duration::from_secs(5);
 /// The API drains for less than this.
@@ -80,6 +82,8 @@ pub async fn run(config: Config, deps: Deps) -> Result<(), RunError> {
 /// A server that serves.
 pub struct Running {
     server: Arc<Server>,
+    /// Keeps RPCs served: the Raft node holds only a weak reference.
+    _rpc: Arc<RpcTargets>,
     tasks: Tasks<Infallible>,
     shutdown: CancellationToken,
     notify: bool,
@@ -99,8 +103,7 @@ pub async fn start(config: Config, deps: Deps) -> Result<Running, RunError> {
     };
     let raft_listener = bind("raft", config.raft).await.map_err(Box::new)?;
     let connections = open_files::connections(config.limits.connections, open_files::raise());
-    let port = (config.api, &deps.listeners);
-    let listener = Listener::bind(port, &svid, &trust, connections);
+    let listener = Listener::bind(config.api, &deps.listeners, &svid, &trust, connections);
     let listener = listener.await.map_err(Box::new)?;
     let api = listener.address().unwrap_or(config.api);
     // Join is Resume for a server that is a member, and waits for the leader otherwise.
@@ -115,21 +118,30 @@ pub async fn start(config: Config, deps: Deps) -> Result<Running, RunError> {
         return Err(RunError::NeverTakenIn(config.data_dir));
     }
     check_addresses(&node, &config);
-    let server = assemble(&config, &deps, node, trust, (kek, Arc::clone(&svid)));
-    server.node.set_app(Arc::new(App(Arc::downgrade(&server))));
+    let credentials = Credentials {
+        node,
+        kek,
+        svid: Arc::clone(&svid),
+        disk,
+        clock_skew: Arc::default(),
+        issuer: IssuerCell::default(),
+    };
+    let server = assemble(&config, &deps, credentials);
+    let rpc = rpc_targets(&server);
+    server.node.set_app(Arc::new(App(Arc::downgrade(&rpc))));
     if clock::now() >= svid.current().half_life() && server.node.state().mesh.is_some() {
         // It was off for long: others would not even shake hands with the old certificate.
-        server::renew(&server, &svid, &disk).await;
+        credentials::renew(&server.credentials).await;
     }
-    let tasks = spawn(&server, listener, svid, disk);
-    tracing::info!(server = %server.name, %api, raft = %config.raft, "serving");
+    let tasks = spawn(&server, listener);
+    tracing::info!(server = %server.node.name(), %api, raft = %config.raft, "serving");
     let Deps { shutdown, notify, listeners, .. } = deps;
     listeners.close_unclaimed();
     listeners.settle();
     if notify {
         notify::ready();
     }
-    Ok(Running { server, tasks, shutdown, notify, listeners, api })
+    Ok(Running { server, _rpc: rpc, tasks, shutdown, notify, listeners, api })
 }
 
 impl Running {
@@ -165,7 +177,7 @@ impl Running {
         if notify {
             notify::stopping();
         }
-        tracing::info!(server = %server.name, "stopping");
+        tracing::info!(server = %server.node.name(), "stopping");
         if server.node.is_leader() && server.node.members().iter().filter(|m| m.voter).count() > 1 {
             // While this server still answers, so that no write falls between two leaders.
             let handed = tokio::time::timeout(HAND_OVER_MAX, server.node.transfer(None)).await;
@@ -176,10 +188,11 @@ impl Running {
         // Who comes from now on waits for the next process.
         listeners.leave();
         server.stop.cancel();
-        server.streams.close();
+        let streams = &server.distributor.streams;
+        streams.close();
         let tasks = tasks.stop(STOP_MAX).await;
-        if tokio::time::timeout(STREAMS_MAX, server.streams.wait()).await.is_err() {
-            tracing::warn!(left = server.streams.len(), "streams did not end in time");
+        if tokio::time::timeout(STREAMS_MAX, streams.wait()).await.is_err() {
+            tracing::warn!(left = streams.len(), "streams did not end in time");
         }
         let closed = server.node.shutdown().await;
         match tasks {
@@ -235,108 +248,77 @@ fn read_disk(disk: &Disk, config: &Config) -> Result<Read, RunError> {
     Ok((me, svid, trust, load_kek(config).map_err(Box::new)?))
 }
 
-/// Reads the key-encryption key from where the settings say it lies. Blocks.
-pub(crate) fn load_kek(config: &Config) -> Result<Kek, KekError> {
-    let passphrase = load_passphrase(config)?;
-    match &config.kek {
-        KekSource::File(path) => Kek::load_by(path, &config.data_dir, passphrase.as_ref()),
-        KekSource::Credential => {
-            let directory = std::env::var_os("CREDENTIALS_DIRECTORY");
-            Kek::load_credential(directory.as_deref(), passphrase.as_ref())
-        }
-    }
-}
-
-/// Reads the passphrase that the key-encryption key is sealed by, if it is. Blocks.
-pub(crate) fn load_passphrase(config: &Config) -> Result<Option<Passphrase>, KekError> {
-    let read = |source: &KekSource| match source {
-        KekSource::File(path) => Passphrase::load(path),
-        KekSource::Credential => {
-            Passphrase::load_credential(std::env::var_os("CREDENTIALS_DIRECTORY").as_deref())
-        }
-    };
-    config.kek_passphrase.as_ref().map(read).transpose()
-}
-
-/// What the Raft node is made of.
-pub(crate) fn parts(
-    config: &Config, disk: &Disk, identity: ServerIdentity, listener: TcpListener,
-    svid: &Arc<SvidSource>, trust: &Arc<TrustStore>,
-) -> Parts {
-    let options = Options {
-        timing: config.profile,
-        checkpoint_every: config.checkpoint_every,
-        checkpoint_bytes: config.checkpoint_bytes,
-        ..Options::default()
-    };
-    Parts {
-        dir: disk.raft(),
-        identity,
-        raft_address: config.raft_address.clone(),
-        api_address: config.api_address.clone(),
-        listener,
-        svid: Arc::clone(svid),
-        trust: Arc::clone(trust),
-        clock: Arc::new(clock::now),
-        options,
-        disk: Arc::new(RealVfs),
-        #[cfg(test)]
-        cut: Arc::default(),
-        #[cfg(test)]
-        port: None,
-    }
-}
-
-fn assemble(
-    config: &Config, deps: &Deps, node: Node, trust: Arc<TrustStore>,
-    (kek, svid): (Kek, Arc<SvidSource>),
-) -> Arc<Server> {
+fn assemble(config: &Config, deps: &Deps, credentials: Credentials) -> Arc<Server> {
     let metrics = {
         let registry = deps.registry.lock();
         let mut registry = registry.unwrap_or_else(std::sync::PoisonError::into_inner);
         mesh_net::metrics::register(&mut registry, env!("CARGO_PKG_VERSION"));
         Metrics::new(&mut registry)
     };
-    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    Arc::new(Server {
-        name: node.name().clone(),
+    let (node, clock_skew) = (credentials.node.clone(), Arc::clone(&credentials.clock_skew));
+    let (streams, stop) = (TaskTracker::new(), CancellationToken::new());
+    let flows = Arc::new(Flows::new());
+    let liveness = Arc::new(LivenessTracker {
+        node: node.clone(),
+        agents: Arc::new(Agents::new(node.name().clone())),
+        balance: Balance::default(),
+        rules: Rules { heartbeat: millis(config.heartbeat), ttl: millis(config.lease) },
+        forget_after: config.forget_after.map(millis),
+        clock_skew: Arc::clone(&clock_skew),
+    });
+    let autopilot = Arc::new(Autopilot {
+        node: node.clone(),
+        rules: autopilot_rules(config),
         level: deps.level.min(config.feature_level),
-        agents: Agents::new(node.name().clone()),
-        node,
-        shares: Shares::default(),
-        flows: Flows::new(),
+        view: autopilot::View::default(),
+        clock_skew: Arc::clone(&clock_skew),
+        metrics: metrics.clone(),
+    });
+    let queries = Arc::new(QueryRouter {
+        node: node.clone(),
+        dispatcher: Arc::default(),
+        forwarded: Held::default(),
+        tasks: streams.clone(),
+        stop: stop.clone(),
+    });
+    let distributor = Arc::new(Distributor {
+        node: node.clone(),
         cache: Cache::default(),
         history: History::default(),
         subscribers: Subscribers::default(),
-        desk: Arc::default(),
-        held: Held::default(),
-        gate: Gate::new(),
-        balance: Balance::default(),
-        trust,
-        budgets: Budgets::new(),
-        rates: Rates::new(),
-        watches: Semaphore::new(config.limits.watches),
-        rules: Rules { heartbeat: millis(config.heartbeat), ttl: millis(config.lease) },
+        admission: Gate::new(),
+        autopilot: Arc::clone(&autopilot),
+        flows: Arc::clone(&flows),
+        liveness: Arc::clone(&liveness),
+        queries: Arc::clone(&queries.dispatcher),
+        quota: Arc::new(Shares::new(node.clone(), Arc::clone(&liveness.agents))),
+        metrics: metrics.clone(),
+        streams,
+        stop: stop.clone(),
+    });
+    Arc::new(Server {
+        node,
+        autopilot,
+        backups: config.backups.clone().map(Backups::new).map(Arc::new),
+        clock_skew,
+        credentials: Arc::new(credentials),
+        distributor,
+        events: Arc::new(Events::new(config.name.clone())),
+        flows,
+        liveness,
+        queries,
+        attempt_limits: Budgets::new(),
+        rate_limits: Rates::new(),
+        blocking_queries: Semaphore::new(config.limits.watches),
         leaf_ttl: config.leaf_ttl,
-        forget_after: config.forget_after.map(millis),
-        autopilot: autopilot_rules(config),
-        view: autopilot::View::default(),
-        clock: autopilot::clocks::Off::default(),
-        backups: config.backups.clone().map(Backups::new),
-        events: Events::new(config.name.clone()),
-        settings: format!("{config:#?}\n"),
+        config_dump: format!("{config:#?}\n"),
         metrics,
         registry: Arc::clone(&deps.registry),
-        streams: TaskTracker::new(),
-        stop: CancellationToken::new(),
-        kek,
-        svid,
-        issuer: IssuerCell::default(),
+        stop,
     })
 }
 
 fn autopilot_rules(config: &Config) -> autopilot::Rules {
-    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     autopilot::Rules {
         dead_after_ms: config.autopilot.dead_after.map(millis),
         stable_after_ms: millis(config.autopilot.stable_after),
@@ -344,24 +326,50 @@ fn autopilot_rules(config: &Config) -> autopilot::Rules {
     }
 }
 
-fn spawn(
-    server: &Arc<Server>, listener: Listener, svid: Arc<SvidSource>, disk: Disk,
-) -> Tasks<Infallible> {
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+fn rpc_targets(server: &Server) -> Arc<RpcTargets> {
+    Arc::new(RpcTargets {
+        node: server.node.clone(),
+        autopilot: Arc::clone(&server.autopilot),
+        distributor: Arc::clone(&server.distributor),
+        flows: Arc::clone(&server.flows),
+        liveness: Arc::clone(&server.liveness),
+        queries: Arc::clone(&server.queries),
+        quota: Arc::clone(&server.distributor.quota),
+    })
+}
+
+fn spawn(server: &Arc<Server>, listener: Listener) -> Tasks<Infallible> {
+    let (node, metrics) = (|| server.node.clone(), || server.metrics.clone());
+    let disk = &server.credentials.disk;
+    let ca = Arc::new(CaController {
+        node: node(),
+        credentials: Arc::clone(&server.credentials),
+        agents: Arc::clone(&server.liveness.agents),
+        leaf_ttl: server.leaf_ttl,
+        metrics: metrics(),
+    });
+    let quota = Arc::clone(&server.distributor.quota);
+    let on_lead = move || shares::lead(&quota);
+    let (flows, credentials) = (Arc::clone(&server.flows), Arc::clone(&server.credentials));
     let mut tasks = Tasks::new();
-    let stop = || tasks.stop_signal();
-    let (a, b, c, d, e, f) = (stop(), stop(), stop(), stop(), stop(), stop());
-    let shared = || Arc::clone(server);
-    tasks.spawn("flows", flows::run(shared(), disk.flows(), tasks.stop_signal()));
-    tasks.spawn("api", api::serve(shared(), listener, a));
-    tasks.spawn("trust", server::follow_trust(shared(), disk.clone(), b));
-    tasks.spawn("certificate", server::renew_own(shared(), svid, disk, c));
-    tasks.spawn("ca", ca::lead::run(shared(), f));
-    tasks.spawn("leases", lease::run(shared(), server.rules, d));
-    tasks.spawn("autopilot", autopilot::run(shared(), e));
-    tasks.spawn("trials", trial::run(shared(), tasks.stop_signal()));
-    tasks.spawn("announce", announce::run(shared(), tasks.stop_signal()));
-    tasks.spawn("events", events::run(shared(), tasks.stop_signal()));
-    tasks.spawn("backups", backups::run(shared(), tasks.stop_signal()));
+    tasks.spawn("flows", flows::run(flows, node(), metrics(), disk.flows(), tasks.stop_signal()));
+    tasks.spawn("api", api::serve(Arc::clone(server), listener, tasks.stop_signal()));
+    tasks.spawn("trust", credentials::follow_trust(node(), disk.clone(), tasks.stop_signal()));
+    tasks.spawn("certificate", credentials::renew_own(credentials, tasks.stop_signal()));
+    tasks.spawn("ca", lead::run(ca, tasks.stop_signal()));
+    tasks.spawn("leases", lease::run(Arc::clone(&server.liveness), on_lead, tasks.stop_signal()));
+    tasks.spawn("autopilot", autopilot::run(Arc::clone(&server.autopilot), tasks.stop_signal()));
+    tasks.spawn("trials", trial::run(node(), tasks.stop_signal()));
+    tasks.spawn("announce", announce::run(Arc::clone(&server.distributor), tasks.stop_signal()));
+    tasks.spawn("events", events::run(Arc::clone(&server.events), node(), tasks.stop_signal()));
+    tasks.spawn(
+        "backups",
+        backups::run(server.backups.clone(), node(), metrics(), tasks.stop_signal()),
+    );
     tasks
 }
 

@@ -4,7 +4,7 @@
 //! rule is [`mesh_core::share`].
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,8 +17,8 @@ use mesh_core::stream::{Demands1, Shares1};
 use mesh_net::pack;
 use serde::{Deserialize, Serialize};
 
-use crate::lease::Tick;
-use crate::server::Server;
+use crate::lease::{Agents, Tick};
+use crate::raft::Node;
 
 /// Agents report twice a second.
 const CALL_MAX: Duration = Duration::from_secs(1);
@@ -35,8 +35,12 @@ struct Told {
 }
 
 /// How limits are divided, as long as this server leads.
-#[derive(Debug, Default)]
-pub(crate) struct Shares(Mutex<Table>);
+pub(crate) struct Shares {
+    node: Node,
+    /// Provides the monotonic clock.
+    agents: Arc<Agents>,
+    table: Mutex<Table>,
+}
 
 #[derive(Debug, Default)]
 struct Table {
@@ -53,15 +57,15 @@ struct Table {
 /// # Errors
 /// Why there is no answer, for the log.
 pub(crate) async fn ask(
-    server: &Server, node: &NodeName, demands: Demands1,
+    quota: &Shares, node: &NodeName, demands: Demands1,
 ) -> Result<Shares1, String> {
-    if server.node.is_leader() {
-        return Ok(answer(server, node, &demands));
+    if quota.node.is_leader() {
+        return Ok(answer(quota, node, &demands));
     }
-    let leader = server.node.leader().ok_or("no leader is known")?;
+    let leader = quota.node.leader().ok_or("no leader is known")?;
     let told = Told { node: node.clone(), demands };
     let body = pack::to_vec(&told).map_err(|error| error.to_string())?;
-    let answer = server.node.call(&leader, CALL, body.into(), CALL_MAX).await;
+    let answer = quota.node.call(&leader, CALL, body.into(), CALL_MAX).await;
     let answer = answer.map_err(|error| error.to_string())?;
     pack::from_slice(&answer).map_err(|error| error.to_string())
 }
@@ -70,27 +74,31 @@ pub(crate) async fn ask(
 ///
 /// # Errors
 /// What is wrong with `body`.
-pub(crate) fn told(server: &Server, body: &[u8]) -> Result<Bytes, String> {
+pub(crate) fn told(quota: &Shares, body: &[u8]) -> Result<Bytes, String> {
     let Told { node, demands } = pack::from_slice(body).map_err(|error| error.to_string())?;
-    let shares = answer(server, &node, &demands);
+    let shares = answer(quota, &node, &demands);
     pack::to_vec(&shares).map(Bytes::from).map_err(|error| error.to_string())
 }
 
 /// Notes that this server leads. To be called now and then, also while nobody reports: a limit may
 /// be the first one after months, and then nobody holds a share that an earlier leader gave.
-pub(crate) fn lead(server: &Server) {
-    server.shares.lock().lead(server.node.metrics().term, server.agents.now());
+pub(crate) fn lead(quota: &Shares) {
+    quota.lock().lead(quota.node.metrics().term, quota.agents.now());
 }
 
-fn answer(server: &Server, node: &NodeName, demands: &Demands1) -> Shares1 {
-    lead(server);
-    let now = server.agents.now();
-    server.shares.lock().answer(&server.node.state(), (node, now), demands)
+fn answer(quota: &Shares, node: &NodeName, demands: &Demands1) -> Shares1 {
+    lead(quota);
+    let now = quota.agents.now();
+    quota.lock().answer(&quota.node.state(), node, now, demands)
 }
 
 impl Shares {
+    pub(crate) fn new(node: Node, agents: Arc<Agents>) -> Self {
+        Self { node, agents, table: Mutex::default() }
+    }
+
     fn lock(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -104,7 +112,7 @@ impl Table {
 
     /// Answers a report that `node` makes `now`.
     fn answer(
-        &mut self, state: &MeshState, (node, now): (&NodeName, Tick), demands: &Demands1,
+        &mut self, state: &MeshState, node: &NodeName, now: Tick, demands: &Demands1,
     ) -> Shares1 {
         if self.policy != state.policy.version {
             self.policy = state.policy.version;
@@ -165,7 +173,7 @@ mod tests {
             let node: NodeName = name(node);
             table.lead(term, Tick(at));
             let demands = Demands1 { number, limits };
-            let answer = table.answer(&world.state, (&node, Tick(at)), &demands);
+            let answer = table.answer(&world.state, &node, Tick(at), &demands);
             assert!(answer.shares.keys().all(|id| *id == all), "{answer:?}");
             assert!(table.limits.len() <= 1);
             answer.shares.get(&all).copied()
@@ -199,7 +207,7 @@ mod tests {
         for at in [0, SHARE_LEASE_MS] {
             table.lead(1, Tick(at));
         }
-        let answer = table.answer(&world.state, (&node, Tick(SHARE_LEASE_MS)), &demands);
+        let answer = table.answer(&world.state, &node, Tick(SHARE_LEASE_MS), &demands);
         assert_eq!(answer.shares, BTreeMap::from([(all, WHOLE)]));
     }
 }

@@ -3,7 +3,6 @@
 //! It keeps nothing: what is overdue is read off the state, so that whoever leads then does it.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::trust::Principal;
@@ -11,14 +10,14 @@ use mesh_net::clock;
 use mesh_net::tasks::Stop;
 use tokio::time::MissedTickBehavior;
 
-use crate::server::Server;
+use crate::raft::Node;
 
 /// How often the leader looks whether a version of policy is to be taken back.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 const PROPOSE_MAX: Duration = Duration::from_secs(5);
 
 /// Runs until `stop`.
-pub(crate) async fn run(server: Arc<Server>, mut stop: Stop) -> Result<(), Infallible> {
+pub(crate) async fn run(node: Node, mut stop: Stop) -> Result<(), Infallible> {
     let mut ticks = tokio::time::interval(LOOK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -30,18 +29,18 @@ pub(crate) async fn run(server: Arc<Server>, mut stop: Stop) -> Result<(), Infal
         // One that is cut off is found again by whoever leads next.
         tokio::select! {
             () = stop.requested() => return Ok(()),
-            () = look(&server) => {}
+            () = look(&node) => {}
         }
     }
 }
 
-async fn look(server: &Server) {
-    if !server.node.is_leader() {
+async fn look(node: &Node) {
+    if !node.is_leader() {
         return;
     }
-    let Some(kind) = server.node.state().overdue(clock::now()) else { return };
-    let by = Principal::Server(server.name.clone());
-    match server.node.propose_as_leader(by, kind, PROPOSE_MAX).await {
+    let Some(kind) = node.state().overdue(clock::now()) else { return };
+    let by = Principal::Server(node.name().clone());
+    match node.propose_as_leader(by, kind, PROPOSE_MAX).await {
         Ok(_) => tracing::warn!("a version of policy was taken back: nobody confirmed it in time"),
         Err(error) => tracing::warn!(%error, "a version of policy was not taken back yet"),
     }

@@ -17,6 +17,7 @@ use mesh_core::trust::{Principal, may_write};
 use mesh_net::clock;
 use mesh_net::report::Files;
 
+use super::Server;
 use super::dispatch::metrics_page;
 use super::error::{Failure, Kind};
 use super::nodes::check_text;
@@ -24,7 +25,6 @@ use super::request::{ASKED_LEVEL, Call};
 use super::{Answer, JSON, LINES};
 use super::{flows, read};
 use crate::ask::{self, NoAnswer, Tap};
-use crate::server::Server;
 
 /// How far back slow calls are told of, unless asked otherwise.
 const SLOW_SINCE: Duration = Duration::from_secs(900);
@@ -35,8 +35,13 @@ const TAP_DENIAL_WITHIN: Duration = Duration::from_secs(1);
 pub(super) async fn node(call: &Call, question: Question) -> Result<Answer, Failure> {
     let (node, state): (NodeName, _) = (call.name()?, call.server.node.state());
     check_node(&state, &node)?;
-    let _turn = call.server.desk.turn(&call.by).map_err(|why| refused(&state, &node, &why))?;
-    let answer = ask::document(&call.server, &node, question).await;
+    let _turn = call
+        .server
+        .queries
+        .dispatcher
+        .turn(&call.by)
+        .map_err(|why| refused(&state, &node, &why))?;
+    let answer = ask::document(&call.server.queries, &node, question).await;
     let bytes = answer.map_err(|why| refused(&state, &node, &why))?;
     Ok(Answer::of(bytes, JSON, None))
 }
@@ -44,7 +49,7 @@ pub(super) async fn node(call: &Call, question: Question) -> Result<Answer, Fail
 /// What this server says of itself.
 pub(super) async fn report(call: &Call) -> Result<Answer, Failure> {
     let mut files = Files::new(env!("CARGO_PKG_VERSION"));
-    files.text("settings.txt", &call.server.settings);
+    files.text("settings.txt", &call.server.config_dump);
     files.json("status.json", &read::server_status(call)?);
     files.text("metrics.txt", &String::from_utf8_lossy(&metrics_page(call, "")?.body));
     Answer::json(&files.report(), call.server.node.state().revision)
@@ -56,7 +61,7 @@ pub(super) async fn tap(call: &Call) -> Result<Answer, Failure> {
     if !may_write(&call.by, &filter.service) {
         let text = format!("{} may not look at calls of service {}", call.by, filter.service);
         call.server.events.denied(&call.by, &text);
-        denied(&call.server, call.by.clone(), (&call.id, text.clone())).await;
+        denied(&call.server, call.by.clone(), &call.id, text.clone()).await;
         return Err(Failure::new(Kind::Forbidden, "forbidden", text));
     }
     check_filter(&filter)?;
@@ -66,21 +71,21 @@ pub(super) async fn tap(call: &Call) -> Result<Answer, Failure> {
     }
     let state = call.server.node.state();
     let nodes = hosts(&state, &filter, nodes)?;
-    let turn = call.server.desk.turn(&call.by);
+    let turn = call.server.queries.dispatcher.turn(&call.by);
     let turn = turn.map_err(|why| Failure::new(Kind::TooMany, CROWDED, why.to_string()))?;
     // whose calls; the log knows no conditions, and what they leave out is less than it says
     let noted = TapFilter { when: None, ..filter.clone() };
     let noted = Tap1 { filter: noted, nodes: nodes.clone(), seconds };
     let revision = call.propose(CommandKind::Tap1(Box::new(noted))).await?.revision()?;
     let time = Duration::from_secs(seconds);
-    let lines = ask::look(&call.server, Tap { filter, nodes, time, turn });
+    let lines = ask::look(&call.server.queries, Tap { filter, nodes, time, turn });
     Ok(Answer::of(Body::new(lines), LINES, Some(revision)))
 }
 
 /// The slowest calls lately, as the hosts say that made them.
 pub(super) async fn slow(call: &Call) -> Result<Answer, Failure> {
     let state = call.server.node.state();
-    let turn = call.server.desk.turn(&call.by);
+    let turn = call.server.queries.dispatcher.turn(&call.by);
     let _turn = turn.map_err(|why| Failure::new(Kind::TooMany, CROWDED, why.to_string()))?;
     let since = call.query.since.unwrap_or(SLOW_SINCE);
     let since = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
@@ -89,12 +94,12 @@ pub(super) async fn slow(call: &Call) -> Result<Answer, Failure> {
     let there = state.nodes.iter().filter(|(_, node)| node.liveness != Liveness::Gone);
     let nodes = there.map(|(name, _)| name.clone()).take(SLOW_NODES_MAX).collect();
     let shows = |seen: &SlowCall| flows::may_see(&call.by, [&seen.src, &seen.dst]);
-    let answer = ask::slow(&call.server, nodes, filter, shows).await;
+    let answer = ask::slow(&call.server.queries, nodes, filter, shows).await;
     Answer::json(&answer, state.revision)
 }
 
 /// Has the audit log say that `by` wanted to look at calls, and `why` not.
-pub(super) async fn denied(server: &Arc<Server>, by: Principal, (id, why): (&RequestId, String)) {
+pub(super) async fn denied(server: &Arc<Server>, by: Principal, id: &RequestId, why: String) {
     let is_told = by.role().is_some() && server.node.state().feature_level >= ASKED_LEVEL;
     if !is_told || !server.events.is_tap_denial_told(&by) {
         return;

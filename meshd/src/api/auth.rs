@@ -11,9 +11,9 @@ use mesh_net::tls::{OFFLINE_GRACE_MS, PeerIdentity};
 use mesh_net::token::{JoinToken, TokenKind};
 
 use super::Peer;
+use super::Server;
 use super::error::{Failure, Kind};
 use super::request::Call;
-use crate::server::Server;
 use crate::tokens;
 
 /// The principal of a request with this `authorization`. A token, where one is shown, is what
@@ -38,9 +38,9 @@ pub(super) fn authenticate(
     // Who is on record is known by its key: it renews also when its issuer was denied.
     // A service is on no record: what was signed by an issuer denied since may be forged.
     let denied = |one: &PeerIdentity| match one.id.subject {
-        Subject::Service { .. } => server.trust.is_revoked(one),
+        Subject::Service { .. } => server.node.trust().is_revoked(one),
         Subject::Server { .. } | Subject::Node { .. } | Subject::Operator(_) | Subject::Ca(_) => {
-            server.trust.is_named(&one.id, &one.key, &one.serial)
+            server.node.trust().is_named(&one.id, &one.key, &one.serial)
         }
     };
     let valid = identity.filter(|identity| !denied(identity));

@@ -7,11 +7,11 @@ use mesh_core::api::Written;
 use mesh_core::command::{CommandKind, Rejected, Restore1};
 use mesh_core::state::MeshState;
 
+use super::Server;
 use super::error::{Failure, Kind};
 use super::request::Call;
 use super::{Answer, BINARY};
 use crate::raft::{ProposeError, decode_backup};
-use crate::server::Server;
 use crate::{lease, restore};
 
 const BACKUP_FRESH_MAX: Duration = Duration::from_secs(5);
@@ -38,7 +38,7 @@ pub(super) async fn restore(call: &Call) -> Result<Answer, Failure> {
         Ok::<_, Failure>(backup)
     };
     let mut backup = tokio::task::spawn_blocking(read).await??;
-    let agents = lease::all_agents(&call.server).await;
+    let agents = lease::all_agents(&call.server.liveness).await;
     let agents = agents.map_err(|why| Failure::new(Kind::Unavailable, "no_leader", why))?;
     let known = call.server.node.state().revision.epoch.max(backup.revision.epoch);
     // An agent's word must not use up all epochs: what is far off is no epoch of this mesh.
@@ -63,7 +63,7 @@ fn check(server: &Server, backup: &MeshState) -> Result<(), String> {
     if found.saturating_sub(now) > EPOCHS_AHEAD_MAX {
         return Err(format!("it is of epoch {found}, this mesh of {now}"));
     }
-    restore::check(backup, &server.kek)
+    restore::check(backup, &server.credentials.kek)
 }
 
 fn unfit(why: String) -> Failure {

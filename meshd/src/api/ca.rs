@@ -26,7 +26,7 @@ const CA_FRESH_MAX: Duration = Duration::from_secs(5);
 
 pub(super) async fn status(call: &Call) -> Result<Answer, Failure> {
     let agents = match call.query.stale {
-        true => call.server.agents.all(),
+        true => call.server.liveness.agents.all(),
         false => known_agents(call).await?,
     };
     let state = call.server.node.state();
@@ -182,13 +182,13 @@ async fn make<T: Send + 'static>(
     call.server.node.linearizable(CA_FRESH_MAX).await?;
     let (server, state) = (Arc::clone(&call.server), call.server.node.state());
     let made = tokio::task::spawn_blocking(move || {
-        Stage::new(&state, &server.kek, clock::now()).and_then(make)
+        Stage::new(&state, &server.credentials.kek, clock::now()).and_then(make)
     });
     Ok(made.await??)
 }
 
 async fn known_agents(call: &Call) -> Result<Vec<mesh_core::api::AgentStatus>, Failure> {
-    let agents = lease::all_agents(&call.server).await;
+    let agents = lease::all_agents(&call.server.liveness).await;
     agents.map_err(|why| Failure::new(Kind::Unavailable, "no_leader", why))
 }
 

@@ -107,7 +107,10 @@ fn open_stream(call: Call, stream: Option<Body>) -> Result<Answer, Failure> {
         return Err(Failure::new(Kind::Unauthenticated, "unauthenticated", "no certificate"));
     };
     let incoming = body.into_data_stream().map_err(|error| error.to_string());
-    let outgoing =
-        watch::open(&call.server, Caller { node, peer, level: call.agent_level }, incoming);
+    let outgoing = watch::open(
+        &call.server.distributor,
+        Caller { node, peer, level: call.agent_level },
+        incoming,
+    );
     Ok(Answer::of(Body::new(outgoing), BINARY, None))
 }

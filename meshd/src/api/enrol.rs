@@ -22,8 +22,8 @@ use super::nodes::{check_address, own};
 use super::read::mesh;
 use super::request::Call;
 use crate::ca::{CsrKey, LEAF_LIFETIME, Leaf};
+use crate::credentials::roots_pem;
 use crate::raft::ProposeError;
-use crate::server::roots_pem;
 use crate::tokens;
 
 const ENROL_FRESH_MAX: Duration = Duration::from_secs(5);
@@ -42,7 +42,7 @@ pub(super) async fn enrol(call: &Call) -> Result<Answer, Failure> {
     let state = call.server.node.state();
     let id = state.node_id(&node).ok_or_else(Failure::not_initialised)?;
     // a token that is used up gives its bearer a certificate as often as he asks
-    call.server.budgets.take_issue(&format!("node {node}"), 0)?;
+    call.server.attempt_limits.take_issue(&format!("node {node}"), 0)?;
     let leaf = sign(call, &state, &id, &key)?;
     let mesh = mesh(&state)?;
     tracing::info!(%node, serial = leaf.serial, "a node enrolled");
@@ -77,7 +77,7 @@ pub(super) fn renew(call: &Call) -> Result<Answer, Failure> {
         let text = format!("the key is another one than node {node} enrolled with");
         return Err(Failure::field("csr_pem", text));
     }
-    call.server.budgets.take_issue(&format!("node {node}"), renewals(call, &state, node))?;
+    call.server.attempt_limits.take_issue(&format!("node {node}"), renewals(call, &state, node))?;
     let id = state.node_id(node).ok_or_else(Failure::not_initialised)?;
     let leaf = sign(call, &state, &id, &key)?;
     tracing::info!(%node, serial = leaf.serial, "a node renewed its certificate");
@@ -106,7 +106,9 @@ pub(super) async fn issue(call: &Call) -> Result<Answer, Failure> {
         return Err(Failure::new(Kind::Forbidden, "node_policy", text));
     }
     let key = CsrKey::from_pem(&csr_pem)?;
-    call.server.budgets.take_issue(&format!("node {node}"), renewals(call, &state, &node))?;
+    call.server
+        .attempt_limits
+        .take_issue(&format!("node {node}"), renewals(call, &state, &node))?;
     let id = state.service_id(&service).ok_or_else(Failure::not_initialised)?;
     let leaf = sign_on(call, &state, Some(&known.key), (&id, &key))?;
     tracing::info!(%node, %service, serial = leaf.serial, "issued a certificate");
@@ -116,7 +118,7 @@ pub(super) async fn issue(call: &Call) -> Result<Answer, Failure> {
 /// Refuses who does not show the secret of the token `id`. What the token is still good for, its use
 /// tells.
 pub(super) async fn check_token(call: &Call, id: &TokenId, secret: &str) -> Result<(), Failure> {
-    let (node, budgets, address) = (&call.server.node, &call.server.budgets, call.address());
+    let (node, budgets, address) = (&call.server.node, &call.server.attempt_limits, call.address());
     let secret = tokens::secret_hash(secret);
     let is_right = || secret.is_some_and(|s| tokens::is_secret_of(&node.state(), id, &s));
     if is_right() {
@@ -139,7 +141,7 @@ pub(super) async fn check_token(call: &Call, id: &TokenId, secret: &str) -> Resu
 pub(super) async fn use_token(
     call: &Call, id: &TokenId, secret: &str, kind: impl FnOnce(KeyHash) -> CommandKind,
 ) -> Result<Outcome, Failure> {
-    let (budgets, address) = (&call.server.budgets, call.address());
+    let (budgets, address) = (&call.server.attempt_limits, call.address());
     let Some(secret) = tokens::secret_hash(secret) else {
         budgets.take_guess(address)?;
         return Err(Rejected::TokenInvalid.into());
@@ -195,13 +197,13 @@ fn key_of(call: &Call) -> Result<KeyHash, Failure> {
 /// Refuses to sign while this host's clock is off: others would not believe the certificate yet, or
 /// no more.
 pub(super) fn check_clock(call: &Call) -> Result<(), Failure> {
-    let Some(off_ms) = call.server.clock.too_far() else { return Ok(()) };
+    let Some(off_ms) = call.server.clock_skew.too_far() else { return Ok(()) };
     let (seconds, how) =
         (off_ms.unsigned_abs() / 1000, if off_ms > 0 { "ahead" } else { "behind" });
     let text = format!(
         "the clock of server {} is {seconds} s {how}, so that it issues no certificates: set it \
          right, and ask another server meanwhile",
-        call.server.name
+        call.server.node.name()
     );
     Err(Failure::new(Kind::Unavailable, "clock_off", text))
 }
@@ -219,7 +221,7 @@ fn sign_on(
     call: &Call, state: &MeshState, holder: Option<&KeyHash>, (id, key): (&SpiffeId, &CsrKey),
 ) -> Result<Leaf, Failure> {
     check_clock(call)?;
-    let issuer = call.server.issuer(state)?;
+    let issuer = call.server.credentials.issuer(state)?;
     let role = id.issuer_role();
     // a server that joins may be started later, and looks at its own certificate now and then only
     let life = if role == Some(CaRole::Server) { LEAF_LIFETIME } else { call.server.leaf_ttl };

@@ -6,8 +6,8 @@ use mesh_core::command::Rejected;
 use mesh_core::name::RequestId;
 
 use crate::ca::{CsrError, IssueError, StageError};
+use crate::credentials::NoIssuer;
 use crate::raft::{BackupError, ProposeError, ReadError};
-use crate::server::NoIssuer;
 
 /// Whose turn it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -17,9 +17,7 @@ use hyper_util::server::conn::auto::Builder;
 use mesh_core::identity::CaRole;
 use mesh_net::listeners::{Listeners, Listening};
 use mesh_net::tasks::Stop;
-use mesh_net::tls::{
-    ClientAuth, Resolver, SvidSource, TlsError, TrustStore, describe, server_config,
-};
+use mesh_net::tls::{ClientAuth, Resolver, SvidSource, TrustStore, describe, server_config};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -29,9 +27,10 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
+use super::Server;
 use super::{Peer, router};
+use crate::bind::ListenError;
 use crate::gather::Gathered;
-use crate::server::Server;
 
 const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
 /// Handshakes at once, each counted for a moment only, lest the slow keep out the others; and
@@ -59,35 +58,13 @@ pub(crate) struct Listener {
     connections_max: usize,
 }
 
-/// Why the port cannot be opened.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum ListenError {
-    /// The system refused.
-    #[error(
-        "cannot listen on {address} ({what}): is another program using the port? `ss -ltnp` names it"
-    )]
-    Bind {
-        /// Which port: `api` or `raft`.
-        what: &'static str,
-        /// Where.
-        address: SocketAddr,
-        /// Why not.
-        #[source]
-        source: io::Error,
-    },
-    /// TLS cannot be set up.
-    #[error("cannot set up TLS on the API")]
-    Tls(#[from] TlsError),
-}
-
 impl Listener {
     /// Opens the API's port, or goes on with the one that the process before had.
     ///
     /// # Errors
     /// [`ListenError`].
     pub(crate) async fn bind(
-        (address, listeners): (SocketAddr, &Listeners), identity: &Arc<SvidSource>,
+        address: SocketAddr, listeners: &Listeners, identity: &Arc<SvidSource>,
         trust: &Arc<TrustStore>, connections_max: usize,
     ) -> Result<Self, ListenError> {
         let auth = ClientAuth::Optional { roles: &CALLERS, allow_expired: true };
@@ -105,26 +82,21 @@ impl Listener {
     }
 }
 
-/// Binds a port; `what` names it in the error.
-///
-/// # Errors
-/// [`ListenError::Bind`].
-pub(crate) async fn bind(
-    what: &'static str, address: SocketAddr,
-) -> Result<TcpListener, ListenError> {
-    let failed = |source| ListenError::Bind { what, address, source };
-    TcpListener::bind(address).await.map_err(failed)
-}
-
 /// Serves until `stop`; then lets requests end for [`DRAIN_MAX`].
 pub(crate) async fn serve(
     server: Arc<Server>, listener: Listener, mut stop: Stop,
 ) -> Result<(), Infallible> {
     let Listener { listener, held, acceptor, connections_max } = listener;
     let room = Arc::new(Semaphore::new(connections_max));
-    let turns = Arc::new(Semaphore::new(HANDSHAKES_AT_ONCE));
-    let strangers = Arc::new(Semaphore::new((connections_max / STRANGERS_SHARE).max(1)));
-    let (routes, ending) = (router(&server), CancellationToken::new());
+    let draining = CancellationToken::new();
+    let shared = Arc::new(ListenerShared {
+        server: Arc::clone(&server),
+        acceptor,
+        handshakes: Semaphore::new(HANDSHAKES_AT_ONCE),
+        unauthenticated: Semaphore::new((connections_max / STRANGERS_SHARE).max(1)),
+        routes: router(&server),
+        draining: draining.clone(),
+    });
     let mut connections = JoinSet::new();
     loop {
         // All branches are cancel safe.
@@ -146,21 +118,18 @@ pub(crate) async fn serve(
             server.metrics.connections_refused.inc();
             continue;
         };
-        let (acceptor, routes, of_task) = (acceptor.clone(), routes.clone(), server.clone());
-        let (turns, strangers) = (Arc::clone(&turns), Arc::clone(&strangers));
-        let (gauge, ending) = (server.metrics.connections.clone(), ending.clone());
+        let (shared, gauge) = (Arc::clone(&shared), server.metrics.connections.clone());
         gauge.inc();
         connections.spawn(async move {
             let _permit = permit;
-            let tls = (&acceptor, &*of_task, &*turns, &*strangers);
-            if let Err(why) = connection(stream, address, tls, routes, ending).await {
+            if let Err(why) = connection(stream, address, &shared).await {
                 tracing::debug!(%address, why, "a connection to the API ended");
             }
             gauge.dec();
         });
     }
     drop((listener, held));
-    ending.cancel();
+    draining.cancel();
     let drained = async { while connections.join_next().await.is_some() {} };
     if timeout(DRAIN_MAX, drained).await.is_err() {
         connections.shutdown().await;
@@ -168,23 +137,36 @@ pub(crate) async fn serve(
     Ok(())
 }
 
+/// What all connections of the listener share.
+struct ListenerShared {
+    server: Arc<Server>,
+    acceptor: TlsAcceptor,
+    /// Permits for concurrent TLS handshakes.
+    handshakes: Semaphore,
+    /// Permits for connections without a client certificate.
+    unauthenticated: Semaphore,
+    routes: Router,
+    /// Cancelled when the listener starts to drain.
+    draining: CancellationToken,
+}
+
 async fn connection(
-    stream: TcpStream, address: SocketAddr,
-    (acceptor, server, turns, strangers): (&TlsAcceptor, &Server, &Semaphore, &Semaphore),
-    routes: Router, ending: CancellationToken,
+    stream: TcpStream, address: SocketAddr, shared: &ListenerShared,
 ) -> Result<(), String> {
+    let ListenerShared { server, acceptor, handshakes, unauthenticated, routes, draining } = shared;
     stream.set_nodelay(true).map_err(|e| describe(&e))?;
     let refused = |why: &str| server.events.refused(address, why);
-    let stream = shake_hands(stream, acceptor, turns, refused).await?;
-    let identity = server.trust.peer(stream.get_ref().1.peer_certificates());
+    let stream = shake_hands(stream, acceptor, handshakes, refused).await?;
+    let identity = server.node.trust().peer(stream.get_ref().1.peer_certificates());
     let identity = identity.map_err(|e| describe(&e))?;
-    let denied =
-        identity.as_ref().filter(|one| server.trust.is_named(&one.id, &one.key, &one.serial));
+    let denied = identity
+        .as_ref()
+        .filter(|one| server.node.trust().is_named(&one.id, &one.key, &one.serial));
     if let Some(denied) = denied {
         refused(&format!("that of {} is on the deny list", denied.id));
     }
     let is_known = identity.is_some();
-    let _place = match strangers.try_acquire() {
+    let _place = match unauthenticated.try_acquire() {
         _ if is_known => None,
         Ok(place) => Some(place),
         Err(_) => {
@@ -206,7 +188,7 @@ async fn connection(
     // The connection is polled on after the signal, not dropped.
     tokio::select! {
         ended = connection.as_mut() => return ended.map_err(|e| describe(&*e)),
-        () = ending.cancelled() => {}
+        () = draining.cancelled() => {}
         () = rested(&asked), if !is_known => {}
     }
     // what is under way is answered to its end
@@ -230,9 +212,9 @@ async fn rested(asked: &AtomicUsize) {
 /// Makes a handshake when it is its turn. So many at once that each is done soon: if all were
 /// begun, all might come too late, and begin again. `refused` hears of a certificate that is no good.
 async fn shake_hands(
-    stream: TcpStream, acceptor: &TlsAcceptor, turns: &Semaphore, refused: impl Fn(&str),
+    stream: TcpStream, acceptor: &TlsAcceptor, handshakes: &Semaphore, refused: impl Fn(&str),
 ) -> Result<TlsStream<TcpStream>, String> {
-    let turn = timeout(HANDSHAKE_WAIT_MAX, turns.acquire()).await;
+    let turn = timeout(HANDSHAKE_WAIT_MAX, handshakes.acquire()).await;
     let turn = turn.map_err(|_| format!("no turn within {HANDSHAKE_WAIT_MAX:?}"))?;
     let handshake = timeout(HANDSHAKE_MAX, acceptor.accept(stream));
     tokio::pin!(handshake);

@@ -36,11 +36,11 @@ pub(super) async fn login(call: &Call) -> Result<Answer, Failure> {
         return Err(refused(&call.by, call.spec.permission));
     };
     let key = CsrKey::from_pem(&csr_pem)?;
-    call.server.budgets.take_issue(&format!("token {token}"), 0)?;
+    call.server.attempt_limits.take_issue(&format!("token {token}"), 0)?;
     let (state, now) = (call.server.node.state(), clock::now());
     let id = SpiffeId::operator(&mesh(&state)?.trust_domain, &operator);
     let life = life(&state, token, ttl_seconds * 1000, now);
-    let leaf = call.server.issuer(&state)?.issue(&id, &key, life, now)?;
+    let leaf = call.server.credentials.issuer(&state)?.issue(&id, &key, life, now)?;
     call.server.metrics.issued(CaRole::Operator);
     let Leaf { serial, key, not_after: expires_at, .. } = leaf.clone();
     let (token, role) = (token.clone(), role.clone());

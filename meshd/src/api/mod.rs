@@ -28,6 +28,7 @@ mod request;
 mod schema;
 mod scrape;
 mod servers;
+mod state;
 #[cfg(test)]
 mod tests;
 mod tokens;
@@ -49,14 +50,12 @@ use mesh_core::trust::{Permission, Principal, permits};
 use mesh_net::tls::PeerIdentity;
 use serde::Serialize;
 
-use crate::server::Server;
-
 pub(crate) use budget::Budgets;
 use error::{Failure, Kind};
-pub use listen::ListenError;
-pub(crate) use listen::{Listener, bind, serve};
+pub(crate) use listen::{Listener, serve};
 pub(crate) use rates::Rates;
 use request::Call;
+pub(crate) use state::Server;
 
 /// Who stands at the other end of a connection, as far as TLS knows.
 #[derive(Clone, Debug)]
@@ -149,21 +148,21 @@ async fn serve_route(
         Ok(by) => by,
         Err(refused) => {
             // guesses at tokens are requests of nobody known
-            server.rates.take_request(&Principal::Anonymous, address)?;
+            server.rate_limits.take_request(&Principal::Anonymous, address)?;
             return Err(refused);
         }
     };
-    server.rates.take_request(&by, address)?;
+    server.rate_limits.take_request(&by, address)?;
     if !permits(&by, spec.permission) {
         let refused = auth::refused(&by, spec.permission);
         let why = format!("{} {}: {}", spec.method, spec.path, refused.message);
         server.events.denied(&by, &why);
         if spec.permission == Permission::Tap {
-            ask::denied(server, by, (id, refused.message.clone())).await;
+            ask::denied(server, by, id, refused.message.clone()).await;
         }
         return Err(refused);
     }
-    let (mut call, stream) = Call::read(server, spec, (by, id.clone()), &head, body).await?;
+    let (mut call, stream) = Call::read(server, spec, by, id.clone(), &head, body).await?;
     // a body may take minutes: who was shut out meanwhile must not make itself a new token by it
     call.by = auth::again(&call)?;
     dispatch::dispatch(call, stream).await

@@ -59,7 +59,7 @@ pub(super) async fn sync(call: &Call) -> Result<Answer, Failure> {
         check_room(&state, &sync)?;
         new_names(&state, &sync.upsert)
     };
-    let rates = &call.server.rates;
+    let rates = &call.server.rate_limits;
     rates.take_names(&node, names)?;
     let written = write(call, CommandKind::SyncInstances1(sync)).await;
     if written.is_err() {

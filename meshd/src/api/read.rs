@@ -52,7 +52,7 @@ pub(super) async fn watched(call: &Call) -> Result<Answer, Failure> {
     }
     let state = call.server.node.state();
     if call.spec.id == RouteId::Servers {
-        let healths = autopilot::view(&call.server).await;
+        let healths = autopilot::view(&call.server.autopilot).await;
         return Answer::json(&servers(call, &state, &healths), state.revision);
     }
     show(call, &state)
@@ -80,16 +80,16 @@ fn check_leader(call: &Call) -> Result<(), Failure> {
 /// Returns at once if `index` is of another epoch: after a restore, what was held means nothing.
 async fn wait(call: &Call, index: Revision) -> Result<(), Failure> {
     let node = &call.server.node;
-    let _own = call.server.rates.watch(&call.by, call.address())?;
+    let _own = call.server.rate_limits.watch(&call.by, call.address())?;
     let text = "too many blocking queries wait on this server";
     let room = match &call.by {
         Principal::Anonymous | Principal::Service(_) | Principal::ExpiredNode(_) => {
-            &call.server.budgets.strangers
+            &call.server.attempt_limits.strangers
         }
         Principal::Server(_)
         | Principal::Node(_)
         | Principal::Token { .. }
-        | Principal::Operator { .. } => &call.server.watches,
+        | Principal::Operator { .. } => &call.server.blocking_queries,
     };
     let _permit = room.try_acquire().map_err(|_| {
         Failure::new(Kind::TooMany, "too_many_watches", text).retry_after(WATCH_RETRY_SECONDS)
@@ -236,9 +236,9 @@ pub(super) fn server_status(call: &Call) -> Result<ServerStatus, Failure> {
         nodes: state.nodes.len() as u64,
         services: state.service_names().len() as u64,
         instances: instances.map(|of_node| of_node.len() as u64).sum(),
-        certificate_ends: Some(call.server.svid.current().not_after),
-        autopilot: Some(autopilot_info(&call.server.autopilot)),
-        backups: call.server.backups.as_ref().map(Backups::info),
+        certificate_ends: Some(call.server.credentials.svid.current().not_after),
+        autopilot: Some(autopilot_info(&call.server.autopilot.rules)),
+        backups: call.server.backups.as_deref().map(Backups::info),
         warnings,
     })
 }
@@ -260,9 +260,9 @@ pub(super) fn events(call: &Call) -> Result<Answer, Failure> {
 
 pub(super) async fn agents(call: &Call) -> Result<Answer, Failure> {
     let agents = if call.query.stale {
-        Ok(call.server.agents.all())
+        Ok(call.server.liveness.agents.all())
     } else {
-        lease::all_agents(&call.server).await
+        lease::all_agents(&call.server.liveness).await
     };
     let agents = agents.map_err(|why| Failure::new(Kind::Unavailable, "no_leader", why))?;
     Answer::json(&agents, call.server.node.state().revision)
@@ -287,7 +287,7 @@ fn bundle(state: &MeshState) -> Result<BundleAnswer, Failure> {
     Ok(BundleAnswer {
         trust_domain: mesh.trust_domain.clone(),
         datacenter: mesh.datacenter.clone(),
-        roots_pem: crate::server::roots_pem(state),
+        roots_pem: crate::credentials::roots_pem(state),
         fingerprints: bundle.roots.iter().map(|root| hex::encode(hash::sha256(&root.0))).collect(),
         revision: state.revision,
     })

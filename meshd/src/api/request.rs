@@ -24,9 +24,9 @@ use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use super::Peer;
+use super::Server;
 use super::error::{Failure, Kind};
 use crate::raft::ProposeError;
-use crate::server::Server;
 
 const JOIN_BYTES_MAX: usize = 64 << 10;
 const BODY_WAIT: Duration = Duration::from_secs(30);
@@ -89,8 +89,8 @@ pub(super) struct Query {
 impl Call {
     /// Reads all of a request but the body of a stream, which is handed back unread.
     pub(super) async fn read(
-        server: &Arc<Server>, spec: &'static RouteSpec, (by, id): (Principal, RequestId),
-        head: &Parts, body: Body,
+        server: &Arc<Server>, spec: &'static RouteSpec, by: Principal, id: RequestId, head: &Parts,
+        body: Body,
     ) -> Result<(Self, Option<Body>), Failure> {
         let query = Query::read(spec, &head.uri)?;
         let (body, stream) = match spec.request {

@@ -16,7 +16,7 @@ use super::request::Call;
 use crate::autopilot;
 use crate::autopilot::rule::SILENT_MS_MAX;
 use crate::ca::CsrKey;
-use crate::server::roots_pem;
+use crate::credentials::roots_pem;
 use mesh_net::settings::is_host_port;
 
 pub(super) async fn join(call: &Call) -> Result<Answer, Failure> {
@@ -39,7 +39,7 @@ pub(super) async fn join(call: &Call) -> Result<Answer, Failure> {
     }
     let key = CsrKey::from_pem(&request.csr_pem)?;
     // Before the token is used up, so that a bad key costs none.
-    let wrapped_kek = call.server.kek.wrap(&request.wrap_key);
+    let wrapped_kek = call.server.credentials.kek.wrap(&request.wrap_key);
     let wrapped_kek = wrapped_kek.map_err(|e| Failure::field("wrap_key", e.to_string()))?;
     let replaces = replaced(call, name, &key.hash()).await?;
     let by_secret = |secret| {
@@ -67,12 +67,12 @@ pub(super) async fn join(call: &Call) -> Result<Answer, Failure> {
     let state = call.server.node.state();
     let mesh = mesh(&state)?;
     let identity = SpiffeId::server(&mesh.trust_domain, &mesh.datacenter, name);
-    call.server.budgets.take_issue(&format!("server {name}"), 0)?;
+    call.server.attempt_limits.take_issue(&format!("server {name}"), 0)?;
     let leaf = sign(call, &state, &identity, &key)?;
     tracing::info!(server = %name, id, serial = leaf.serial, "a server enrolled");
     let answer = JoinServerAnswer {
         id,
-        chain_pem: call.server.issuer(&state)?.pem_with_root(&leaf),
+        chain_pem: call.server.credentials.issuer(&state)?.pem_with_root(&leaf),
         roots_pem: roots_pem(&state),
         trust_domain: mesh.trust_domain.clone(),
         datacenter: mesh.datacenter.clone(),
@@ -91,9 +91,12 @@ async fn replaced(call: &Call, name: &ServerName, key: &KeyHash) -> Result<Optio
     let Some(known) = known.filter(|_| state.feature_level >= REPLACES_FROM) else {
         return Ok(None);
     };
-    let silent_ms = match *name == call.server.name {
+    let silent_ms = match *name == *call.server.node.name() {
         true => Some(0),
-        false => autopilot::view(&call.server).await.get(&known.id).map(|health| health.silent_ms),
+        false => autopilot::view(&call.server.autopilot)
+            .await
+            .get(&known.id)
+            .map(|health| health.silent_ms),
     };
     check_place(name, silent_ms)?;
     tracing::warn!(server = %name, id = known.id, "its place is taken by a new server");

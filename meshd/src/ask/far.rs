@@ -12,14 +12,13 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use mesh_core::ask::{Part, Question};
 use mesh_core::name::{NodeName, ServerName};
-use mesh_net::pack;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use super::{Answer, NoAnswer};
-use crate::server::Server;
+use super::{Answer, NoAnswer, QueryRouter};
+use crate::rpc_codec::{read, write};
 
 /// For one call to the server that holds a stream, longer than that waits for a part ...
 const CALL_MAX: Duration = Duration::from_secs(3);
@@ -63,41 +62,41 @@ struct Table {
 /// # Errors
 /// What is wrong with `body`: nothing else, for an error costs the connection between the servers.
 pub(crate) async fn answer(
-    server: &Arc<Server>, name: &str, body: &[u8],
+    router: &Arc<QueryRouter>, name: &str, body: &[u8],
 ) -> Option<Result<Bytes, String>> {
     match name {
-        ASK => Some(read(body).and_then(|asked| write(&begin(server, asked)))),
+        ASK => Some(read(body).and_then(|asked| write(&begin(router, asked)))),
         MORE => match read(body) {
-            Ok(id) => Some(write(&more(server, id).await)),
+            Ok(id) => Some(write(&more(router, id).await)),
             Err(why) => Some(Err(why)),
         },
         DONE => Some(read(body).and_then(|id: u64| {
-            server.held.lock().answers.remove(&id);
+            router.forwarded.lock().answers.remove(&id);
             write(&())
         })),
         _ => None,
     }
 }
 
-fn begin(server: &Arc<Server>, asked: Asked) -> Result<Option<u64>, String> {
+fn begin(router: &Arc<QueryRouter>, asked: Asked) -> Result<Option<u64>, String> {
     let Asked { node, question, time_ms } = asked;
-    let answer = server.desk.ask(&node, &question, Duration::from_millis(time_ms));
+    let answer = router.dispatcher.ask(&node, &question, Duration::from_millis(time_ms));
     let answer = answer.map_err(|why| why.to_string())?;
-    Ok(answer.map(|answer| keep(server, answer)))
+    Ok(answer.map(|answer| keep(router, answer)))
 }
 
 /// Keeps `answer` until it is fetched, or nobody fetches it for a while.
-fn keep(server: &Arc<Server>, mut answer: Answer) -> u64 {
+fn keep(router: &Arc<QueryRouter>, mut answer: Answer) -> u64 {
     let (to, mut asks) = mpsc::channel::<oneshot::Sender<Vec<Part>>>(1);
     let id = {
-        let mut held = server.held.lock();
+        let mut held = router.forwarded.lock();
         held.last += 1;
         let id = held.last;
         held.answers.insert(id, to);
         id
     };
-    let of_task = Arc::clone(server);
-    server.streams.spawn(async move {
+    let of_task = Arc::clone(router);
+    router.tasks.spawn(async move {
         let hand_out = async {
             while let Ok(Some(to)) = timeout(REST_MAX, asks.recv()).await {
                 let parts = some(&mut answer).await;
@@ -109,7 +108,7 @@ fn keep(server: &Arc<Server>, mut answer: Answer) -> u64 {
         };
         // Who waits for more hears that there is none.
         let _ = of_task.stop.run_until_cancelled(hand_out).await;
-        of_task.held.lock().answers.remove(&id);
+        of_task.forwarded.lock().answers.remove(&id);
     });
     id
 }
@@ -127,9 +126,9 @@ async fn some(answer: &mut Answer) -> Vec<Part> {
     parts
 }
 
-async fn more(server: &Server, id: u64) -> Vec<Part> {
+async fn more(router: &QueryRouter, id: u64) -> Vec<Part> {
     let gone = || vec![Part::Failed("its stream ended".to_owned())];
-    let Some(answer) = server.held.lock().answers.get(&id).cloned() else { return gone() };
+    let Some(answer) = router.forwarded.lock().answers.get(&id).cloned() else { return gone() };
     let (to, parts) = oneshot::channel();
     match answer.send(to).await {
         Ok(()) => parts.await.unwrap_or_else(|_| gone()),
@@ -142,19 +141,19 @@ async fn more(server: &Server, id: u64) -> Vec<Part> {
 /// # Errors
 /// [`NoAnswer::Away`] if none has, [`NoAnswer::Crowded`].
 pub(super) async fn ask(
-    server: &Arc<Server>, node: &NodeName, question: Question, time: Duration,
+    router: &Arc<QueryRouter>, node: &NodeName, question: Question, time: Duration,
 ) -> Result<Answer, NoAnswer> {
     let time_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let asked = Asked { node: node.clone(), question, time_ms };
     let body = write(&asked).map_err(NoAnswer::Failed)?;
-    let state = server.node.state();
-    let others = state.servers.keys().filter(|name| **name != server.name);
-    let calls = others.map(async |name| (name, call(server, name, ASK, body.clone()).await));
+    let state = router.node.state();
+    let others = state.servers.keys().filter(|name| **name != *router.node.name());
+    let calls = others.map(async |name| (name, call(router, name, ASK, body.clone()).await));
     let mut calls: FuturesUnordered<_> = calls.collect();
     let mut unheard = Vec::new();
     while let Some((name, found)) = calls.next().await {
         match found {
-            Ok(Ok(Some(id))) => return Ok(fetch(server, name.clone(), id)),
+            Ok(Ok(Some(id))) => return Ok(fetch(router, name.clone(), id)),
             Ok(Ok(None)) => {}
             Ok(Err(why)) => return Err(NoAnswer::Crowded(why)),
             Err(why) => {
@@ -167,30 +166,32 @@ pub(super) async fn ask(
 }
 
 /// Has the parts of an answer come from the server that keeps it, for as long as somebody waits.
-fn fetch(server: &Arc<Server>, holder: ServerName, id: u64) -> Answer {
+fn fetch(router: &Arc<QueryRouter>, holder: ServerName, id: u64) -> Answer {
     let (to, parts) = mpsc::channel(PARTS_AHEAD);
-    let of_task = Arc::clone(server);
-    server.streams.spawn(async move {
-        let server = of_task;
+    let of_task = Arc::clone(router);
+    router.tasks.spawn(async move {
+        let router = of_task;
         let Ok(body) = write(&id) else { return };
         // Cancel safe enough: what is lost nobody waits for.
         let is_over = tokio::select! {
-            is_over = pump(&server, &holder, &body, &to) => is_over,
+            is_over = pump(&router, &holder, &body, &to) => is_over,
             () = to.closed() => false,
-            () = server.stop.cancelled() => true,
+            () = router.stop.cancelled() => true,
         };
         if !is_over {
             // if this is lost it ends by itself
-            let _: Result<(), String> = call(&server, &holder, DONE, body).await;
+            let _: Result<(), String> = call(&router, &holder, DONE, body).await;
         }
     });
     Answer::of(parts)
 }
 
 /// Whether there is no more to fetch; if not, nobody wants it.
-async fn pump(server: &Server, holder: &ServerName, body: &Bytes, to: &mpsc::Sender<Part>) -> bool {
+async fn pump(
+    router: &QueryRouter, holder: &ServerName, body: &Bytes, to: &mpsc::Sender<Part>,
+) -> bool {
     loop {
-        let parts = call(server, holder, MORE, body.clone()).await;
+        let parts = call(router, holder, MORE, body.clone()).await;
         let failed = |why| vec![Part::Failed(format!("server {holder} is lost: {why}"))];
         for part in parts.unwrap_or_else(failed) {
             let is_last = part.is_last();
@@ -202,9 +203,9 @@ async fn pump(server: &Server, holder: &ServerName, body: &Bytes, to: &mpsc::Sen
 }
 
 async fn call<T: DeserializeOwned>(
-    server: &Server, to: &ServerName, name: &str, body: Bytes,
+    router: &QueryRouter, to: &ServerName, name: &str, body: Bytes,
 ) -> Result<T, String> {
-    let answer = server.node.call(to, name, body, CALL_MAX).await;
+    let answer = router.node.call(to, name, body, CALL_MAX).await;
     read(&answer.map_err(|error| error.to_string())?)
 }
 
@@ -212,12 +213,4 @@ impl Held {
     fn lock(&self) -> MutexGuard<'_, Table> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-fn write<T: Serialize>(value: &T) -> Result<Bytes, String> {
-    pack::to_vec(value).map(Bytes::from).map_err(|error| error.to_string())
-}
-
-fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
-    pack::from_slice(body).map_err(|error| mesh_net::tls::describe(&error))
 }

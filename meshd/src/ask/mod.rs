@@ -18,16 +18,31 @@ use mesh_core::ask::{Part, Question};
 use mesh_core::limits::ANSWER_BYTES_MAX;
 use mesh_core::name::{NodeName, ServerName};
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 pub(crate) use desk::{Answer, Desk, Line, Turn};
 pub(crate) use far::{Held, answer};
 pub(crate) use slow::slow;
 pub(crate) use tap::{Tap, look};
 
-use crate::server::Server;
+use crate::raft::Node;
 
 /// For an answer that has an end: less than a client waits.
 const DOCUMENT_MAX: Duration = Duration::from_secs(8);
+
+/// Routes each query to the agent's stream, on this server or on another one.
+pub(crate) struct QueryRouter {
+    pub(crate) node: Node,
+    /// Questions to agents, and who waits for the answers. Ephemeral.
+    pub(crate) dispatcher: Arc<Desk>,
+    /// Answers that other servers fetch. Ephemeral.
+    pub(crate) forwarded: Held,
+    /// The tasks of running queries, awaited on shutdown.
+    pub(crate) tasks: TaskTracker,
+    /// Cancelled on shutdown.
+    pub(crate) stop: CancellationToken,
+}
 
 /// Why a question has no answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -60,11 +75,11 @@ fn unheard(servers: &[ServerName]) -> String {
 /// # Errors
 /// [`NoAnswer::Away`] and [`NoAnswer::Crowded`]: what the agent says itself comes as parts.
 pub(crate) async fn ask(
-    server: &Arc<Server>, node: &NodeName, question: Question, time: Duration,
+    router: &Arc<QueryRouter>, node: &NodeName, question: Question, time: Duration,
 ) -> Result<Answer, NoAnswer> {
-    match server.desk.ask(node, &question, time)? {
+    match router.dispatcher.ask(node, &question, time)? {
         Some(answer) => Ok(answer),
-        None => far::ask(server, node, question, time).await,
+        None => far::ask(router, node, question, time).await,
     }
 }
 
@@ -73,10 +88,10 @@ pub(crate) async fn ask(
 /// # Errors
 /// [`NoAnswer`].
 pub(crate) async fn document(
-    server: &Arc<Server>, node: &NodeName, question: Question,
+    router: &Arc<QueryRouter>, node: &NodeName, question: Question,
 ) -> Result<Bytes, NoAnswer> {
     let whole = async {
-        let mut answer = ask(server, node, question, DOCUMENT_MAX).await?;
+        let mut answer = ask(router, node, question, DOCUMENT_MAX).await?;
         let mut bytes = BytesMut::new();
         loop {
             match answer.next().await {

@@ -11,8 +11,7 @@ use mesh_core::limits::SLOW_CALLS_MAX;
 use mesh_core::name::NodeName;
 use tokio::time::timeout;
 
-use super::document;
-use crate::server::Server;
+use super::{QueryRouter, document};
 
 /// Bytes of one host's slow calls: 50 of them, with all their texts, are less.
 const SLOW_BYTES_MAX: usize = 256 << 10;
@@ -23,7 +22,7 @@ const ALL_MAX: Duration = Duration::from_secs(7);
 /// What the agents of `nodes` say, as far as `shows` lets it be seen. Who does not answer in time is
 /// missing.
 pub(crate) async fn slow(
-    server: &Arc<Server>, nodes: Vec<NodeName>, filter: SlowFilter,
+    router: &Arc<QueryRouter>, nodes: Vec<NodeName>, filter: SlowFilter,
     shows: impl Fn(&SlowCall) -> bool,
 ) -> SlowAnswer {
     let asked = nodes.len() as u64;
@@ -32,7 +31,7 @@ pub(crate) async fn slow(
     let each = |node: NodeName| {
         let question = Question::Slow(filter.clone());
         async move {
-            let answer = document(server, &node, question).await.ok();
+            let answer = document(router, &node, question).await.ok();
             let answer = answer.filter(|bytes| bytes.len() <= SLOW_BYTES_MAX);
             (node, answer.and_then(|bytes| serde_json::from_slice::<Vec<SlowCall>>(&bytes).ok()))
         }

@@ -13,8 +13,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Turn, ask};
-use crate::server::Server;
+use super::{QueryRouter, Turn, ask};
 
 /// Lines about calls that wait to be read.
 const LINES_AHEAD: usize = 64;
@@ -36,24 +35,24 @@ pub(crate) struct Tap {
 }
 
 /// Starts to look; ends when the time is over, or nobody reads the lines any more.
-pub(crate) fn look(server: &Arc<Server>, tap: Tap) -> Channel<Bytes, Infallible> {
+pub(crate) fn look(router: &Arc<QueryRouter>, tap: Tap) -> Channel<Bytes, Infallible> {
     let (sender, body) = Channel::new(LINES_AHEAD);
-    let of_task = Arc::clone(server);
-    server.streams.spawn(async move {
+    let of_task = Arc::clone(router);
+    router.tasks.spawn(async move {
         let stop = of_task.stop.clone();
         let _ = stop.run_until_cancelled(gather(of_task, tap, sender)).await;
     });
     body
 }
 
-async fn gather(server: Arc<Server>, tap: Tap, mut sender: Sender<Bytes, Infallible>) {
+async fn gather(router: Arc<QueryRouter>, tap: Tap, mut sender: Sender<Bytes, Infallible>) {
     let Tap { filter, nodes, time, turn: _turn } = tap;
     let (to, mut lines) = mpsc::channel(LINES_AHEAD);
     let end = Instant::now() + time;
     // dropped, they end: their agents are told so
     let mut hosts = JoinSet::new();
     for node in nodes {
-        let host = Host { server: Arc::clone(&server), node, to: to.clone() };
+        let host = Host { router: Arc::clone(&router), node, to: to.clone() };
         hosts.spawn(host.follow(filter.clone(), end));
     }
     drop(to);
@@ -78,7 +77,7 @@ fn written(line: &TapLine) -> Bytes {
 
 /// One host whose calls are looked at.
 struct Host {
-    server: Arc<Server>,
+    router: Arc<QueryRouter>,
     node: NodeName,
     to: mpsc::Sender<TapLine>,
 }
@@ -89,7 +88,7 @@ impl Host {
         let mut said = None;
         while let Some(left) = end.checked_duration_since(Instant::now()) {
             let question = Question::Tap(filter.clone());
-            let why = match ask(&self.server, &self.node, question, left).await {
+            let why = match ask(&self.router, &self.node, question, left).await {
                 Err(why) => why.to_string(),
                 Ok(mut answer) => {
                     let mut begun = false;

@@ -3,10 +3,9 @@
 //! State kind: *ephemeral*. What it decides becomes membership, which is Raft's.
 //!
 //! [`rule`] is pure: what the leader sees of the servers in, one change at most out. [`task`] looks
-//! and carries out, and tells the other servers what it saw; [`clocks`] is what it makes of their
+//! and carries out, and tells the other servers what it saw; [`clock_skew`](crate::clock_skew) is what it makes of their
 //! clocks.
 
-pub(crate) mod clocks;
 pub(crate) mod rule;
 pub(crate) mod task;
 
@@ -14,4 +13,4 @@ pub(crate) mod task;
 mod tests;
 
 pub(crate) use rule::Rules;
-pub(crate) use task::{HEALTH, MARK, View, mark, run, view};
+pub(crate) use task::{Autopilot, HEALTH, MARK, View, mark, run, view};

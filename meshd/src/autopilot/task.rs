@@ -17,11 +17,11 @@ use mesh_net::tasks::Stop;
 use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, timeout};
 
-use super::clocks;
-use super::rule::{Change, Health, Memory, Part, Seen, step};
+use super::rule::{Change, Health, Memory, Part, Rules, Seen, step};
+use crate::clock_skew::{self, Off};
 use crate::levels;
-use crate::raft::{Member, listens};
-use crate::server::Server;
+use crate::metrics::Metrics;
+use crate::raft::{Member, Node, listens};
 
 const EVERY: Duration = Duration::from_secs(1);
 const DIAL_MAX: Duration = Duration::from_secs(1);
@@ -29,6 +29,19 @@ const DIAL_MAX: Duration = Duration::from_secs(1);
 const CHANGE_MAX: Duration = Duration::from_secs(10);
 /// What a server is asked for at each look.
 const CALL_MAX: Duration = Duration::from_secs(1);
+
+/// Manages Raft membership while this server is the leader, and monitors the servers' health.
+pub(crate) struct Autopilot {
+    pub(crate) node: Node,
+    /// What autopilot goes by while this server leads.
+    pub(crate) rules: Rules,
+    /// The highest feature level it announces: what it speaks, or less by its settings.
+    pub(crate) level: u32,
+    /// What it saw last, while this server leads. Ephemeral.
+    pub(crate) view: View,
+    pub(crate) clock_skew: Arc<Off>,
+    pub(crate) metrics: Metrics,
+}
 
 /// What the leader saw of the servers at its last look.
 #[derive(Default)]
@@ -66,7 +79,7 @@ struct Told {
 }
 
 /// Keeps the servers in order while this one leads, and tells its feature level; until `stop`.
-pub(crate) async fn run(server: Arc<Server>, mut stop: Stop) -> Result<(), Infallible> {
+pub(crate) async fn run(autopilot: Arc<Autopilot>, mut stop: Stop) -> Result<(), Infallible> {
     let mut ticks = tokio::time::interval(EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut memory, began) = (Memory::default(), Instant::now());
@@ -78,35 +91,35 @@ pub(crate) async fn run(server: Arc<Server>, mut stop: Stop) -> Result<(), Infal
         }
         tokio::select! {
             () = stop.requested() => return Ok(()),
-            () = turn(&server, &mut memory, began) => {}
+            () = turn(&autopilot, &mut memory, began) => {}
         }
         tokio::select! {
             () = stop.requested() => return Ok(()),
-            () = levels::tell(&server) => {}
+            () = levels::tell(&autopilot.node, autopilot.level) => {}
         }
     }
 }
 
-async fn turn(server: &Server, memory: &mut Memory, began: Instant) {
-    if !server.node.is_leader() {
+async fn turn(autopilot: &Autopilot, memory: &mut Memory, began: Instant) {
+    if !autopilot.node.is_leader() {
         // who leads next has its own memory
         *memory = Memory::default();
-        server.view.own().clear();
-        server.metrics.parted.set(0);
-        let known = view(server).await.remove(&server.node.id());
-        learn_clock(server, known.and_then(|health| health.clock_off_ms));
+        autopilot.view.own().clear();
+        autopilot.metrics.parted.set(0);
+        let known = view(autopilot).await.remove(&autopilot.node.id());
+        learn_clock(autopilot, known.and_then(|health| health.clock_off_ms));
         return;
     }
-    let seen = look(server).await;
+    let seen = look(autopilot).await;
     let now = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-    let change = step(memory, now, &seen, &server.autopilot);
-    show(server, memory, now, &seen).await;
-    if server.node.metrics().joint {
-        return settle(server).await;
+    let change = step(memory, now, &seen, &autopilot.rules);
+    show(autopilot, memory, now, &seen).await;
+    if autopilot.node.metrics().joint {
+        return settle(autopilot).await;
     }
     let Some(change) = change else { return };
     tracing::info!(?change, "autopilot changes who takes part");
-    match timeout(CHANGE_MAX, make(server, &change)).await {
+    match timeout(CHANGE_MAX, make(autopilot, &change)).await {
         Ok(Ok(())) => tracing::info!(?change, "it is done"),
         Ok(Err(why)) => tracing::warn!(?change, why, "it was not done"),
         Err(_) => tracing::warn!(?change, "it is not done yet"),
@@ -115,8 +128,8 @@ async fn turn(server: &Server, memory: &mut Memory, began: Instant) {
 
 /// Ends a change that was cut off half-way, as by the end of the server that led: the next change
 /// would, but may not come for months.
-async fn settle(server: &Server) {
-    match timeout(CHANGE_MAX, server.node.settle()).await {
+async fn settle(autopilot: &Autopilot) {
+    match timeout(CHANGE_MAX, autopilot.node.settle()).await {
         Ok(Ok(())) => tracing::info!("autopilot ended a change of who votes that was cut off"),
         Ok(Err(why)) => tracing::warn!(why, "a change of who votes was cut off, and is not ended"),
         Err(_) => tracing::warn!("a change of who votes was cut off, and is not ended yet"),
@@ -124,9 +137,9 @@ async fn settle(server: &Server) {
 }
 
 /// The members, and who is enrolled and no member.
-async fn look(server: &Server) -> Vec<Seen> {
-    let (state, members) = (server.node.state(), server.node.members());
-    let last = members.iter().find(|one| one.id == server.node.id()).and_then(|me| me.matched);
+async fn look(autopilot: &Autopilot) -> Vec<Seen> {
+    let (state, members) = (autopilot.node.state(), autopilot.node.members());
+    let last = members.iter().find(|one| one.id == autopilot.node.id()).and_then(|me| me.matched);
     let mut seen: Vec<Seen> =
         members.iter().map(|member| of_member(&state, member, last.unwrap_or(0))).collect();
     let outside = state.servers.values().filter(|one| members.iter().all(|m| m.id != one.id));
@@ -161,33 +174,33 @@ fn of_member(state: &MeshState, member: &Member, last: u64) -> Seen {
     }
 }
 
-async fn make(server: &Server, change: &Change) -> Result<(), String> {
+async fn make(autopilot: &Autopilot, change: &Change) -> Result<(), String> {
     let record = |name: &ServerName| -> Option<ServerRecord> {
-        server.node.state().servers.get(name).map(|record| ServerRecord::clone(record))
+        autopilot.node.state().servers.get(name).map(|record| ServerRecord::clone(record))
     };
     match change {
-        Change::Expel(id) => server.node.expel(*id).await,
+        Change::Expel(id) => autopilot.node.expel(*id).await,
         Change::Remove(name) => {
-            let by = Principal::Server(server.name.clone());
-            server.node.remove_server(name.clone(), by, None).await
+            let by = Principal::Server(autopilot.node.name().clone());
+            autopilot.node.remove_server(name.clone(), by, None).await
         }
-        Change::Promote(id) => server.node.promote(*id).await,
+        Change::Promote(id) => autopilot.node.promote(*id).await,
         Change::Admit(name) => match record(name) {
-            Some(record) => server.node.admit(record).await,
+            Some(record) => autopilot.node.admit(record).await,
             None => Err("it is enrolled no more".to_owned()),
         },
     }
 }
 
 /// Keeps what was seen for those who ask, with whether each has the leader's state.
-async fn show(server: &Server, memory: &Memory, now: u64, seen: &[Seen]) {
+async fn show(autopilot: &Autopilot, memory: &Memory, now: u64, seen: &[Seen]) {
     let healths = seen.iter().filter_map(|one| Some((one, memory.of(one.id)?)));
     let healths = healths.map(async |(one, health)| {
         let Health { well, since_ms, heard_at_ms } = health;
         let asked = well && one.part != Part::Outside;
-        let told = if asked { ask(server, one).await } else { Told::default() };
+        let told = if asked { ask(autopilot, one).await } else { Told::default() };
         // under load a server may name an entry in the middle of a batch of ours, which acquits none
-        let before = server.view.own().get(&one.id).and_then(|health| health.same_state);
+        let before = autopilot.view.own().get(&one.id).and_then(|health| health.same_state);
         let health = ServerHealth {
             well,
             for_ms: now.saturating_sub(since_ms),
@@ -202,43 +215,46 @@ async fn show(server: &Server, memory: &Memory, now: u64, seen: &[Seen]) {
         futures_util::future::join_all(healths).await.into_iter().collect();
     let ahead = healths.iter().filter_map(|(id, health)| Some((*id, health.clock_off_ms?)));
     let ahead: BTreeMap<_, _> = ahead.collect();
-    for (id, off) in clocks::off(&ahead) {
+    for (id, off) in clock_skew::off(&ahead) {
         healths.entry(id).and_modify(|health| health.clock_off_ms = Some(off));
     }
     // against nobody's but its own every clock is right
-    let alone = seen.iter().all(|one| one.id == server.node.id() || one.part == Part::Outside);
+    let alone = seen.iter().all(|one| one.id == autopilot.node.id() || one.part == Part::Outside);
     if alone || ahead.len() > 1 {
-        learn_clock(server, healths.get(&server.node.id()).and_then(|health| health.clock_off_ms));
+        learn_clock(
+            autopilot,
+            healths.get(&autopilot.node.id()).and_then(|health| health.clock_off_ms),
+        );
     }
     let parted = healths.values().filter(|health| health.same_state == Some(false)).count();
-    server.metrics.parted.set(i64::try_from(parted).unwrap_or(i64::MAX));
-    *server.view.own() = healths;
+    autopilot.metrics.parted.set(i64::try_from(parted).unwrap_or(i64::MAX));
+    *autopilot.view.own() = healths;
 }
 
 /// Asks a server for its state after some entry, and for the time.
-async fn ask(server: &Server, one: &Seen) -> Told {
-    if one.id == server.node.id() {
+async fn ask(autopilot: &Autopilot, one: &Seen) -> Told {
+    if one.id == autopilot.node.id() {
         return Told { same_state: Some(true), ahead_ms: Some(0) };
     }
-    let asked = server.node.now();
-    let answer = server.node.call(&one.name, MARK, Bytes::new(), CALL_MAX).await;
-    let answered = server.node.now();
+    let asked = autopilot.node.now();
+    let answer = autopilot.node.call(&one.name, MARK, Bytes::new(), CALL_MAX).await;
+    let answered = autopilot.node.now();
     let mark = answer.ok().and_then(|answer| pack::from_slice::<Mark>(&answer).ok());
     let Some(Mark { index, hash, at }) = mark else { return Told::default() };
-    let same_state = server.node.hash_at(index).map(|ours| ours == hash);
+    let same_state = autopilot.node.hash_at(index).map(|ours| ours == hash);
     if same_state == Some(false) {
         tracing::error!(server = %one.name, index, "its state is not this leader's after that entry");
     }
-    Told { same_state, ahead_ms: Some(clocks::ahead(at, asked, answered)) }
+    Told { same_state, ahead_ms: Some(clock_skew::ahead(at, asked, answered)) }
 }
 
 /// Takes in how far this server's clock is off, if anybody knows.
-fn learn_clock(server: &Server, off_ms: Option<i64>) {
+fn learn_clock(autopilot: &Autopilot, off_ms: Option<i64>) {
     let Some(off_ms) = off_ms else { return };
-    let before = server.clock.too_far();
-    server.clock.learn(off_ms);
-    server.metrics.clock_off(off_ms);
-    match (before, server.clock.too_far()) {
+    let before = autopilot.clock_skew.too_far();
+    autopilot.clock_skew.learn(off_ms);
+    autopilot.metrics.clock_off(off_ms);
+    match (before, autopilot.clock_skew.too_far()) {
         (None, Some(off_ms)) => {
             tracing::error!(off_ms, "this host's clock is off: this server issues no certificates");
         }
@@ -248,12 +264,12 @@ fn learn_clock(server: &Server, off_ms: Option<i64>) {
 }
 
 /// How the servers fare, by Raft id: by the leader's last look; nothing if it does not say.
-pub(crate) async fn view(server: &Server) -> BTreeMap<u64, ServerHealth> {
-    if server.node.is_leader() {
-        return server.view.own().clone();
+pub(crate) async fn view(autopilot: &Autopilot) -> BTreeMap<u64, ServerHealth> {
+    if autopilot.node.is_leader() {
+        return autopilot.view.own().clone();
     }
-    let Some(leader) = server.node.leader() else { return BTreeMap::new() };
-    let answer = server.node.call(&leader, HEALTH, Bytes::new(), CALL_MAX).await;
+    let Some(leader) = autopilot.node.leader() else { return BTreeMap::new() };
+    let answer = autopilot.node.call(&leader, HEALTH, Bytes::new(), CALL_MAX).await;
     let healths = answer.ok().and_then(|answer| pack::from_slice::<Healths>(&answer).ok());
     healths.map_or_else(BTreeMap::new, |Healths(all)| all)
 }
@@ -277,9 +293,9 @@ impl View {
 ///
 /// # Errors
 /// For people.
-pub(crate) fn mark(server: &Server) -> Result<Bytes, String> {
-    let in_force = server.node.in_force();
-    let (index, hash, at) = (in_force.index, in_force.hash, server.node.now());
+pub(crate) fn mark(node: &Node) -> Result<Bytes, String> {
+    let in_force = node.in_force();
+    let (index, hash, at) = (in_force.index, in_force.hash, node.now());
     let mark = Mark { index, hash, at };
     pack::to_vec(&mark).map(Bytes::from).map_err(|error| error.to_string())
 }

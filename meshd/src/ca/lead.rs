@@ -18,7 +18,10 @@ use tokio::time::MissedTickBehavior;
 
 use super::report::{self, rules};
 use super::stage::{Stage, StageError};
-use crate::server::Server;
+use crate::credentials::Credentials;
+use crate::lease::Agents;
+use crate::metrics::Metrics;
+use crate::raft::Node;
 use crate::tokens;
 
 /// How often the leader looks whether the CA is to go on.
@@ -31,8 +34,18 @@ const LOOK_EVERY: Duration = Duration::from_secs(30);
 /// How often a warning that stays is logged again: six hours.
 const WARN_EVERY: Duration = Duration::from_secs(6 * 3600);
 
+/// What the rotation task reads and updates.
+pub(crate) struct CaController {
+    pub(crate) node: Node,
+    pub(crate) credentials: Arc<Credentials>,
+    pub(crate) agents: Arc<Agents>,
+    /// The lifetime of agent and service certificates.
+    pub(crate) leaf_ttl: Duration,
+    pub(crate) metrics: Metrics,
+}
+
 /// Runs until `stop`.
-pub(crate) async fn run(server: Arc<Server>, mut stop: Stop) -> Result<(), Infallible> {
+pub(crate) async fn run(controller: Arc<CaController>, mut stop: Stop) -> Result<(), Infallible> {
     let mut ticks = tokio::time::interval(ROTATE_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut spoke = Spoke::default();
@@ -45,7 +58,7 @@ pub(crate) async fn run(server: Arc<Server>, mut stop: Stop) -> Result<(), Infal
         // A step that is cut off is found again by whoever leads next.
         tokio::select! {
             () = stop.requested() => return Ok(()),
-            () = turn(&server, &mut spoke) => {}
+            () = turn(&controller, &mut spoke) => {}
         }
     }
 }
@@ -58,65 +71,65 @@ struct Spoke {
     failed: Option<Instant>,
 }
 
-async fn turn(server: &Arc<Server>, spoke: &mut Spoke) {
-    let state = server.node.state();
+async fn turn(controller: &Arc<CaController>, spoke: &mut Spoke) {
+    let state = controller.node.state();
     let Some(mesh) = state.mesh.as_deref() else { return };
-    measure(server, &state);
-    let now = server.node.now();
-    server.metrics.admin_token_ends(tokens::last_admin(&state, now));
-    if !server.node.is_leader() {
-        server.metrics.leaves_late.set(0);
+    measure(controller, &state);
+    let now = controller.node.now();
+    controller.metrics.admin_token_ends(tokens::last_admin(&state, now));
+    if !controller.node.is_leader() {
+        controller.metrics.leaves_late.set(0);
         return;
     }
     if spoke.looked.is_none_or(|at| at.elapsed() >= LOOK_EVERY) {
         spoke.looked = Some(Instant::now());
-        let late = report::late(&server.agents.all(), server.leaf_ttl, now);
-        server.metrics.leaves_late.set(i64::try_from(late.count).unwrap_or(i64::MAX));
+        let late = report::late(&controller.agents.all(), controller.leaf_ttl, now);
+        controller.metrics.leaves_late.set(i64::try_from(late.count).unwrap_or(i64::MAX));
         let all = report::warnings(mesh, now).into_iter().chain(tokens::warnings(&state, now));
         spoke.warn(all.chain(late.text()).collect());
     }
     if state.feature_level < LEVEL {
         return;
     }
-    let agents = state.rotation().map(|_| server.agents.all()).unwrap_or_default();
+    let agents = state.rotation().map(|_| controller.agents.all()).unwrap_or_default();
     // one that cannot be read is said in the warnings
     let intermediates = report::intermediates(mesh).unwrap_or_default();
     match next(&state, &agents, &intermediates, now, rules()) {
         None => {}
-        Some(Next::Propose(kind)) => propose(server, kind).await,
-        Some(Next::RenewIntermediates) => renew(server, &state, spoke).await,
+        Some(Next::Propose(kind)) => propose(controller, kind).await,
+        Some(Next::RenewIntermediates) => renew(controller, &state, spoke).await,
     }
 }
 
-async fn propose(server: &Server, kind: CommandKind) {
+async fn propose(controller: &CaController, kind: CommandKind) {
     let what = match &kind {
         CommandKind::StepCa1(step) => format!("{} rotation {}", step.step, step.number),
         CommandKind::StageCa1(stage) => format!("staging rotation {}", stage.number),
         _ => "a change".to_owned(),
     };
-    let by = Principal::Server(server.name.clone());
+    let by = Principal::Server(controller.node.name().clone());
     // Never forwarded: what was found holds for what this leader has heard.
-    match server.node.propose_as_leader(by, kind, PROPOSE_MAX).await {
+    match controller.node.propose_as_leader(by, kind, PROPOSE_MAX).await {
         Ok(_) => tracing::info!(what, "the CA is a step further"),
         Err(error) => tracing::warn!(what, error = %describe(&error), "the CA is no step further"),
     }
 }
 
 /// Stages new intermediates; after a failure not for a while.
-async fn renew(server: &Arc<Server>, state: &Arc<MeshState>, spoke: &mut Spoke) {
+async fn renew(controller: &Arc<CaController>, state: &Arc<MeshState>, spoke: &mut Spoke) {
     if spoke.failed.is_some_and(|at| at.elapsed() < RENEW_AGAIN) {
         return;
     }
-    let (of_task, state) = (Arc::clone(server), Arc::clone(state));
+    let (of_task, state) = (Arc::clone(controller), Arc::clone(state));
     let made = tokio::task::spawn_blocking(move || {
-        Stage::new(&state, &of_task.kek, of_task.node.now())?.intermediates()
+        Stage::new(&state, &of_task.credentials.kek, of_task.node.now())?.intermediates()
     });
     let made: Result<_, StageError> = match made.await {
         Ok(made) => made,
         Err(error) => return tracing::error!(%error, "making intermediates broke off"),
     };
     match made {
-        Ok(stage) => propose(server, CommandKind::StageCa1(Box::new(stage))).await,
+        Ok(stage) => propose(controller, CommandKind::StageCa1(Box::new(stage))).await,
         Err(error) => {
             spoke.failed = Some(Instant::now());
             tracing::error!(error = %describe(&error), "the intermediates cannot be replaced");
@@ -125,18 +138,18 @@ async fn renew(server: &Arc<Server>, state: &Arc<MeshState>, spoke: &mut Spoke) 
 }
 
 /// Enters into the metrics when certificates end, and how far a rotation is.
-fn measure(server: &Server, state: &MeshState) {
+fn measure(controller: &CaController, state: &MeshState) {
     let Some(mesh) = state.mesh.as_deref() else { return };
-    server.metrics.ca_ends("own", server.svid.current().not_after);
+    controller.metrics.ca_ends("own", controller.credentials.svid.current().not_after);
     if let Ok(ends) = report::ends(mesh) {
-        ends.iter().for_each(|(what, life)| server.metrics.ca_ends(what, life.not_after));
+        ends.iter().for_each(|(what, life)| controller.metrics.ca_ends(what, life.not_after));
     }
     let rotation = state.rotation();
     let phase = rotation.map(|rotation| rotation.phase.as_str());
     let waits = rotation
-        .filter(|_| server.node.is_leader())
-        .map_or(0, |rotation| waiting(state, rotation, &server.agents.all(), rules()).on.len());
-    server.metrics.ca_rotation(phase, waits);
+        .filter(|_| controller.node.is_leader())
+        .map_or(0, |rotation| waiting(state, rotation, &controller.agents.all(), rules()).on.len());
+    controller.metrics.ca_rotation(phase, waits);
 }
 
 impl Spoke {

@@ -19,7 +19,7 @@ use super::TELL_MAX;
 use super::kept::{Kept, parts, push};
 use super::records::Write;
 use super::store::Pairs;
-use crate::server::Server;
+use crate::raft::Node;
 
 /// Records taken over from another server: more than one may have.
 const COPY_MAX: usize = 1_000_000;
@@ -96,19 +96,19 @@ impl Flows {
 
 /// All that one of `others` knows: asked in turn, and again for [`ADOPT_MAX`], for who has just started
 /// may not reach them yet.
-pub(super) async fn adopt(server: &Server, others: &BTreeSet<ServerName>) -> Option<Kept> {
+pub(super) async fn adopt(node: &Node, others: &BTreeSet<ServerName>) -> Option<Kept> {
     let end = Instant::now() + ADOPT_MAX;
     let mut unaware = others.clone();
     while !others.is_empty() && Instant::now() < end {
         // first, or what is reported between the copy and their first look at this server is lost here
         let soon = unaware.iter().map(async |other| {
-            let told = server.node.call(other, SOON, Bytes::new(), TELL_MAX).await;
+            let told = node.call(other, SOON, Bytes::new(), TELL_MAX).await;
             told.is_ok().then(|| other.clone())
         });
         let aware: Vec<ServerName> = join_all(soon).await.into_iter().flatten().collect();
         unaware.retain(|other| !aware.contains(other));
         for other in others {
-            match copy_of(server, other).await {
+            match copy_of(node, other).await {
                 Ok(kept) => {
                     let flows = kept.ring.len();
                     tracing::info!(%other, flows, "took the flows of another server");
@@ -122,10 +122,10 @@ pub(super) async fn adopt(server: &Server, others: &BTreeSet<ServerName>) -> Opt
     None
 }
 
-async fn copy_of(server: &Server, other: &ServerName) -> Result<Kept, String> {
+async fn copy_of(node: &Node, other: &ServerName) -> Result<Kept, String> {
     let (mut ask, mut pairs) = (Ask::default(), Pairs::new());
     loop {
-        let page = server.node.call(other, CALL, ask.write(), TELL_MAX).await;
+        let page = node.call(other, CALL, ask.write(), TELL_MAX).await;
         let mut page = page.map_err(|error| error.to_string())?;
         ask.copy = page.try_get_u64().map_err(|_| "the page is cut")?;
         let records = parts(&page).ok_or("the page is cut")?;

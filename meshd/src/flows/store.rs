@@ -68,7 +68,7 @@ pub(super) enum StoreError {
     #[error("this server ended {0} times while it opened it")]
     Crashed(u32),
     #[error("it takes longer than {0:?}")]
-    Slow(std::time::Duration),
+    Slow(Duration),
     #[error("its thread ended")]
     Ended,
     #[error("it has {0} bytes, expected at most {DISK_BYTES_MAX}")]

@@ -13,8 +13,7 @@ use tokio::sync::Notify;
 
 use super::reach::{Reach, patience};
 use super::task::PAUSE_MAX_MS;
-use super::{Rules, Tick};
-use crate::server::Server;
+use super::{LivenessTracker, Rules, Tick};
 
 /// Agents asked to go elsewhere in one turn, by the streams that a server has: one in a
 /// hundred.
@@ -65,22 +64,22 @@ impl Balance {
     }
 
     /// How agents are spread, as this server knows, which leads.
-    pub(super) fn spread(&self, server: &Server, now: Tick) -> Spread {
-        let settled = server.rules.ttl * SETTLED_LEASES;
+    pub(super) fn spread(&self, tracker: &LivenessTracker, now: Tick) -> Spread {
+        let settled = tracker.rules.ttl * SETTLED_LEASES;
         let mut telling = lock(&self.telling);
         telling.retain(|_, (_, last)| now.since(*last) <= PAUSE_MAX_MS);
         let there = telling.iter().filter(|(_, (since, _))| now.since(*since) >= settled);
-        let counts = server.agents.by_server();
+        let counts = tracker.agents.by_server();
         let count = |name: &ServerName| (name.clone(), counts.get(name).copied().unwrap_or(0));
-        there.map(|(name, _)| count(name)).chain([count(&server.name)]).collect()
+        there.map(|(name, _)| count(name)).chain([count(tracker.node.name())]).collect()
     }
 
-    /// Asks a few agents of `server`, this one, to go where there are fewer.
-    pub(super) fn spread_out(&self, server: &Server, spread: &Spread) {
-        let state = server.node.state();
+    /// Redirects a few of this server's agents to a server that has fewer.
+    pub(super) fn spread_out(&self, tracker: &LivenessTracker, spread: &Spread) {
+        let state = tracker.node.state();
         let mut moves = lock(&self.moves);
-        let spread = moves.within_reach(spread, server.agents.now());
-        let go = too_many(&spread, &server.name);
+        let spread = moves.within_reach(spread, tracker.agents.now());
+        let go = too_many(&spread, tracker.node.name());
         let Some((to, count)) = go else { return };
         let Some(record) = state.servers.get(&to) else { return };
         moves.places.resize(count, record.api_address.clone());

@@ -10,17 +10,17 @@ use mesh_core::time::UnixMillis;
 use mesh_core::trust::Principal;
 use mesh_net::tls::OFFLINE_GRACE_MS;
 
+use super::LivenessTracker;
 use super::rule::{Leases, Time};
 use super::task::PROPOSE_MAX;
-use crate::server::Server;
 
 /// How often the leader looks for nodes to forget, and how many it forgets in one command.
 const FORGET_EVERY_MS: u64 = 60_000;
 pub(crate) const FORGET_BATCH: usize = 1_000;
 
 /// Writes what is to be forgotten, now and then.
-pub(super) async fn forget(server: &Server, leases: &mut Leases, now: Time) {
-    if !server.clock.is_right() {
+pub(super) async fn forget(tracker: &LivenessTracker, leases: &mut Leases, now: Time) {
+    if !tracker.clock_skew.is_right() {
         return; // by a clock that is ahead, everybody was silent for long
     }
     let waits = |at| now.tick.since(at) < FORGET_EVERY_MS;
@@ -28,12 +28,12 @@ pub(super) async fn forget(server: &Server, leases: &mut Leases, now: Time) {
         return;
     }
     leases.looked_at = Some(now.tick);
-    for forget in step(&server.node.state(), now.wall, server.forget_after) {
+    for forget in step(&tracker.node.state(), now.wall, tracker.forget_after) {
         let (count, enrolment) = (forget.nodes.len(), forget.enrolment);
         tracing::info!(count, enrolment, "forgetting nodes that were silent for long");
-        let by = Principal::Server(server.name.clone());
+        let by = Principal::Server(tracker.node.name().clone());
         let kind = CommandKind::ForgetNodes1(forget);
-        if let Err(error) = server.node.propose_as_leader(by, kind, PROPOSE_MAX).await {
+        if let Err(error) = tracker.node.propose_as_leader(by, kind, PROPOSE_MAX).await {
             tracing::warn!(%error, "nodes were not forgotten, trying again");
         }
     }

@@ -15,12 +15,31 @@ mod task;
 #[cfg(test)]
 mod tests;
 
+use std::sync::Arc;
+
+use crate::clock_skew::Off;
+use crate::raft::Node;
+
 pub(crate) use agents::{Agents, Opened};
 pub(crate) use balance::Balance;
-pub(crate) use calls::{App, all_agents, all_know};
+pub(crate) use calls::{AGENTS, HEARTBEATS, all_agents, serve_agents, serve_heartbeats};
 pub(crate) use forget::FORGET_BATCH;
 pub(crate) use rule::Rules;
 pub(crate) use task::run;
+
+/// Tracks which agents are alive and which server each one is connected to.
+pub(crate) struct LivenessTracker {
+    pub(crate) node: Node,
+    /// What agents report. Ephemeral.
+    pub(crate) agents: Arc<Agents>,
+    /// How agents spread over the servers. Ephemeral.
+    pub(crate) balance: Balance,
+    /// What leases go by.
+    pub(crate) rules: Rules,
+    /// After how long a silence the leader forgets what a node hosts, in milliseconds; none never.
+    pub(crate) forget_after: Option<u64>,
+    pub(crate) clock_skew: Arc<Off>,
+}
 
 /// Milliseconds of this process's own steady clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -11,8 +11,7 @@ use std::time::Duration;
 use mesh_core::name::ServerName;
 use mesh_net::client::{ClientBuilder, Trust};
 
-use super::{Rules, Tick};
-use crate::server::Server;
+use super::{LivenessTracker, Rules, Tick};
 
 /// For how much of a lease, in percent, no leader may hear a server before its agents go to another.
 const UNHEARD_PERCENT: u64 = 20;
@@ -69,25 +68,25 @@ pub(super) fn patience(rules: Rules) -> u64 {
 
 /// Looks where agents are to go, if no leader has heard this server for long. A `leader` that is known may
 /// be dead, or out of reach at its Raft port alone.
-pub(super) async fn look(server: &Server, leader: Option<&ServerName>) {
-    let reach = &server.balance.reach;
+pub(super) async fn look(tracker: &LivenessTracker, leader: Option<&ServerName>) {
+    let reach = &tracker.balance.reach;
     let heard = reach.lock().heard;
-    if server.agents.now().since(heard) < patience(server.rules) {
+    if tracker.agents.now().since(heard) < patience(tracker.rules) {
         return;
     }
-    let state = server.node.state();
+    let state = tracker.node.state();
     let asked = state.servers.values().filter(|record| match leader {
         Some(leader) => record.name == *leader,
-        None => record.name != server.name,
+        None => record.name != *tracker.node.name(),
     });
     let asked: Vec<String> = asked.map(|record| record.api_address.clone()).collect();
-    let place = who_knows_a_leader(server, asked).await;
+    let place = who_knows_a_leader(tracker, asked).await;
     reach.lock().found(place);
 }
 
 /// The first of `asked`, by API address, that does.
-async fn who_knows_a_leader(server: &Server, asked: Vec<String>) -> Option<String> {
-    let client = ClientBuilder::new(asked).trust(Trust::Store(Arc::clone(&server.trust)));
+async fn who_knows_a_leader(tracker: &LivenessTracker, asked: Vec<String>) -> Option<String> {
+    let client = ClientBuilder::new(asked).trust(Trust::Store(Arc::clone(tracker.node.trust())));
     let client = client.connect_timeout(READY_MAX / 2).call_timeout(READY_MAX).build().ok()?;
     client.ready().await.ok()?;
     Some(client.preferred())

@@ -14,10 +14,10 @@ use tokio::time::MissedTickBehavior;
 
 use super::agents::AgentReport;
 use super::balance::Spread;
-use super::calls::{HEARTBEATS, bodies, read};
-use super::rule::{Leases, Rules, Time, step};
-use super::{forget, reach};
-use crate::server::Server;
+use super::calls::{HEARTBEATS, bodies};
+use super::rule::{Leases, Time, step};
+use super::{LivenessTracker, forget, reach};
+use crate::rpc_codec::read;
 
 const TURN_EVERY: Duration = Duration::from_secs(1);
 /// Agents in one call: well below its bound.
@@ -27,43 +27,43 @@ pub(super) const PROPOSE_MAX: Duration = Duration::from_secs(3);
 /// Longer than a leader's turn takes at most.
 pub(super) const PAUSE_MAX_MS: u64 = 6_000;
 
-/// Runs until `stop`.
+/// Runs until `stop`, and calls `on_lead` in each round in which this server is the leader.
 pub(crate) async fn run(
-    server: Arc<Server>, rules: Rules, mut stop: Stop,
+    tracker: Arc<LivenessTracker>, on_lead: impl Fn() + Sync, mut stop: Stop,
 ) -> Result<(), Infallible> {
     let mut ticks = tokio::time::interval(TURN_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut known_leader: Option<ServerName> = None;
     let mut leases: Option<Leases> = None;
-    let mut last = server.agents.now();
+    let mut last = tracker.agents.now();
     loop {
         // Both branches are cancel safe.
         tokio::select! {
             () = stop.requested() => return Ok(()),
             _ = ticks.tick() => {}
         }
-        let (now, before) = (server.agents.now(), last);
+        let (now, before) = (tracker.agents.now(), last);
         last = now;
         if now.since(before) > PAUSE_MAX_MS && leases.take().is_some() {
             // It was suspended, or starved: the silence was its own. All get a whole lease again.
             tracing::warn!(ms = now.since(before), "this server was paused, leases begin anew");
         }
-        prune(&server);
-        let leader = server.node.leader();
+        prune(&tracker);
+        let leader = tracker.node.leader();
         if leader != known_leader {
-            server.agents.tell_again();
+            tracker.agents.tell_again();
             (known_leader, leases) = (leader.clone(), None);
         }
         let turn = async {
             match leader {
-                Some(leader) if leader == server.name => {
-                    server.balance.reach.heard(now);
-                    crate::shares::lead(&server);
-                    let leases = leases.get_or_insert_with(|| begin(&server));
-                    lead(&server, rules, leases).await;
+                Some(leader) if leader == *tracker.node.name() => {
+                    tracker.balance.reach.heard(now);
+                    on_lead();
+                    let leases = leases.get_or_insert_with(|| begin(&tracker));
+                    lead(&tracker, leases).await;
                 }
-                Some(leader) => tell(&server, &leader).await,
-                None => reach::look(&server, None).await,
+                Some(leader) => tell(&tracker, &leader).await,
+                None => reach::look(&tracker, None).await,
             }
         };
         // A turn that is cut off writes nothing, or what the next one would write again.
@@ -75,72 +75,72 @@ pub(crate) async fn run(
 }
 
 /// What a leader knows that begins now.
-fn begin(server: &Server) -> Leases {
-    let now = Time { tick: server.agents.now(), wall: clock::now() };
+fn begin(tracker: &LivenessTracker) -> Leases {
+    let now = Time { tick: tracker.agents.now(), wall: clock::now() };
     // by a clock that is wrong, others may seem to have been silent for long
-    if server.clock.is_right() {
-        Leases::after(now, &server.node.state())
+    if tracker.clock_skew.is_right() {
+        Leases::after(now, &tracker.node.state())
     } else {
         Leases::new(now.tick)
     }
 }
 
-async fn lead(server: &Server, rules: Rules, leases: &mut Leases) {
-    let state = server.node.state();
+async fn lead(tracker: &LivenessTracker, leases: &mut Leases) {
+    let (state, rules) = (tracker.node.state(), tracker.rules);
     if state.mesh.is_none() {
         return;
     }
-    leases.heard = server.agents.heard_at();
-    let now = Time { tick: server.agents.now(), wall: clock::now() };
-    server.agents.lapse(now.tick, rules.ttl);
-    server.balance.spread_out(server, &server.balance.spread(server, now.tick));
-    forget::forget(server, leases, now).await;
+    leases.heard = tracker.agents.heard_at();
+    let now = Time { tick: tracker.agents.now(), wall: clock::now() };
+    tracker.agents.lapse(now.tick, rules.ttl);
+    tracker.balance.spread_out(tracker, &tracker.balance.spread(tracker, now.tick));
+    forget::forget(tracker, leases, now).await;
     let Some(set) = step(rules, now, leases, &state) else { return };
     for (node, liveness) in &set.nodes {
         tracing::info!(%node, ?liveness, "the lease of a node changed");
     }
-    let by = Principal::Server(server.name.clone());
+    let by = Principal::Server(tracker.node.name().clone());
     let kind = CommandKind::SetLiveness1(set.clone());
     // Never forwarded: a leader that is none any more knows nothing of leases.
-    match server.node.propose_as_leader(by, kind, PROPOSE_MAX).await {
+    match tracker.node.propose_as_leader(by, kind, PROPOSE_MAX).await {
         Ok(_) => leases.committed(&set, now.tick),
         Err(error) => tracing::warn!(%error, "liveness was not written, trying again"),
     }
 }
 
 /// Forgets agents of nodes that were removed, on leaders and followers.
-fn prune(server: &Server) {
-    let state = server.node.state();
+fn prune(tracker: &LivenessTracker) {
+    let state = tracker.node.state();
     // Before the state has arrived nobody is known.
     if state.mesh.is_some() {
         let keep: BTreeSet<_> = state.nodes.keys().cloned().collect();
-        server.agents.prune(&keep);
+        tracker.agents.prune(&keep);
     }
 }
 
 /// Also with nothing to tell: who is there can take agents over.
-async fn tell(server: &Server, leader: &ServerName) {
+async fn tell(tracker: &LivenessTracker, leader: &ServerName) {
     loop {
-        let agents = server.agents.take_changes(SEEN_BATCH);
+        let agents = tracker.agents.take_changes(SEEN_BATCH);
         let last = agents.len() < SEEN_BATCH;
-        if let Err(why) = send(server, leader, agents).await {
+        if let Err(why) = send(tracker, leader, agents).await {
             tracing::debug!(why, %leader, "the leader did not take the heartbeats");
-            server.agents.tell_again();
-            return reach::look(server, Some(leader)).await;
+            tracker.agents.tell_again();
+            return reach::look(tracker, Some(leader)).await;
         }
         if last {
-            return server.balance.reach.heard(server.agents.now());
+            return tracker.balance.reach.heard(tracker.agents.now());
         }
     }
 }
 
 async fn send(
-    server: &Server, leader: &ServerName, agents: Vec<AgentReport>,
+    tracker: &LivenessTracker, leader: &ServerName, agents: Vec<AgentReport>,
 ) -> Result<(), String> {
     for body in bodies(agents)? {
-        let sent = server.node.call(leader, HEARTBEATS, body, SEEN_CALL_MAX).await;
+        let sent = tracker.node.call(leader, HEARTBEATS, body, SEEN_CALL_MAX).await;
         let spread: Spread = read(&sent.map_err(|error| error.to_string())?)?;
-        server.balance.spread_out(server, &spread);
+        tracker.balance.spread_out(tracker, &spread);
     }
     Ok(())
 }

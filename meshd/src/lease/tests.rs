@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use mesh_core::catalog::{KeyHash, Liveness, Node, NodePolicy};
 use mesh_core::command::SetLiveness1;
-use mesh_core::limits::RECONNECT_MS_MAX;
 use mesh_core::name::NodeName;
 use mesh_core::revision::Revision;
 use mesh_core::state::MeshState;
@@ -14,7 +13,7 @@ use mesh_core::stream::{AgentHello1, Heartbeat1};
 use mesh_core::time::UnixMillis;
 
 use super::agents::STREAMS_PER_NODE_MAX;
-use super::calls::{CALL_BYTES_MAX, Heartbeats, bodies, is_known};
+use super::calls::{CALL_BYTES_MAX, Heartbeats, bodies};
 use super::rule::{GUARD_NODES_MIN, GUARD_PERCENT, Leases, SUSPECT_MS, Time, step};
 use super::{Agents, Rules, Tick};
 
@@ -261,22 +260,6 @@ fn an_agent_that_died_with_its_server_is_connected_no_more() {
     assert!(!is_connected_after(60_000));
     leader.opened(&hello(1)).unwrap();
     assert!(is_connected_after(60_000), "a stream that is open here ends by itself");
-}
-
-#[test]
-fn a_server_that_lost_its_agents_is_not_waited_for() {
-    let lost = RULES.ttl + RECONNECT_MS_MAX;
-    let cases = [
-        ("they know", Some(true), Some(0), true),
-        ("they do not yet", Some(false), Some(0), false),
-        ("it is there again", Some(false), Some(lost), false),
-        ("its agents may be there yet", None, Some(lost - 1), false),
-        ("they are elsewhere", None, Some(lost), true),
-        ("nobody knows how it fares", None, None, false),
-    ];
-    for (case, answer, silent_ms, want) in cases {
-        assert_eq!(is_known(answer, silent_ms, RULES), want, "case: {case}");
-    }
 }
 
 #[test]

@@ -9,15 +9,15 @@ use mesh_core::state::MeshState;
 use mesh_net::tasks::Stop;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::server::Server;
+use super::Distributor;
 
 /// ... and how many are, in what time: 500 a second.
 const REMINDED_MAX: usize = 25;
 const REMIND_EVERY: Duration = Duration::from_millis(50);
 
 /// Runs until `stop`.
-pub(crate) async fn run(server: Arc<Server>, mut stop: Stop) -> Result<(), Infallible> {
-    let mut changed = server.node.changed();
+pub(crate) async fn run(distributor: Arc<Distributor>, mut stop: Stop) -> Result<(), Infallible> {
+    let mut changed = distributor.node.changed();
     let mut known = Arc::new(MeshState::default());
     let mut ticks = interval(REMIND_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -26,9 +26,9 @@ pub(crate) async fn run(server: Arc<Server>, mut stop: Stop) -> Result<(), Infal
         // All branches are cancel safe.
         tokio::select! {
             () = stop.requested() => return Ok(()),
-            _ = ticks.tick() => server.subscribers.remind(REMINDED_MAX, Instant::now()),
+            _ = ticks.tick() => distributor.subscribers.remind(REMINDED_MAX, Instant::now()),
             changed = changed.changed() => match changed {
-                Ok(()) => known = announce(&server, &known),
+                Ok(()) => known = announce(&distributor, &known),
                 Err(_) => return Ok(()),
             },
         }
@@ -36,16 +36,16 @@ pub(crate) async fn run(server: Arc<Server>, mut stop: Stop) -> Result<(), Infal
 }
 
 /// Announces what happened since `known`; gives the state up to which it did.
-fn announce(server: &Server, known: &MeshState) -> Arc<MeshState> {
-    let state = server.node.state();
+fn announce(distributor: &Distributor, known: &MeshState) -> Arc<MeshState> {
+    let state = distributor.node.state();
     // Without streams there is nothing to find out. One that came just now is woken.
-    let touched = if server.subscribers.is_empty() {
+    let touched = if distributor.subscribers.is_empty() {
         Touched::All
     } else {
-        server.history.note(&state);
+        distributor.history.note(&state);
         concerned(known, &state)
     };
-    server.subscribers.announce(state.revision, &touched);
+    distributor.subscribers.announce(state.revision, &touched);
     state
 }
 

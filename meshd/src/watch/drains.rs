@@ -11,8 +11,8 @@ use mesh_core::state::MeshState;
 use mesh_core::stream::{Drain1, Drained1};
 use tokio::time::timeout;
 
+use super::acks;
 use super::stream::Link;
-use crate::lease;
 
 /// How long what an agent took out of service may take into the log before it is told no.
 const OUT_MAX: Duration = Duration::from_secs(2);
@@ -33,7 +33,7 @@ impl Link<'_> {
         loop {
             let Drain1 { number, instances } = self.drains.take().await;
             let known = match timeout(OUT_MAX, self.out(&instances)).await {
-                Ok(revision) => lease::all_know(self.server, revision?).await,
+                Ok(revision) => acks::all_know(self.distributor, revision?).await,
                 Err(_) => false,
             };
             self.drained.put(Drained1 { number, known });
@@ -43,7 +43,7 @@ impl Link<'_> {
     /// A revision in which none of `instances` is called any more: their health may still be on its way
     /// into the log.
     async fn out(&self, instances: &[InstanceId]) -> Result<Revision, String> {
-        let node = &self.server.node;
+        let node = &self.distributor.node;
         let mut changed = node.changed();
         loop {
             changed.borrow_and_update();

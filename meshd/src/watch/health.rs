@@ -17,8 +17,8 @@ use mesh_core::state::MeshState;
 use mesh_core::stream::{HealthReport1, Left1};
 use mesh_core::trust::Principal;
 
+use super::acks;
 use super::stream::{Link, lock};
-use crate::lease;
 use crate::raft::ProposeError;
 
 const HEALTH_EVERY: Duration = Duration::from_millis(250);
@@ -62,7 +62,7 @@ impl Link<'_> {
             let _ = self.leaving.run_until_cancelled(pause).await;
         }
         let known = match self.withdraw().await {
-            Ok(revision) => lease::all_know(self.server, revision).await,
+            Ok(revision) => acks::all_know(self.distributor, revision).await,
             Err(why) => {
                 tracing::warn!(node = %self.caller.node, %why, "a node was not taken out");
                 false
@@ -96,7 +96,7 @@ impl Link<'_> {
     /// Has the node's instances take no new calls; the revision from which on that is known. Of an
     /// agent that returns only those that others stand in for.
     async fn withdraw(&self) -> Result<Revision, ProposeError> {
-        let (state, node) = (self.server.node.state(), &self.caller.node);
+        let (state, node) = (self.distributor.node.state(), &self.caller.node);
         let returns = self.returns.load(Ordering::Relaxed);
         let mut stand_ins = BTreeMap::new();
         let leaves = |instance: &&Arc<Instance>| {
@@ -120,7 +120,7 @@ impl Link<'_> {
     ) -> Result<Revision, ProposeError> {
         let node = self.caller.node.clone();
         let kind = CommandKind::SetHealth1(SetHealth1 { node: node.clone(), changes });
-        let outcome = self.server.node.propose(Principal::Node(node), kind).await?;
+        let outcome = self.distributor.node.propose(Principal::Node(node), kind).await?;
         outcome.revision().map_err(ProposeError::Rejected)
     }
 }

@@ -28,6 +28,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::Distributor;
 use super::cache::Piece;
 use super::newest::Newest;
 use super::options;
@@ -39,7 +40,6 @@ use super::wire::CHUNKS_MAX;
 use super::wire::{Incoming, Out, Reader};
 use crate::ask::Line;
 use crate::lease::Opened;
-use crate::server::Server;
 use crate::shares;
 
 /// Reports of one agent that wait to be counted.
@@ -76,16 +76,16 @@ impl From<String> for Ended {
 
 /// Starts the stream's task and returns the body of the answer.
 pub(crate) fn open(
-    server: &Arc<Server>, caller: Caller, incoming: impl Incoming,
+    distributor: &Arc<Distributor>, caller: Caller, incoming: impl Incoming,
 ) -> Channel<Bytes, Infallible> {
     let (sender, body) = Channel::new(CHUNKS_MAX);
-    let server_of_task = Arc::clone(server);
-    server.streams.spawn(async move {
-        let server = server_of_task;
-        server.metrics.streams.inc();
+    let of_task = Arc::clone(distributor);
+    distributor.streams.spawn(async move {
+        let distributor = of_task;
+        distributor.metrics.streams.inc();
         let mut out = Out::new(sender);
-        let ended = run(&server, &caller, incoming, &mut out).await;
-        server.metrics.streams.dec();
+        let ended = run(&distributor, &caller, incoming, &mut out).await;
+        distributor.metrics.streams.dec();
         let last = match ended {
             Ok(()) => return,
             Err(Ended::Goodbye(reason)) => {
@@ -94,7 +94,7 @@ pub(crate) fn open(
             }
             Err(Ended::Redirect(redirect)) => {
                 tracing::debug!(node = %caller.node, ?redirect, "an agent was sent away");
-                server.metrics.redirected(redirect.server.is_some());
+                distributor.metrics.redirected(redirect.server.is_some());
                 ToAgent::Redirect(redirect)
             }
         };
@@ -106,7 +106,7 @@ pub(crate) fn open(
 
 /// `Err` says why this server ends the stream; the agent ends it by `Ok`.
 async fn run(
-    server: &Arc<Server>, caller: &Caller, incoming: impl Incoming, out: &mut Out,
+    distributor: &Arc<Distributor>, caller: &Caller, incoming: impl Incoming, out: &mut Out,
 ) -> Result<(), Ended> {
     let mut reader = Reader::new(incoming);
     let first = timeout(HELLO_MAX, reader.next()).await;
@@ -115,13 +115,13 @@ async fn run(
         return Err("the first message must be a hello".to_owned().into());
     };
     check_node(caller, &hello)?;
-    if let Err(pause) = server.gate.enter() {
-        server.agents.turned_away(&hello);
+    if let Err(pause) = distributor.admission.enter() {
+        distributor.liveness.agents.turned_away(&hello);
         let reason = "too many agents come at once".to_owned();
         let pause_ms = u64::try_from(pause.as_millis()).unwrap_or(u64::MAX);
         return Err(Ended::Redirect(Redirect1 { reason, server: None, pause_ms }));
     }
-    let link = Link::new(server, caller, &hello)?;
+    let link = Link::new(distributor, caller, &hello)?;
     tracing::info!(node = %caller.node, generation = hello.generation, "an agent opened its stream");
     // Cancelling a part drops what it was about to do, which the stream's end does anyway.
     let ended = tokio::select! {
@@ -132,9 +132,9 @@ async fn run(
         ended = link.keep_flows() => ended.map_err(Ended::from),
         ended = link.answer_drains() => ended.map_err(Ended::from),
         ended = link.guard() => ended,
-        () = server.stop.cancelled() => Err("this server is stopping".to_owned().into()),
+        () = distributor.stop.cancelled() => Err("this server is stopping".to_owned().into()),
     };
-    server.agents.closed(&caller.node, link.opened);
+    distributor.liveness.agents.closed(&caller.node, link.opened);
     ended
 }
 
@@ -148,7 +148,7 @@ fn check_node(caller: &Caller, hello: &AgentHello1) -> Result<(), String> {
 
 /// What the parts of one stream share.
 pub(super) struct Link<'a> {
-    pub(super) server: &'a Arc<Server>,
+    pub(super) distributor: &'a Arc<Distributor>,
     pub(super) caller: &'a Caller,
     /// The agent's process.
     generation: u64,
@@ -179,18 +179,18 @@ pub(super) struct Link<'a> {
 
 impl<'a> Link<'a> {
     fn new(
-        server: &'a Arc<Server>, caller: &'a Caller, hello: &AgentHello1,
+        distributor: &'a Arc<Distributor>, caller: &'a Caller, hello: &AgentHello1,
     ) -> Result<Self, String> {
         let mut held: Held = hello.subscriptions.iter().cloned().collect();
         held.entry(ResourceKey::Bundle).or_insert(Revision::ZERO);
         check_count(&held)?;
-        let subscription = server.subscribers.enter(hello.applied);
+        let subscription = distributor.subscribers.enter(hello.applied);
         subscription.follow(services(&held));
         Ok(Self {
-            server,
+            distributor,
             caller,
             generation: hello.generation,
-            opened: server.agents.opened(hello)?,
+            opened: distributor.liveness.agents.opened(hello)?,
             cursor: hello.applied,
             held: Mutex::new(held),
             sent: Mutex::default(),
@@ -210,7 +210,7 @@ impl<'a> Link<'a> {
     }
 
     async fn read<I: Incoming>(&self, reader: &mut Reader<I>) -> Result<(), String> {
-        let (agents, node) = (&self.server.agents, &self.caller.node);
+        let (agents, node) = (&self.distributor.liveness.agents, &self.caller.node);
         while let Some(message) = reader.next().await? {
             match message {
                 ToServer::Hello(_) => return Err("a second hello".to_owned()),
@@ -231,7 +231,7 @@ impl<'a> Link<'a> {
                 }
                 ToServer::Nack(nack) => {
                     tracing::warn!(%node, revision = %nack.revision, "an agent refused a batch");
-                    self.server.metrics.nacks.inc();
+                    self.distributor.metrics.nacks.inc();
                     agents.refused(node, self.opened, nack.revision, &nack.error);
                 }
                 ToServer::Leave(leave) => {
@@ -246,7 +246,7 @@ impl<'a> Link<'a> {
                     }
                 }
                 ToServer::Health(report) => self.take_health(report)?,
-                ToServer::Told(told) => self.server.desk.told(node, told),
+                ToServer::Told(told) => self.distributor.queries.told(node, told),
                 ToServer::Drain(drain) => self.take_drain(drain)?,
             }
         }
@@ -254,15 +254,20 @@ impl<'a> Link<'a> {
     }
 
     async fn write(&self, out: &mut Out) -> Result<(), Ended> {
-        let node = &self.server.node;
+        let node = &self.distributor.node;
         let mut cursor = self.cursor;
         let mut last_batch: Option<Instant> = None;
         let hello = self.hello(&node.state());
         let mut told = hello.servers.clone();
         out.message(&ToAgent::Hello(hello)).await?;
-        let mut line = self.server.desk.open(&self.caller.node, self.generation);
+        let mut line = self.distributor.queries.open(&self.caller.node, self.generation);
         let elsewhere = async {
-            let redirect = self.server.balance.asked_to_go(self.server.rules).await;
+            let redirect = self
+                .distributor
+                .liveness
+                .balance
+                .asked_to_go(self.distributor.liveness.rules)
+                .await;
             if self.leaving.is_cancelled() {
                 // Its last calls end here: an agent that stops does not move.
                 return std::future::pending().await;
@@ -279,7 +284,7 @@ impl<'a> Link<'a> {
                 has_caught_up = state.revision >= self.cursor;
             }
             self.check_caller(&state)?;
-            self.server.history.note(&state);
+            self.distributor.history.note(&state);
             let servers = addresses(&state);
             if servers != told {
                 told.clone_from(&servers);
@@ -317,7 +322,7 @@ impl<'a> Link<'a> {
     fn look(&self, state: &MeshState, cursor: Revision) -> Option<Plan> {
         let (node, held) = (&self.caller.node, lock(&self.held));
         let newest = wanted(state, node, &held);
-        self.server.agents.wants(node, self.opened, newest);
+        self.distributor.liveness.agents.wants(node, self.opened, newest);
         self.subscription.looked(state.revision, newest);
         plan(state, node, &held, cursor)
     }
@@ -349,7 +354,7 @@ impl<'a> Link<'a> {
     async fn share(&self) -> Result<(), String> {
         loop {
             let demands = self.demands.take().await;
-            match shares::ask(self.server, &self.caller.node, demands).await {
+            match shares::ask(&self.distributor.quota, &self.caller.node, demands).await {
                 Ok(shares) => self.shares.put(shares),
                 // The agent goes on with what it has, and reports again.
                 Err(why) => tracing::debug!(node = %self.caller.node, why, "no shares"),
@@ -359,10 +364,10 @@ impl<'a> Link<'a> {
 
     /// Has what the agent counted kept by all servers.
     async fn keep_flows(&self) -> Result<(), String> {
-        let (flows, node) = (&self.server.flows, &self.caller.node);
+        let (flows, node) = (&self.distributor.flows, &self.caller.node);
         loop {
             let reports = self.flows.take().await;
-            let state = self.server.node.state();
+            let state = self.distributor.node.state();
             self.kept.put(flows.take(&state, node, reports).await?);
         }
     }
@@ -388,7 +393,7 @@ impl<'a> Link<'a> {
             let resource = Resource::Options(Box::new(options.clone()));
             out.message(&ToAgent::Resource(resource)).await?;
         }
-        self.server.metrics.batches.inc();
+        self.distributor.metrics.batches.inc();
         Ok(())
     }
 
@@ -403,7 +408,7 @@ impl<'a> Link<'a> {
     fn frame(&self, state: &MeshState, piece: &Piece) -> Option<Bytes> {
         match options::denial(state, &piece.key, self.caller.level) {
             Some(denial) => mesh_net::stream::encode(&ToAgent::Resource(denial)).ok(),
-            None => self.server.cache.piece(state, &self.server.history, piece),
+            None => self.distributor.cache.piece(state, &self.distributor.history, piece),
         }
     }
 
@@ -411,7 +416,7 @@ impl<'a> Link<'a> {
     fn begin_to_time(&self, batch: &Plan, pieces: &[Piece]) {
         let changes = pieces.iter().filter(|piece| piece.base != Revision::ZERO);
         let first = changes.map(|piece| piece.modified).min();
-        let committed = first.and_then(|first| self.server.node.committed_at(first.index));
+        let committed = first.and_then(|first| self.distributor.node.committed_at(first.index));
         let Some(since) = committed else { return };
         let mut sent = lock(&self.sent);
         if sent.len() >= UNACKED_MAX {
@@ -424,7 +429,7 @@ impl<'a> Link<'a> {
     fn time(&self, revision: Revision) {
         let mut sent = lock(&self.sent);
         while let Some((_, since)) = sent.front().copied().filter(|(sent, _)| *sent <= revision) {
-            self.server.metrics.propagation.observe(since.elapsed().as_secs_f64());
+            self.distributor.metrics.propagation.observe(since.elapsed().as_secs_f64());
             sent.pop_front();
         }
     }
@@ -432,10 +437,11 @@ impl<'a> Link<'a> {
     /// Ends when the caller may no longer have a stream, or is to have it elsewhere, also while the agent
     /// reads nothing.
     async fn guard(&self) -> Result<(), Ended> {
-        let (server, node, began) = (self.server, &self.server.node, Instant::now());
+        let (distributor, node, began) = (self.distributor, &self.distributor.node, Instant::now());
         loop {
             self.check_caller(&node.state())?;
-            let redirect = server.balance.sent_away(server.rules, began.elapsed());
+            let redirect =
+                distributor.liveness.balance.sent_away(distributor.liveness.rules, began.elapsed());
             // An agent that stops does not move.
             if let Some(redirect) = redirect.filter(|_| !self.leaving.is_cancelled()) {
                 return Err(Ended::Redirect(redirect));
@@ -446,10 +452,10 @@ impl<'a> Link<'a> {
 
     fn hello(&self, state: &MeshState) -> ServerHello1 {
         ServerHello1 {
-            server: self.server.name.clone(),
+            server: self.distributor.node.name().clone(),
             revision: state.revision,
-            heartbeat_ms: self.server.rules.heartbeat,
-            lease_ms: self.server.rules.ttl,
+            heartbeat_ms: self.distributor.liveness.rules.heartbeat,
+            lease_ms: self.distributor.liveness.rules.ttl,
             servers: addresses(state),
         }
     }
@@ -461,7 +467,7 @@ impl<'a> Link<'a> {
             Some(known) if known.key == peer.key => {}
             Some(_) | None => return Err(format!("node {node} is not enrolled with this key")),
         }
-        if self.server.trust.is_named(&peer.id, &peer.key, &peer.serial) {
+        if self.distributor.node.trust().is_named(&peer.id, &peer.key, &peer.serial) {
             return Err(format!("the certificate of node {node} is on the deny list"));
         }
         if clock::now() > peer.not_after {

@@ -13,7 +13,7 @@ use mesh_core::revision::Revision;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-pub(crate) const KNOW_LOOK: Duration = Duration::from_millis(10);
+pub(super) const KNOW_LOOK: Duration = Duration::from_millis(10);
 /// How often, at most, an agent is told of revisions that change nothing for it ...
 pub(super) const EMPTY_EVERY: Duration = Duration::from_secs(1);
 

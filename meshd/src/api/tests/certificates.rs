@@ -132,7 +132,7 @@ async fn an_expired_certificate_renews_and_nothing_else() {
     let (server, key) = (&world.server, CsrKey::from_pem(&csr_pem).unwrap());
     let past = UnixMillis(clock::now().0 - 240_000);
     let id = &node.svid.current().id;
-    let issuer = server.issuer(&server.node.state()).unwrap();
+    let issuer = server.credentials.issuer(&server.node.state()).unwrap();
     let ended = issuer.issue(id, &key, Duration::from_secs(1), past).unwrap();
     let svid = Svid::from_pem(&ended.pem(), &node.key).unwrap();
     assert!(svid.not_after < clock::now());

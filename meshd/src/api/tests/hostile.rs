@@ -39,7 +39,7 @@ async fn strangers_use_up_no_blocking_query_of_others() {
     };
     let anonymous = world.client().build().unwrap();
     assert!(anonymous.bundle(waits).await.is_ok());
-    let strangers = &world.server.budgets.strangers;
+    let strangers = &world.server.attempt_limits.strangers;
     let all = u32::try_from(strangers.available_permits()).unwrap();
     let taken = strangers.acquire_many(all).await.unwrap();
     let refused = anonymous.bundle(waits).await.unwrap_err();
@@ -103,14 +103,14 @@ async fn an_agent_that_reads_nothing_does_not_outlive_its_node() {
     let incoming = futures_util::stream::iter([Ok(hello)]).chain(futures_util::stream::pending());
     let caller = Caller { node: "web-7".parse().unwrap(), peer, level: 0 };
     // More messages than wait for an agent at most: the server's writer is stuck.
-    let unread = watch::open(&world.server, caller, incoming);
+    let unread = watch::open(&world.server.distributor, caller, incoming);
     let connected = async || {
         world.admin.agents(ReadOptions::default()).await.unwrap().value.iter().any(|a| a.connected)
     };
     until("the stream is open", connected).await;
     sleep(Duration::from_millis(300)).await;
     world.admin.remove_node(&"web-7".parse().unwrap()).await.unwrap();
-    until("the stream is closed", async || world.server.streams.is_empty()).await;
+    until("the stream is closed", async || world.server.distributor.streams.is_empty()).await;
     drop(unread);
     world.stop().await;
 }

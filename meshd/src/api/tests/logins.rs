@@ -138,7 +138,7 @@ async fn a_certificate_that_is_not_on_record_is_nobodys() {
     let world = World::new().await;
     let (key, csr_pem) = csr::generate().unwrap();
     let key_of = crate::ca::CsrKey::from_pem(&csr_pem).unwrap();
-    let issuer = world.server.issuer(&world.server.node.state()).unwrap();
+    let issuer = world.server.credentials.issuer(&world.server.node.state()).unwrap();
     let id = "spiffe://test.mesh.internal/operator/mallory".parse().unwrap();
     let life = std::time::Duration::from_secs(60);
     let leaf = issuer.issue(&id, &key_of, life, clock::now()).unwrap();

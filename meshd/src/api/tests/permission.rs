@@ -121,7 +121,7 @@ fn the_table_of_permissions_is_the_one_that_was_agreed_on() {
 fn ended(world: &World, node: &Node) -> Svid {
     let key = CsrKey::from_pem(&csr::csr_for(&node.key).unwrap()).unwrap();
     let past = UnixMillis(clock::now().0 - 240_000);
-    let issuer = world.server.issuer(&world.server.node.state()).unwrap();
+    let issuer = world.server.credentials.issuer(&world.server.node.state()).unwrap();
     let id = &node.svid.current().id;
     let leaf = issuer.issue(id, &key, Duration::from_secs(1), past).unwrap();
     Svid::from_pem(&leaf.pem(), &node.key).unwrap()
@@ -144,7 +144,10 @@ async fn callers(world: &World) -> Vec<(&'static str, Shown)> {
         ("login", Shown { identity: Some(alice), ..Shown::default() }),
         ("expired", by_identity(ended(world, &node))),
         ("service", by_identity(service)),
-        ("server", Shown { identity: Some(world.server.svid.clone()), ..Shown::default() }),
+        (
+            "server",
+            Shown { identity: Some(world.server.credentials.svid.clone()), ..Shown::default() },
+        ),
     ];
     let roles = [
         ("admin", Role::Admin),

@@ -24,7 +24,7 @@ async fn a_caller_that_asks_too_often_is_told_when_to_come_back() {
     let shown = Shown { token: Some(token), ..Shown::default() };
     let get = async |shown: &Shown| ask(&world, shown, "GET", "/v1/nodes", "").await;
     assert_eq!(get(&shown).await.0, StatusCode::OK);
-    world.server.rates.exhaust(&by, HOME, Duration::from_secs(600));
+    world.server.rate_limits.exhaust(&by, HOME, Duration::from_secs(600));
     let (status, headers, body) = get(&shown).await;
     assert_eq!(status, StatusCode::TOO_MANY_REQUESTS);
     let seconds: u64 = headers[header::RETRY_AFTER].to_str().unwrap().parse().unwrap();
@@ -45,7 +45,7 @@ async fn a_caller_with_too_many_blocking_queries_gets_no_more() {
     let shown = Shown { token: Some(token), ..Shown::default() };
     let path = "/v1/nodes?index=1.999999&wait=10ms";
     let held: Vec<_> =
-        (0..WATCHES_EACH_MAX).map(|_| world.server.rates.watch(&by, HOME).unwrap()).collect();
+        (0..WATCHES_EACH_MAX).map(|_| world.server.rate_limits.watch(&by, HOME).unwrap()).collect();
     let (status, headers, body) = ask(&world, &shown, "GET", path, "").await;
     assert_eq!(status, StatusCode::TOO_MANY_REQUESTS);
     assert_eq!(headers[header::RETRY_AFTER], "5");
@@ -65,7 +65,7 @@ async fn guesses_at_tokens_are_counted_by_where_they_come_from() {
     let guess = Shown { token: Some("mesh-api.x".to_owned()), ..Shown::default() };
     let status = async || ask(&world, &guess, "GET", "/v1/nodes", "").await.0;
     assert_eq!(status().await, StatusCode::UNAUTHORIZED);
-    world.server.rates.exhaust(&Principal::Anonymous, HOME, Duration::from_secs(600));
+    world.server.rate_limits.exhaust(&Principal::Anonymous, HOME, Duration::from_secs(600));
     assert_eq!(status().await, StatusCode::TOO_MANY_REQUESTS);
     assert!(world.admin.nodes(ReadOptions::default()).await.is_ok());
     world.stop().await;

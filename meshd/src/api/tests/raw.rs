@@ -24,7 +24,7 @@ pub(super) async fn ask(
     world: &World, shown: &Shown, method: &str, path: &str, body: &'static str,
 ) -> (StatusCode, HeaderMap, Vec<u8>) {
     let roots = roots_from_pem(&world.ca_pem).unwrap();
-    let (trust, expected) = (Arc::clone(&world.server.trust), Expected::Roots(roots));
+    let (trust, expected) = (Arc::clone(world.server.node.trust()), Expected::Roots(roots));
     let config = client_config(shown.identity.clone(), trust, expected, &[b"http/1.1"]).unwrap();
     let stream = TcpStream::connect(&world.address).await.unwrap();
     let name = ServerName::try_from("127.0.0.1").unwrap();

@@ -243,7 +243,14 @@ async fn a_server_that_was_off_through_a_rotation_comes_back() {
     until("the others show it", LIMIT, async || {
         let anchor = a.server.node.state().mesh.as_ref().unwrap().ca.root.clone();
         let shows = |world: &World| {
-            world.server.svid.current().chain.iter().any(|cert| cert.as_ref() == anchor.0)
+            world
+                .server
+                .credentials
+                .svid
+                .current()
+                .chain
+                .iter()
+                .any(|cert| cert.as_ref() == anchor.0)
         };
         shows(&a) && shows(&b)
     })
@@ -252,7 +259,8 @@ async fn a_server_that_was_off_through_a_rotation_comes_back() {
     let anchor = a.server.node.state().mesh.as_ref().unwrap().ca.root.clone();
     until("it is one of them again", LIMIT, async || {
         let state = c.server.node.state();
-        let shows = c.server.svid.current().chain.iter().any(|cert| cert.as_ref() == anchor.0);
+        let shows =
+            c.server.credentials.svid.current().chain.iter().any(|cert| cert.as_ref() == anchor.0);
         state.mesh.as_ref().is_some_and(|mesh| mesh.ca.root == anchor) && shows
     })
     .await;
@@ -283,7 +291,7 @@ async fn f_clock_a_server_whose_clock_is_off_is_named_and_signs_nothing() {
     let ahead: Clock = Arc::new(|| clock::now().plus(90_000));
     let b = World::start_with(dir, config, Deps { clock: ahead, ..Deps::default() }).await;
     until("it is known to be ahead", LIMIT, async || {
-        b.server.clock.too_far().is_some_and(|ms| (80_000..100_000).contains(&ms))
+        b.server.clock_skew.too_far().is_some_and(|ms| (80_000..100_000).contains(&ms))
             && off("ctl-2").await.is_some_and(|ms| ms > 80_000)
     })
     .await;

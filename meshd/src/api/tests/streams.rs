@@ -268,7 +268,7 @@ async fn f_slowwatch_one_that_reads_nothing_holds_up_nobody() {
     let says = futures_util::stream::iter([Ok::<Bytes, String>(first)]);
     let says = Box::pin(futures_util::StreamExt::chain(says, futures_util::stream::pending()));
     let caller = Caller { node: "slow-1".parse().unwrap(), peer, level: 0 };
-    let body = open(&world.server, caller, says);
+    let body = open(&world.server.distributor, caller, says);
     let caller = Calls::start(&world, "web-1").await;
     caller.until("endpoints", |held| held.count(EndpointState::Healthy) == 200).await;
     for turn in 1..20 {
@@ -321,7 +321,7 @@ async fn f_herd_all_come_at_once_and_all_get_in() {
         enrolled.push((world.enrol(&name, &["web"]).await, name));
     }
     let mut herd = JoinSet::new();
-    world.server.gate.exhaust(Duration::from_secs(5));
+    world.server.distributor.admission.exhaust(Duration::from_secs(5));
     for (node, name) in enrolled {
         for generation in 0..streams {
             // Each has a connection of its own.

@@ -18,10 +18,10 @@ use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
 use super::cluster::until;
+use crate::api::Server;
 use crate::config::{Config, KekSource};
 use crate::init::{InitOptions, init};
 use crate::raft::tamper;
-use crate::server::Server;
 use crate::{Deps, RunError, start};
 
 /// A running server.

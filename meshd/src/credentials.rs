@@ -1,109 +1,37 @@
-//! [`Server`]: what the parts of one control server share, and how it keeps its trust fresh.
+//! [`Credentials`]: this server's own certificate and CA access, and the tasks that keep the
+//! certificate and the trust bundle current.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use mesh_core::identity::SpiffeId;
-use mesh_core::name::ServerName;
-use mesh_core::revision::Revision;
 use mesh_core::rotation::{CaLife, Scope};
 use mesh_core::state::{Mesh, MeshState};
 use mesh_core::trust::CertDer;
 use mesh_net::clock;
 use mesh_net::csr;
 use mesh_net::tasks::Stop;
-use mesh_net::tls::{Svid, SvidSource, TrustStore};
-use prometheus_client::registry::Registry;
-use tokio::sync::Semaphore;
-use tokio::sync::watch::{self, error::RecvError};
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use mesh_net::tls::{Svid, SvidSource};
+use tokio::sync::watch::error::RecvError;
 
-use crate::api::{Budgets, Rates};
-use crate::ask::{Desk, Held};
-use crate::autopilot;
-use crate::backups::Backups;
 use crate::ca::{CaError, CsrKey, Issuer, Kek, LEAF_LIFETIME, pem};
+use crate::clock_skew::Off;
 use crate::disk::Disk;
-use crate::events::Events;
-use crate::flows::Flows;
-use crate::lease::{Agents, Balance, Rules};
-use crate::metrics::Metrics;
 use crate::raft::Node;
-use crate::shares::Shares;
-use crate::watch::{Cache, Gate, History, Subscribers};
+use crate::state_changes::next_change;
 
-/// While writes follow each other closely, what is not urgent looks at the state this often.
-const CHANGES_APART: Duration = Duration::from_millis(10);
 /// How often this server looks at its certificate's age.
 const LOOK_EVERY: Duration = Duration::from_secs(30);
 
-/// One running control server.
-pub(crate) struct Server {
-    /// Its name.
-    pub(crate) name: ServerName,
-    /// The highest feature level it announces: what it speaks, or less by its settings.
-    pub(crate) level: u32,
-    /// Its part in the cluster: state, writes, members.
+/// The certificate that this server presents, and the keys with which it signs others.
+pub(crate) struct Credentials {
     pub(crate) node: Node,
-    /// What agents report. Ephemeral.
-    pub(crate) agents: Agents,
-    /// Who may let through how much of limits over the mesh, while this server leads. Ephemeral.
-    pub(crate) shares: Shares,
-    /// What agents counted of their calls. Ephemeral.
-    pub(crate) flows: Flows,
-    /// Resources as bytes, shared by all streams. Derived.
-    pub(crate) cache: Cache,
-    /// The states that streams were served from lately. Ephemeral.
-    pub(crate) history: History,
-    /// Which streams a change concerns. Ephemeral.
-    pub(crate) subscribers: Subscribers,
-    /// Questions to agents, and who waits for the answers. Ephemeral.
-    pub(crate) desk: Arc<Desk>,
-    /// Answers that other servers fetch. Ephemeral.
-    pub(crate) held: Held,
-    /// How fast agents are let in.
-    pub(crate) gate: Gate,
-    /// How agents spread over the servers. Ephemeral.
-    pub(crate) balance: Balance,
-    /// Whom to believe, with the deny list.
-    pub(crate) trust: Arc<TrustStore>,
-    /// Attempts that may still be made.
-    pub(crate) budgets: Budgets,
-    /// What each caller asked lately.
-    pub(crate) rates: Rates,
-    /// Blocking queries that may still wait.
-    pub(crate) watches: Semaphore,
-    /// What leases go by.
-    pub(crate) rules: Rules,
-    /// How long certificates of agents and their services are good for.
-    pub(crate) leaf_ttl: Duration,
-    /// After how long a silence the leader forgets what a node hosts, in milliseconds; none never.
-    pub(crate) forget_after: Option<u64>,
-    /// What autopilot goes by while this server leads.
-    pub(crate) autopilot: autopilot::Rules,
-    /// What it saw last, while this server leads. Ephemeral.
-    pub(crate) view: autopilot::View,
-    /// How far its clock is off. Ephemeral.
-    pub(crate) clock: autopilot::clocks::Off,
-    /// How scheduled backups fare, if it makes any.
-    pub(crate) backups: Option<Backups>,
-    /// What happened. Ephemeral.
-    pub(crate) events: Events,
-    /// What it goes by, for people.
-    pub(crate) settings: String,
-    /// What is counted.
-    pub(crate) metrics: Metrics,
-    /// Where it is read.
-    pub(crate) registry: Arc<Mutex<Registry>>,
-    /// The agents' streams, awaited at the end.
-    pub(crate) streams: TaskTracker,
-    /// Tells streams and waiting queries to end.
-    pub(crate) stop: CancellationToken,
     pub(crate) kek: Kek,
     /// Its own certificate.
     pub(crate) svid: Arc<SvidSource>,
+    pub(crate) disk: Disk,
+    pub(crate) clock_skew: Arc<Off>,
     pub(crate) issuer: IssuerCell,
 }
 
@@ -146,7 +74,7 @@ pub(crate) enum NoIssuer {
     Ca(#[from] CaError),
 }
 
-impl Server {
+impl Credentials {
     /// The CA of `state`, ready to sign.
     ///
     /// # Errors
@@ -179,23 +107,14 @@ pub(crate) fn former_roots(state: &MeshState) -> Vec<CertDer> {
     before.into_iter().chain(former).cloned().collect()
 }
 
-/// The next change of the state, for who need not see each of a thousand a second: to be woken
-/// for each is at the cost of the writes. An error if the server is stopping. Cancel safe.
-pub(crate) async fn next_change(changed: &mut watch::Receiver<Revision>) -> Result<(), RecvError> {
-    tokio::time::sleep(CHANGES_APART).await;
-    changed.changed().await
-}
-
 /// Puts each new bundle and deny list in force here, and keeps the roots on disk; until `stop`.
-pub(crate) async fn follow_trust(
-    server: Arc<Server>, disk: Disk, mut stop: Stop,
-) -> Result<(), Infallible> {
-    let (mut changed, mut urgent) = (server.node.changed(), server.node.trust_changed());
+pub(crate) async fn follow_trust(node: Node, disk: Disk, mut stop: Stop) -> Result<(), Infallible> {
+    let (mut changed, mut urgent) = (node.changed(), node.trust_changed());
     let mut known = None;
     loop {
         changed.borrow_and_update();
         urgent.borrow_and_update();
-        let state = server.node.state();
+        let state = node.state();
         let former = former_roots(&state);
         let servers: Vec<_> = state.servers.values().map(|record| record.key).collect();
         let now = Some((state.trust_modified, former.len(), servers.clone()));
@@ -203,7 +122,7 @@ pub(crate) async fn follow_trust(
             && let Some(bundle) = state.bundle()
         {
             known = now;
-            if let Err(error) = server.trust.update_with(&bundle, &former, &servers) {
+            if let Err(error) = node.trust().update_with(&bundle, &former, &servers) {
                 let error = mesh_net::telemetry::Chain(&error);
                 tracing::error!(%error, "the bundle cannot be put in force");
             }
@@ -225,19 +144,21 @@ pub(crate) async fn follow_trust(
 /// Renews this server's own certificate at half its life, and as soon as another CA signs, by a
 /// rotation or a restore. Until `stop`.
 pub(crate) async fn renew_own(
-    server: Arc<Server>, svid: Arc<SvidSource>, disk: Disk, mut stop: Stop,
+    credentials: Arc<Credentials>, mut stop: Stop,
 ) -> Result<(), Infallible> {
-    let mut changed = server.node.changed();
+    let mut changed = credentials.node.changed();
     loop {
-        let state = server.node.state();
-        let current = svid.current();
-        if server.clock.mend(clock::now()) >= current.half_life() || !is_of_now(&current, &state) {
-            renew(&server, &svid, &disk).await;
+        let state = credentials.node.state();
+        let current = credentials.svid.current();
+        if credentials.clock_skew.mend(clock::now()) >= current.half_life()
+            || !is_of_now(&current, &state)
+        {
+            renew(&credentials).await;
         }
         // Where it failed, the same CA would fail again at once.
         let known = CaMark::of(&state);
         let ca_changed = async {
-            while known.is_of(&server.node.state()) {
+            while known.is_of(&credentials.node.state()) {
                 next_change(&mut changed).await?;
             }
             Ok::<_, RecvError>(())
@@ -262,12 +183,13 @@ fn is_of_now(svid: &Svid, state: &MeshState) -> bool {
 }
 
 /// Renews once, if the state has a CA; what is wrong is logged, and tried again later.
-pub(crate) async fn renew(server: &Server, svid: &SvidSource, disk: &Disk) {
+pub(crate) async fn renew(credentials: &Credentials) {
+    let Credentials { svid, disk, .. } = credentials;
     let key = match disk.key() {
         Ok(key) => key,
         Err(error) => return tracing::error!(%error, "cannot read this server's key"),
     };
-    match issue_own(server, &svid.current().id, &key) {
+    match issue_own(credentials, &svid.current().id, &key) {
         Ok((renewed, chain)) => {
             tracing::info!(until = %renewed.not_after, "renewed this server's certificate");
             svid.swap(renewed);
@@ -278,12 +200,15 @@ pub(crate) async fn renew(server: &Server, svid: &SvidSource, disk: &Disk) {
     }
 }
 
-fn issue_own(server: &Server, id: &SpiffeId, key: &[u8]) -> Result<(Svid, String), String> {
-    let issuer = server.issuer(&server.node.state()).map_err(|e| mesh_net::tls::describe(&e))?;
+fn issue_own(
+    credentials: &Credentials, id: &SpiffeId, key: &[u8],
+) -> Result<(Svid, String), String> {
+    let issuer =
+        credentials.issuer(&credentials.node.state()).map_err(|e| mesh_net::tls::describe(&e))?;
     let request = csr::csr_for(key).map_err(|e| e.to_string())?;
     let request = CsrKey::from_pem(&request).map_err(|e| e.to_string())?;
     // by the others' time: they are to believe it
-    let now = server.clock.mend(clock::now());
+    let now = credentials.clock_skew.mend(clock::now());
     let leaf = issuer.issue(id, &request, LEAF_LIFETIME, now);
     let leaf = leaf.map_err(|e| mesh_net::tls::describe(&e))?;
     let chain = issuer.pem_with_root(&leaf);

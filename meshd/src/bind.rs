@@ -1,0 +1,40 @@
+//! Opening the API and Raft ports.
+
+use std::io;
+use std::net::SocketAddr;
+
+use mesh_net::tls::TlsError;
+use tokio::net::TcpListener;
+
+/// Why the port cannot be opened.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ListenError {
+    /// The system refused.
+    #[error(
+        "cannot listen on {address} ({what}): is another program using the port? `ss -ltnp` names it"
+    )]
+    Bind {
+        /// Which port: `api` or `raft`.
+        what: &'static str,
+        /// Where.
+        address: SocketAddr,
+        /// Why not.
+        #[source]
+        source: io::Error,
+    },
+    /// TLS cannot be set up.
+    #[error("cannot set up TLS on the API")]
+    Tls(#[from] TlsError),
+}
+
+/// Binds a port; `what` names it in the error.
+///
+/// # Errors
+/// [`ListenError::Bind`].
+pub(crate) async fn bind(
+    what: &'static str, address: SocketAddr,
+) -> Result<TcpListener, ListenError> {
+    let failed = |source| ListenError::Bind { what, address, source };
+    TcpListener::bind(address).await.map_err(failed)
+}

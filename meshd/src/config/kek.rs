@@ -1,0 +1,27 @@
+//! Loads the key-encryption key and its passphrase from the configured sources.
+
+use super::{Config, KekSource};
+use crate::ca::{Kek, KekError, Passphrase};
+
+/// Reads the key-encryption key from where the settings say it lies. Blocks.
+pub(crate) fn load_kek(config: &Config) -> Result<Kek, KekError> {
+    let passphrase = load_passphrase(config)?;
+    match &config.kek {
+        KekSource::File(path) => Kek::load_by(path, &config.data_dir, passphrase.as_ref()),
+        KekSource::Credential => {
+            let directory = std::env::var_os("CREDENTIALS_DIRECTORY");
+            Kek::load_credential(directory.as_deref(), passphrase.as_ref())
+        }
+    }
+}
+
+/// Reads the passphrase that the key-encryption key is sealed by, if it is. Blocks.
+pub(crate) fn load_passphrase(config: &Config) -> Result<Option<Passphrase>, KekError> {
+    let read = |source: &KekSource| match source {
+        KekSource::File(path) => Passphrase::load(path),
+        KekSource::Credential => {
+            Passphrase::load_credential(std::env::var_os("CREDENTIALS_DIRECTORY").as_deref())
+        }
+    };
+    config.kek_passphrase.as_ref().map(read).transpose()
+}
