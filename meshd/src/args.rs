@@ -8,9 +8,9 @@ use clap::{Arg, ArgMatches, Command};
 use mesh_core::command::FEATURE_LEVEL;
 use mesh_core::policy::AccessMode;
 
+use crate::bootstrap::init::InitOptions;
+use crate::bootstrap::join::JoinOptions;
 use crate::config::{Config, ConfigError, SETTINGS};
-use crate::init::InitOptions;
-use crate::join::JoinOptions;
 
 /// The longest that it may, in days.
 const TOKEN_DAYS_MAX: u64 = mesh_core::limits::TOKEN_SECONDS_MAX / 86_400;

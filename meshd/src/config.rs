@@ -13,9 +13,9 @@ use mesh_core::command::FEATURE_LEVEL;
 use mesh_core::name::ServerName;
 use mesh_net::settings::{Key, Kind, Table};
 use mesh_net::telemetry::LogFormat;
+use mesh_raft::Timing;
 
 use crate::ca::LEAF_LIFETIME;
-use crate::raft::Timing;
 pub(crate) use kek::{load_kek, load_passphrase};
 
 pub use mesh_net::settings::{Settings, SettingsError as ConfigError, Wrong};

@@ -13,12 +13,12 @@ use mesh_net::clock;
 use mesh_net::csr;
 use mesh_net::tasks::Stop;
 use mesh_net::tls::{Svid, SvidSource};
+use mesh_raft::Node;
 use tokio::sync::watch::error::RecvError;
 
 use crate::ca::{CaError, CsrKey, Issuer, Kek, LEAF_LIFETIME, pem};
 use crate::clock_skew::Off;
 use crate::disk::Disk;
-use crate::raft::Node;
 use crate::state_changes::next_change;
 
 /// How often this server looks at its certificate's age.

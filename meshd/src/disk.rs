@@ -17,9 +17,8 @@ use std::sync::Arc;
 use mesh_core::trust::Bundle;
 use mesh_net::files::{self, FileError};
 use mesh_net::tls::{self, Svid, SvidSource, TlsError, TrustStore};
+use mesh_raft::ServerIdentity;
 use zeroize::Zeroizing;
-
-use crate::raft::ServerIdentity;
 
 /// Most bytes of any file here.
 const FILE_BYTES_MAX: u64 = 1 << 20;

@@ -9,7 +9,7 @@ use mesh_net::tasks::TaskError;
 pub use crate::bind::ListenError;
 use crate::ca::KekError;
 pub use crate::disk::DiskError;
-use crate::raft::{NodeFailed, OpenError};
+use mesh_raft::{NodeFailed, OpenError};
 
 /// Why a server does not start, or ended. Its text, its causes and [`RunError::remedy`] say what to
 /// do.
@@ -90,8 +90,9 @@ fn has_io_error(error: &(dyn std::error::Error + 'static)) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use mesh_raft::wal::WalError;
+
     use super::*;
-    use crate::raft::wal::WalError;
 
     #[test]
     fn a_failing_disk_has_its_own_exit_code() {

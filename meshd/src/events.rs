@@ -16,8 +16,8 @@ use mesh_core::time::UnixMillis;
 use mesh_core::trust::Principal;
 use mesh_net::clock;
 use mesh_net::tasks::Stop;
+use mesh_raft::Node;
 
-use crate::raft::Node;
 use crate::state_changes::next_change;
 
 /// Events that are kept.

@@ -1,19 +1,19 @@
-//! Flows: what agents counted of their calls, kept for some hours by every server.
+//! Flows: traffic statistics from agents, which every server retains for some hours.
 //!
-//! An agent tells the server that it is connected to; that one tells the others, and the agent may
-//! forget its report once it is on disk here and known to every server that answers. Each server
-//! counts a report once, whatever way it comes, so all have the same sums and any one answers for
-//! all. Nothing of it is in the log, and a server is not worse for losing it.
+//! An agent reports to the server that it is connected to, and that server replicates the report to
+//! the others. The agent may discard the report once it is on disk here and every reachable server
+//! has it. Each server counts a report once, however it arrives, so all servers have the same totals
+//! and any of them can serve a query. Flows are not in the Raft log, and losing them is harmless.
 //!
-//! [`ring`] has the sums by time, [`seen`] what was counted, [`kept`] both, [`store`] the disk,
-//! [`adopt`] what others know for who knows nothing, and [`answer`] what people ask.
+//! [`ring`] holds the totals by time, [`dedup`] tracks counted reports, [`aggregate`] combines both,
+//! and [`store`] persists them. [`bootstrap`] copies them from a peer, and [`query`] serves queries.
 
-mod adopt;
-mod answer;
-mod kept;
+mod aggregate;
+mod bootstrap;
+mod dedup;
+mod query;
 mod records;
 mod ring;
-mod seen;
 mod store;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -33,18 +33,18 @@ use mesh_net::pack::PackError;
 use mesh_net::tasks::Stop;
 use mesh_net::telemetry::Chain;
 use mesh_net::{clock, pack};
+use mesh_raft::Node;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use crate::metrics::Metrics;
-use crate::raft::Node;
-pub(crate) use answer::Asked;
-use kept::Kept;
+use aggregate::Kept;
+pub(crate) use query::Asked;
 use records::Write;
 use store::{Store, StoreError};
 
-pub(crate) use adopt::{CALL as ALL, SOON};
+pub(crate) use bootstrap::{CALL as ALL, SOON};
 
 const SAVE_EVERY: Duration = Duration::from_secs(1);
 /// Of one message to another server, which has one report at least.
@@ -63,7 +63,7 @@ pub(crate) const CALL: &str = "flows";
 #[derive(Debug)]
 pub(crate) struct Flows {
     kept: Mutex<Kept>,
-    given: adopt::Given,
+    given: bootstrap::Given,
     /// When this process began.
     began: UnixMillis,
     /// What was on disk is read: nothing can be counted twice any more.
@@ -81,7 +81,7 @@ impl Flows {
     pub(crate) fn new() -> Self {
         Self {
             kept: Mutex::default(),
-            given: adopt::Given::default(),
+            given: bootstrap::Given::default(),
             began: clock::now(),
             ready: watch::Sender::new(false),
             taken: watch::Sender::new(0),
@@ -131,7 +131,7 @@ impl Flows {
         let told = async {
             reach(&self.ready, |ready| *ready).await;
             let now = clock::now();
-            for report in kept::parts(body).ok_or("the message is cut")? {
+            for report in aggregate::parts(body).ok_or("the message is cut")? {
                 let report = pack::from_slice(report).map_err(|error| Chain(&error).to_string())?;
                 let (node, report): (NodeName, FlowReport1) = report;
                 if report.is_sound() {
@@ -231,7 +231,7 @@ async fn begin(flows: &Flows, node: &Node, dir: &Path) -> Option<Store> {
         let mut changed = node.changed();
         let joined = changed.wait_for(|_| node.state().mesh.is_some());
         let _: Result<_, _> = timeout(JOINED_MAX, joined).await;
-        if let Some(known) = adopt::adopt(node, &others(node)).await {
+        if let Some(known) = bootstrap::adopt(node, &others(node)).await {
             kept = known;
             write_all(kept.all(), &mut store).await;
         }

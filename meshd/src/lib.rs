@@ -1,71 +1,50 @@
-//! The control server of a mesh: catalog, policy and certificates, kept by Raft.
+//! The control plane server: service catalog, policy and certificates, replicated by Raft.
 //!
-//! Reading order: [`run`](mod@run) assembles a server; [`init`] and [`join`] set one up. `api` answers
-//! requests, `watch` feeds the agents' streams, `lease` tells the living from the dead,
-//! `shares` divides limits over the mesh, `flows` keeps what agents counted of calls, `ask` passes questions of people on to agents, `events` says what happened,
-//! `autopilot` keeps the servers in order; all read the state of [`raft`] and write through it. [`ca`]
-//! signs, [`tokens`] lets in.
+//! [`run`](mod@run) assembles a server from these subsystems, which read and write the replicated
+//! state through [`mesh_raft`]:
+//!
+//! - [`bootstrap`]: commands that create or recover a server's data directory.
+//! - `api`: the HTTPS API. `rpc`: requests from other servers.
+//! - [`auth`]: tokens. [`ca`]: the certificate authority.
+//! - `distribution`: pushes configuration to agents.
+//! - `liveness`: agent heartbeats and leases.
+//! - `query`: forwards diagnostic queries to agents.
+//! - `flows`: traffic statistics. `events`: the event log.
+//! - `controllers`: background loops such as autopilot, CA rotation and backups.
 #![forbid(unsafe_code)]
 
 pub mod args;
-
+pub mod auth;
+pub mod bootstrap;
+pub mod ca;
 pub mod config;
-
+pub mod error;
 pub mod run;
 
-pub mod init;
-
-pub mod join;
-
-pub mod recover;
-
-pub mod restore;
-
-pub mod rescue;
-
-pub mod error;
-
-mod disk;
-
+mod api;
 mod bind;
 mod clock_skew;
+mod compat;
+mod controllers;
 mod credentials;
+mod disk;
+mod distribution;
+mod events;
+mod flows;
+mod liveness;
+mod metrics;
+mod query;
 mod raft_parts;
 mod rpc;
 mod rpc_codec;
 mod state_changes;
 
-mod api;
+#[cfg(test)]
+#[path = "../../crates/mesh-core/src/testing.rs"]
+mod testing;
 
-mod watch;
-
-mod shares;
-
-mod ask;
-
-mod events;
-mod flows;
-
-mod gather;
-
-mod lease;
-
-mod autopilot;
-
-mod backups;
-
-mod trial;
-
-mod levels;
-
-mod metrics;
-
-pub mod ca;
-
-pub mod tokens;
-
-pub mod raft;
-
+#[doc(hidden)]
+pub use compat::*;
 pub use config::Config;
 pub use error::RunError;
 pub use run::{Deps, Running, run, start};

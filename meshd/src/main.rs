@@ -51,7 +51,7 @@ async fn act(action: Action) -> ExitCode {
                 ExitCode::from(error.exit_code())
             }
         },
-        Action::Init(options) => match meshd::init::init(options).await {
+        Action::Init(options) => match meshd::bootstrap::init::init(options).await {
             Ok(made) => {
                 println!("mesh {} is initialised", made.trust_domain);
                 println!("CA      sha256:{} ({})", made.ca_sha256, made.ca_file.display());
@@ -65,7 +65,7 @@ async fn act(action: Action) -> ExitCode {
             }
             Err(error) => fail(&error, 1),
         },
-        Action::Join(options) => match meshd::join::join(options).await {
+        Action::Join(options) => match meshd::bootstrap::join::join(options).await {
             Ok(joined) => {
                 println!("joined mesh {} as server id {}", joined.trust_domain, joined.id);
                 println!(

@@ -306,10 +306,10 @@ impl Metrics {
     }
 
     /// Takes in what Raft says now, and whether there is a leader that counts.
-    pub(crate) fn raft(&self, metrics: &crate::raft::Metrics, has_leader: bool) {
+    pub(crate) fn raft(&self, metrics: &mesh_raft::Metrics, has_leader: bool) {
         self.has_leader.set(i64::from(has_leader));
         let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
-        self.leader.set(i64::from(metrics.role == crate::raft::Role::Leader));
+        self.leader.set(i64::from(metrics.role == mesh_raft::Role::Leader));
         self.applied.set(number(metrics.applied.unwrap_or(0)));
         self.term.set(number(metrics.term));
         self.log_bytes.set(i64::try_from(metrics.log_bytes).unwrap_or(i64::MAX));

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use mesh_net::clock;
 use mesh_net::tls::{SvidSource, TrustStore};
+use mesh_raft::wal::RealVfs;
+use mesh_raft::{Options, Parts, ServerIdentity};
 use tokio::net::TcpListener;
 
 use crate::config::Config;
 use crate::disk::Disk;
-use crate::raft::wal::RealVfs;
-use crate::raft::{Options, Parts, ServerIdentity};
 
 /// What the Raft node is made of.
 pub(crate) fn parts(
@@ -33,9 +33,5 @@ pub(crate) fn parts(
         clock: Arc::new(clock::now),
         options,
         disk: Arc::new(RealVfs),
-        #[cfg(test)]
-        cut: Arc::default(),
-        #[cfg(test)]
-        port: None,
     }
 }

@@ -5,15 +5,15 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
 use mesh_core::name::ServerName;
+use mesh_raft::{AppHandler, Node};
 
-use crate::ask::{self, QueryRouter};
-use crate::autopilot::{self, Autopilot};
+use crate::controllers::autopilot::{self, Autopilot};
+use crate::controllers::quota::{self, Shares};
+use crate::distribution::{Distributor, acks};
 use crate::flows::{self, Flows};
-use crate::lease::{self, LivenessTracker};
-use crate::raft::{AppHandler, Node};
+use crate::liveness::{self, LivenessTracker};
+use crate::query::{self, QueryRouter};
 use crate::rpc_codec::{read, write};
-use crate::shares::{self, Shares};
-use crate::watch::{Distributor, acks};
 
 /// The subsystems that serve RPCs.
 pub(crate) struct RpcTargets {
@@ -38,7 +38,7 @@ impl AppHandler for App {
             if name == autopilot::MARK {
                 return autopilot::mark(&targets.node);
             }
-            if let Some(answer) = ask::answer(&targets.queries, name, &body).await {
+            if let Some(answer) = query::answer(&targets.queries, name, &body).await {
                 return answer;
             }
             if name == acks::KNOW {
@@ -58,10 +58,10 @@ impl AppHandler for App {
                 return Err("this server does not lead".to_owned());
             }
             match name {
-                lease::HEARTBEATS => lease::serve_heartbeats(&targets.liveness, from, &body),
-                lease::AGENTS => lease::serve_agents(&targets.liveness, &body),
+                liveness::HEARTBEATS => liveness::serve_heartbeats(&targets.liveness, from, &body),
+                liveness::AGENTS => liveness::serve_agents(&targets.liveness, &body),
                 autopilot::HEALTH => targets.autopilot.view.answer(),
-                shares::CALL => shares::told(&targets.quota, &body),
+                quota::CALL => quota::told(&targets.quota, &body),
                 _ => Err(format!("no call {name:?}")),
             }
         }

@@ -10,32 +10,32 @@ use mesh_net::listeners::Listeners;
 use mesh_net::tasks::{TaskError, Tasks};
 use mesh_net::tls::{SvidSource, TrustStore};
 use mesh_net::{clock, notify, open_files};
+use mesh_raft::{Clock, Node, ServerIdentity, Start};
 use prometheus_client::registry::Registry;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::api::{self, Budgets, Listener, Rates, Server};
-use crate::ask::{Held, QueryRouter};
-use crate::autopilot::{self, Autopilot};
-use crate::backups::{self, Backups};
 use crate::bind::bind;
 use crate::ca::Kek;
-use crate::ca::lead::{self, CaController};
 use crate::config::{Config, load_kek};
+use crate::controllers::auto_rollback;
+use crate::controllers::autopilot::{self, Autopilot};
+use crate::controllers::backups::{self, Backups};
+use crate::controllers::ca_rotation::{self, CaController};
+use crate::controllers::quota::{self, Shares};
 use crate::credentials::{self, Credentials, IssuerCell};
 use crate::disk::Disk;
+use crate::distribution::{Cache, Distributor, Gate, History, Subscribers, notifier};
 use crate::error::RunError;
 use crate::events::{self, Events};
 use crate::flows::{self, Flows};
-use crate::lease::{self, Agents, Balance, LivenessTracker, Rules};
+use crate::liveness::{self, Agents, Balance, LivenessTracker, Rules};
 use crate::metrics::Metrics;
-use crate::raft::{Clock, Node, ServerIdentity, Start};
+use crate::query::{Held, QueryRouter};
 use crate::raft_parts::parts;
 use crate::rpc::{App, RpcTargets};
-use crate::shares::{self, Shares};
-use crate::trial;
-use crate::watch::{Cache, Distributor, Gate, History, Subscribers, announce};
 
 const HAND_OVER_MAX: Duration = Duration::from_secs(5);
 /// The API drains for less than this.
@@ -353,18 +353,19 @@ fn spawn(server: &Arc<Server>, listener: Listener) -> Tasks<Infallible> {
         metrics: metrics(),
     });
     let quota = Arc::clone(&server.distributor.quota);
-    let on_lead = move || shares::lead(&quota);
+    let on_lead = move || quota::lead(&quota);
     let (flows, credentials) = (Arc::clone(&server.flows), Arc::clone(&server.credentials));
     let mut tasks = Tasks::new();
     tasks.spawn("flows", flows::run(flows, node(), metrics(), disk.flows(), tasks.stop_signal()));
     tasks.spawn("api", api::serve(Arc::clone(server), listener, tasks.stop_signal()));
     tasks.spawn("trust", credentials::follow_trust(node(), disk.clone(), tasks.stop_signal()));
     tasks.spawn("certificate", credentials::renew_own(credentials, tasks.stop_signal()));
-    tasks.spawn("ca", lead::run(ca, tasks.stop_signal()));
-    tasks.spawn("leases", lease::run(Arc::clone(&server.liveness), on_lead, tasks.stop_signal()));
+    tasks.spawn("ca", ca_rotation::run(ca, tasks.stop_signal()));
+    tasks
+        .spawn("leases", liveness::run(Arc::clone(&server.liveness), on_lead, tasks.stop_signal()));
     tasks.spawn("autopilot", autopilot::run(Arc::clone(&server.autopilot), tasks.stop_signal()));
-    tasks.spawn("trials", trial::run(node(), tasks.stop_signal()));
-    tasks.spawn("announce", announce::run(Arc::clone(&server.distributor), tasks.stop_signal()));
+    tasks.spawn("trials", auto_rollback::run(node(), tasks.stop_signal()));
+    tasks.spawn("announce", notifier::run(Arc::clone(&server.distributor), tasks.stop_signal()));
     tasks.spawn("events", events::run(Arc::clone(&server.events), node(), tasks.stop_signal()));
     tasks.spawn(
         "backups",

@@ -15,8 +15,8 @@ use mesh_core::identity::{CaRole, TrustDomain};
 use mesh_core::name::Datacenter;
 use mesh_net::testing::{set_life, uri_name};
 use mesh_net::tls::provider;
+use mesh_raft::decode_backup;
 use meshd::ca::{Kek, seal};
-use meshd::raft::decode_backup;
 use rcgen::{
     CertificateParams, DistinguishedName, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::Bytes;
-use meshd::raft::wal::{Options, Wal};
+use mesh_raft::wal::{Options, Wal};
 
 /// Small segments, so that a short run makes many.
 pub fn options() -> Options {

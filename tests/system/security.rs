@@ -8,11 +8,11 @@ use mesh_core::identity::CaRole;
 use mesh_core::trust::SealedKey;
 use mesh_net::pem;
 use mesh_net::token::JoinToken;
+use mesh_raft::decode_backup;
 use mesh_tests::cluster::{Mesh, path};
 use mesh_tests::process::output;
 use mesh_tests::{Needs, has};
 use meshd::ca::{Kek, seal};
-use meshd::raft::decode_backup;
 
 use crate::world::World;
 use crate::{callers, capture, handshakes, keys, turn};

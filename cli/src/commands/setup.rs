@@ -9,9 +9,9 @@ use mesh_core::policy::AccessMode;
 use mesh_net::files::write_atomic;
 use mesh_net::telemetry::Chain;
 use mesh_net::token::TokenKind;
+use meshd::bootstrap::init::InitOptions;
+use meshd::bootstrap::join::JoinOptions;
 use meshd::config::{Config, KekSource};
-use meshd::init::InitOptions;
-use meshd::join::JoinOptions;
 
 use super::snapshot::{self, confirm};
 use super::token;
@@ -40,7 +40,7 @@ pub(super) async fn init(context: &Context, args: InitArgs) -> Result<(), CliErr
         level: FEATURE_LEVEL,
     };
     make_parents(&planned.config, &[&args.token_out, &args.server.config])?;
-    let made = meshd::init::init(options).await.map_err(|why| refused(&why))?;
+    let made = meshd::bootstrap::init::init(options).await.map_err(|why| refused(&why))?;
     planned.write()?;
     let settings = write_cli_settings(&args.token_out, &api_address)?;
     let value = serde_json::json!({
@@ -80,7 +80,7 @@ pub(super) async fn join(context: &Context, args: ServerJoinArgs) -> Result<(), 
     let config = planned.config.clone();
     let (server, level) = (args.member, FEATURE_LEVEL);
     let options = JoinOptions { config, token_file: token_file.clone(), server, level };
-    let joined = meshd::join::join(options).await.map_err(|why| refused(&why));
+    let joined = meshd::bootstrap::join::join(options).await.map_err(|why| refused(&why));
     // Used or not, it is of no more use here; whoever has the token can try again with it.
     let _ = std::fs::remove_file(&token_file);
     let joined = joined?;
@@ -110,7 +110,8 @@ pub(super) async fn recover(context: &Context, args: ServerRecoverArgs) -> Resul
     if let Some(backup) = &args.backup {
         return begin_anew(context, &planned, snapshot::read(backup)?, &args).await;
     }
-    let plan = meshd::recover::plan(&planned.config).await.map_err(|why| refused(&why))?;
+    let plan =
+        meshd::bootstrap::recover::plan(&planned.config).await.map_err(|why| refused(&why))?;
     let text = plan.text();
     if args.yes {
         note(&text);
@@ -133,7 +134,9 @@ pub(super) async fn recover(context: &Context, args: ServerRecoverArgs) -> Resul
 async fn begin_anew(
     context: &Context, planned: &Planned, backup: Vec<u8>, args: &ServerRecoverArgs,
 ) -> Result<(), CliError> {
-    let plan = meshd::restore::plan(&planned.config, backup).await.map_err(|why| refused(&why))?;
+    let plan = meshd::bootstrap::restore::plan(&planned.config, backup)
+        .await
+        .map_err(|why| refused(&why))?;
     if args.yes {
         note(&plan.text());
     } else {
@@ -160,7 +163,7 @@ pub(super) async fn rescue(context: &Context, args: TokenRescueArgs) -> Result<(
     token::seconds("ttl", args.ttl)?;
     let planned = Planned::new(&args.server)?;
     make_parent(&args.out)?;
-    let made = meshd::rescue::admin_token(&planned.config, args.ttl).await;
+    let made = meshd::bootstrap::rescue::admin_token(&planned.config, args.ttl).await;
     let made = made.map_err(|why| refused(&why))?;
     token::keep(&args.out, &made)?;
     // `mesh init` wrote them on the first server alone. A token that goes elsewhere is not for them.

@@ -11,9 +11,9 @@ use mesh_core::policy::AccessMode;
 use mesh_net::client::{Client, ClientBuilder, ReadOptions, Trust};
 use mesh_net::telemetry::Chain;
 use mesh_net::token::Secret;
+use meshd::bootstrap::init::{InitOptions, init};
+use meshd::bootstrap::join::{JoinOptions, join};
 use meshd::config::{Config, KekSource};
-use meshd::init::{InitOptions, init};
-use meshd::join::{JoinOptions, join};
 use meshd::{Deps, Running};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
@@ -53,7 +53,7 @@ impl Servers {
             datacenter: "dc1".parse().map_err(|why| failed("datacenter", &why))?,
             access: AccessMode::Enforce,
             token_out: token_file,
-            token_life: meshd::init::TOKEN_LIFE,
+            token_life: meshd::bootstrap::init::TOKEN_LIFE,
             level: FEATURE_LEVEL,
         };
         let made = init(options).await.map_err(|why| failed("mesh init", &why))?;

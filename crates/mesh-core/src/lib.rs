@@ -12,6 +12,7 @@
 // so that one file of helpers serves unit and integration tests
 #[cfg(test)]
 extern crate self as mesh_core;
+pub mod batch_plan;
 #[cfg(test)]
 mod testing;
 

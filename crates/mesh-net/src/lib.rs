@@ -8,6 +8,7 @@
 
 mod limits;
 pub mod tls;
+pub mod write_batch;
 
 pub mod csr;
 

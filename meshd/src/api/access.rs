@@ -5,7 +5,7 @@ use mesh_core::command::CommandKind;
 
 use super::Answer;
 use super::error::{Failure, Kind};
-use super::fleet::NODES_FRESH_MAX;
+use super::node_lifecycle::NODES_FRESH_MAX;
 use super::read::mesh;
 use super::request::Call;
 

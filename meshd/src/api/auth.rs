@@ -14,7 +14,7 @@ use super::Peer;
 use super::Server;
 use super::error::{Failure, Kind};
 use super::request::Call;
-use crate::tokens;
+use crate::auth::tokens;
 
 /// The principal of a request with this `authorization`. A token, where one is shown, is what
 /// counts.

@@ -6,13 +6,14 @@ use std::time::Duration;
 use mesh_core::api::Written;
 use mesh_core::command::{CommandKind, Rejected, Restore1};
 use mesh_core::state::MeshState;
+use mesh_raft::{ProposeError, decode_backup};
 
 use super::Server;
 use super::error::{Failure, Kind};
 use super::request::Call;
 use super::{Answer, BINARY};
-use crate::raft::{ProposeError, decode_backup};
-use crate::{lease, restore};
+use crate::bootstrap::restore;
+use crate::liveness;
 
 const BACKUP_FRESH_MAX: Duration = Duration::from_secs(5);
 /// How far ahead of the servers an agent's epoch may be, after a restore from an old disk: a server
@@ -38,7 +39,7 @@ pub(super) async fn restore(call: &Call) -> Result<Answer, Failure> {
         Ok::<_, Failure>(backup)
     };
     let mut backup = tokio::task::spawn_blocking(read).await??;
-    let agents = lease::all_agents(&call.server.liveness).await;
+    let agents = liveness::all_agents(&call.server.liveness).await;
     let agents = agents.map_err(|why| Failure::new(Kind::Unavailable, "no_leader", why))?;
     let known = call.server.node.state().revision.epoch.max(backup.revision.epoch);
     // An agent's word must not use up all epochs: what is far off is no epoch of this mesh.

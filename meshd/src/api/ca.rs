@@ -12,15 +12,15 @@ use mesh_core::rotation::{Missing, Phase, Rotation, Scope, waiting};
 use mesh_core::state::MeshState;
 use mesh_core::trust::{Revocation, Revoked};
 use mesh_net::clock;
+use mesh_raft::ProposeError;
 
 use super::Answer;
 use super::error::{Failure, Kind};
 use super::read;
 use super::request::Call;
-use crate::ca::report::{self, rules};
+use crate::ca::status::{self, rules};
 use crate::ca::{Stage, StageError};
-use crate::lease;
-use crate::raft::ProposeError;
+use crate::liveness;
 
 const CA_FRESH_MAX: Duration = Duration::from_secs(5);
 
@@ -31,7 +31,7 @@ pub(super) async fn status(call: &Call) -> Result<Answer, Failure> {
     };
     let state = call.server.node.state();
     let life = call.server.leaf_ttl;
-    let status = report::status(&state, read::mesh(&state)?, &agents, life, clock::now());
+    let status = status::status(&state, read::mesh(&state)?, &agents, life, clock::now());
     let malformed = |why| {
         tracing::error!(why, "a certificate of the CA cannot be read");
         Failure::new(Kind::Internal, "internal", "a certificate of the CA cannot be read")
@@ -188,7 +188,7 @@ async fn make<T: Send + 'static>(
 }
 
 async fn known_agents(call: &Call) -> Result<Vec<mesh_core::api::AgentStatus>, Failure> {
-    let agents = lease::all_agents(&call.server.liveness).await;
+    let agents = liveness::all_agents(&call.server.liveness).await;
     agents.map_err(|why| Failure::new(Kind::Unavailable, "no_leader", why))
 }
 

@@ -10,10 +10,10 @@ use super::error::{Failure, Kind};
 use super::request::Call;
 use super::{Answer, BINARY, JSON};
 use super::{
-    access, ask, backup, ca, enrol, fleet, flows, logins, nodes, openapi, policy, read, scrape,
-    servers, tokens,
+    access, backup, ca, diagnostics, enrol, flows, logins, node_lifecycle, nodes, openapi, policy,
+    read, scrape, servers, tokens,
 };
-use crate::watch::{self, Caller};
+use crate::distribution::{self, Caller};
 
 pub(super) async fn dispatch(call: Call, stream: Option<Body>) -> Result<Answer, Failure> {
     match call.spec.id {
@@ -53,9 +53,9 @@ pub(super) async fn dispatch(call: Call, stream: Option<Body>) -> Result<Answer,
         RouteId::SetAddress => nodes::set_address(&call).await,
         RouteId::SetNodePolicy => nodes::set_policy(&call).await,
         RouteId::RemoveNode => nodes::remove(&call).await,
-        RouteId::DrainNode => fleet::drain(&call).await,
-        RouteId::AcceptLoss => fleet::accept_loss(&call).await,
-        RouteId::PruneNodes => fleet::prune(&call).await,
+        RouteId::DrainNode => node_lifecycle::drain(&call).await,
+        RouteId::AcceptLoss => node_lifecycle::accept_loss(&call).await,
+        RouteId::PruneNodes => node_lifecycle::prune(&call).await,
         RouteId::Revoke => nodes::revoke(&call).await,
         RouteId::ApplyPolicy => policy::apply(&call).await,
         RouteId::DeletePolicy => policy::delete(&call).await,
@@ -71,12 +71,12 @@ pub(super) async fn dispatch(call: Call, stream: Option<Body>) -> Result<Answer,
         RouteId::Edges => flows::edges(&call),
         RouteId::SaveSnapshot => backup::save(&call).await,
         RouteId::RestoreSnapshot => backup::restore(&call).await,
-        RouteId::NodeProxy => ask::node(&call, Question::Proxy).await,
-        RouteId::NodeSockets => ask::node(&call, Question::Sockets).await,
-        RouteId::NodeReport => ask::node(&call, Question::Report).await,
-        RouteId::Report => ask::report(&call).await,
-        RouteId::Slow => ask::slow(&call).await,
-        RouteId::Tap => ask::tap(&call).await,
+        RouteId::NodeProxy => diagnostics::node(&call, Question::Proxy).await,
+        RouteId::NodeSockets => diagnostics::node(&call, Question::Sockets).await,
+        RouteId::NodeReport => diagnostics::node(&call, Question::Report).await,
+        RouteId::Report => diagnostics::report(&call).await,
+        RouteId::Slow => diagnostics::slow(&call).await,
+        RouteId::Tap => diagnostics::tap(&call).await,
         RouteId::Events => read::events(&call),
     }
 }
@@ -107,7 +107,7 @@ fn open_stream(call: Call, stream: Option<Body>) -> Result<Answer, Failure> {
         return Err(Failure::new(Kind::Unauthenticated, "unauthenticated", "no certificate"));
     };
     let incoming = body.into_data_stream().map_err(|error| error.to_string());
-    let outgoing = watch::open(
+    let outgoing = distribution::open(
         &call.server.distributor,
         Caller { node, peer, level: call.agent_level },
         incoming,

@@ -14,6 +14,7 @@ use mesh_core::revision::Revision;
 use mesh_core::state::MeshState;
 use mesh_core::trust::Principal;
 use mesh_net::clock;
+use mesh_raft::ProposeError;
 use tokio::time::timeout;
 
 use super::Answer;
@@ -21,10 +22,9 @@ use super::error::{Failure, Kind};
 use super::nodes::{check_address, own};
 use super::read::mesh;
 use super::request::Call;
+use crate::auth::tokens;
 use crate::ca::{CsrKey, LEAF_LIFETIME, Leaf};
 use crate::credentials::roots_pem;
-use crate::raft::ProposeError;
-use crate::tokens;
 
 const ENROL_FRESH_MAX: Duration = Duration::from_secs(5);
 

@@ -4,10 +4,10 @@ use axum::http::StatusCode;
 use mesh_core::api::RouteSpec;
 use mesh_core::command::Rejected;
 use mesh_core::name::RequestId;
+use mesh_raft::{BackupError, ProposeError, ReadError};
 
 use crate::ca::{CsrError, IssueError, StageError};
 use crate::credentials::NoIssuer;
-use crate::raft::{BackupError, ProposeError, ReadError};
 
 /// Whose turn it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,9 +135,10 @@ impl From<ProposeError> for Failure {
             ProposeError::NoLeader(_) | ProposeError::Unavailable(_) => {
                 (Kind::Unavailable, "no_leader")
             }
-            ProposeError::Unknown(_) => (Kind::Unknown, "outcome_unknown"),
             ProposeError::TooLarge { .. } => (Kind::TooLarge, "too_large"),
             ProposeError::Rejected(why) => return why.into(),
+            // `Unknown`, and the safe assumption for any variant added later.
+            _ => (Kind::Unknown, "outcome_unknown"),
         };
         Self::new(kind, code, error.to_string())
     }
@@ -174,8 +175,8 @@ impl From<Rejected> for Failure {
 impl From<ReadError> for Failure {
     fn from(error: ReadError) -> Self {
         let code = match error {
-            ReadError::NoLeader(_) => "no_leader",
             ReadError::Behind(_) => "behind",
+            _ => "no_leader",
         };
         Self::new(Kind::Unavailable, code, error.to_string())
     }

@@ -18,6 +18,7 @@ use mesh_core::identity::CaRole;
 use mesh_net::listeners::{Listeners, Listening};
 use mesh_net::tasks::Stop;
 use mesh_net::tls::{ClientAuth, Resolver, SvidSource, TrustStore, describe, server_config};
+use mesh_net::write_batch::Gathered;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -30,7 +31,6 @@ use tower::ServiceExt;
 use super::Server;
 use super::{Peer, router};
 use crate::bind::ListenError;
-use crate::gather::Gathered;
 
 const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
 /// Handshakes at once, each counted for a moment only, lest the slow keep out the others; and

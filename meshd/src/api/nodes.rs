@@ -189,7 +189,7 @@ mod tests {
     use mesh_core::limits::{META_BYTES_MAX, META_KEYS_MAX};
 
     use super::*;
-    use crate::raft::testing::{World, name, spec};
+    use crate::testing::{World, name, spec};
 
     #[test]
     fn a_node_takes_up_so_much_of_the_state_and_no_more() {

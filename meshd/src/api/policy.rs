@@ -1,8 +1,8 @@
 //! Putting policy in force: text is parsed and checked here, and what it says is written.
 
 mod diff;
-mod fit;
 mod history;
+mod size_check;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -88,7 +88,7 @@ async fn put(
     let make = move || {
         let change = change(&of_task)?;
         let diff = check(&of_task, &change, &by)?;
-        fit::check(&of_task, &change, &by)?;
+        size_check::check(&of_task, &change, &by)?;
         Ok::<_, Failure>((change, diff))
     };
     let (change, diff) = tokio::task::spawn_blocking(make).await??;

@@ -19,6 +19,7 @@ use mesh_core::state::{Mesh, MeshState};
 use mesh_core::trust::Principal;
 use mesh_core::why::{self, WhyError, WhyQuery};
 use mesh_net::{clock, hash};
+use mesh_raft::Role;
 use tokio::time::{Instant, timeout_at};
 
 use super::Answer;
@@ -28,13 +29,12 @@ use super::error::{Failure, Kind};
 use super::logins;
 use super::nodes;
 use super::policy as policies;
-use super::rates::WATCH_RETRY_SECONDS;
+use super::rate_limit::WATCH_RETRY_SECONDS;
 use super::request::Call;
 use super::tokens;
-use crate::autopilot;
-use crate::backups::{self, Backups};
-use crate::lease;
-use crate::raft::Role;
+use crate::controllers::autopilot;
+use crate::controllers::backups::{self, Backups};
+use crate::liveness;
 
 /// Long enough for an election; the answer is to come within five seconds.
 const CONSISTENT_MAX: Duration = Duration::from_secs(4);
@@ -216,7 +216,7 @@ pub(super) fn server_status(call: &Call) -> Result<ServerStatus, Failure> {
         Role::Stopped => "stopped",
     };
     let instances = state.services.values().flat_map(|entry| entry.instances.values());
-    let mut warnings = crate::tokens::warnings(state, clock::now());
+    let mut warnings = crate::auth::token_expiry::warnings(state, clock::now());
     warnings.extend(backups::warning(raft.checkpoint_bytes));
     Ok(ServerStatus {
         server: node.name().clone(),
@@ -262,7 +262,7 @@ pub(super) async fn agents(call: &Call) -> Result<Answer, Failure> {
     let agents = if call.query.stale {
         Ok(call.server.liveness.agents.all())
     } else {
-        lease::all_agents(&call.server.liveness).await
+        liveness::all_agents(&call.server.liveness).await
     };
     let agents = agents.map_err(|why| Failure::new(Kind::Unavailable, "no_leader", why))?;
     Answer::json(&agents, call.server.node.state().revision)
@@ -443,7 +443,7 @@ fn policy_object(state: &MeshState, id: &str) -> Result<PolicyText, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::testing::{World, name};
+    use crate::testing::{World, name};
 
     #[test]
     fn each_instance_is_shown_with_its_own_endpoint() {

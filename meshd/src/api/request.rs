@@ -20,13 +20,13 @@ use mesh_core::name::{RequestId, ServiceName};
 use mesh_core::revision::Revision;
 use mesh_core::trust::Principal;
 use mesh_net::body::whole;
+use mesh_raft::ProposeError;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use super::Peer;
 use super::Server;
 use super::error::{Failure, Kind};
-use crate::raft::ProposeError;
 
 const JOIN_BYTES_MAX: usize = 64 << 10;
 const BODY_WAIT: Duration = Duration::from_secs(30);
@@ -128,7 +128,7 @@ impl Call {
     /// Writes `kind` on behalf of the caller.
     ///
     /// # Errors
-    /// As [`Node::propose`](crate::raft::Node::propose).
+    /// As [`Node::propose`](mesh_raft::Node::propose).
     pub(super) async fn propose(&self, kind: CommandKind) -> Result<Outcome, ProposeError> {
         self.propose_by(self.by.clone(), kind).await
     }
@@ -136,7 +136,7 @@ impl Call {
     /// Writes `kind` on behalf of `by`, with this request's id where every server reads that.
     ///
     /// # Errors
-    /// As [`Node::propose`](crate::raft::Node::propose).
+    /// As [`Node::propose`](mesh_raft::Node::propose).
     pub(super) async fn propose_by(
         &self, by: Principal, kind: CommandKind,
     ) -> Result<Outcome, ProposeError> {

@@ -13,9 +13,9 @@ use super::enrol::{catch_up, check_clock, check_token, sign, use_token};
 use super::error::{Failure, Kind};
 use super::read::{mesh, servers};
 use super::request::Call;
-use crate::autopilot;
-use crate::autopilot::rule::SILENT_MS_MAX;
 use crate::ca::CsrKey;
+use crate::controllers::autopilot;
+use crate::controllers::autopilot::rule::SILENT_MS_MAX;
 use crate::credentials::roots_pem;
 use mesh_net::settings::is_host_port;
 

@@ -3,22 +3,22 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use mesh_raft::Node;
 use prometheus_client::registry::Registry;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::{Budgets, Rates};
-use crate::ask::QueryRouter;
-use crate::autopilot::Autopilot;
-use crate::backups::Backups;
 use crate::clock_skew::Off;
+use crate::controllers::autopilot::Autopilot;
+use crate::controllers::backups::Backups;
 use crate::credentials::Credentials;
+use crate::distribution::Distributor;
 use crate::events::Events;
 use crate::flows::Flows;
-use crate::lease::LivenessTracker;
+use crate::liveness::LivenessTracker;
 use crate::metrics::Metrics;
-use crate::raft::Node;
-use crate::watch::Distributor;
+use crate::query::QueryRouter;
 
 /// The subsystems of a running server, as API handlers use them, and the API's own limits.
 pub(crate) struct Server {

@@ -1,27 +1,27 @@
 //! The API as clients meet it: a server of its own over TLS on loopback.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "tests fail by panicking")]
 
+mod abuse;
 mod access;
-mod ask;
 mod audit;
 mod ca;
 mod certificates;
 mod cluster;
-mod fleet;
-mod flow;
+mod diagnostics;
+mod end_to_end;
+mod flows;
 mod forward;
-mod gone;
 mod handshakes;
 mod history;
-mod hostile;
 mod logins;
+mod node_lifecycle;
 mod permission;
 mod policy;
 mod quorum;
-mod rates;
-mod raw;
+mod rate_limit;
+mod raw_client;
+mod revoked_tokens;
 mod schemas;
 mod servers;
 mod streams;
-mod traffic;
 mod world;

@@ -14,7 +14,7 @@ use super::error::Failure;
 use super::nodes::{check_text, write};
 use super::read::mesh;
 use super::request::Call;
-use crate::tokens::{self, NewToken};
+use crate::auth::tokens::{self, NewToken};
 
 const NOTE_BYTES_MAX: usize = 256;
 

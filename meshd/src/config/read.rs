@@ -6,10 +6,10 @@ use std::time::Duration;
 use mesh_core::command::FEATURE_LEVEL;
 use mesh_core::limits::FORGET_LEAST_MS;
 use mesh_net::settings::{self, Settings, is_host_port};
+use mesh_raft::Timing;
 
 use super::{Autopilot, Backups, Config, ConfigError, KekSource, Limits};
 use crate::ca::LEAF_LIFETIME;
-use crate::raft::Timing;
 
 /// The shortest that agents can live with: they renew at half of it.
 const LEAF_LEAST: Duration = Duration::from_secs(20);

@@ -8,8 +8,8 @@ use mesh_core::time::UnixMillis;
 use mesh_net::pack::{self, PackError};
 use serde::Serialize;
 
+use super::dedup::{Numbers, Process};
 use super::ring::{Grain, Slot};
-use super::seen::{Numbers, Process};
 
 /// One change of the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -101,8 +101,8 @@ mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
     use mesh_core::flow::Gap;
 
-    use super::super::tests;
     use super::*;
+    use crate::flows::tests;
 
     #[test]
     fn records_are_read_as_they_were_written() {

@@ -248,8 +248,8 @@ mod tests {
     use mesh_core::flow::Verdict;
     use proptest::prelude::*;
 
-    use super::super::tests::{flow, sums};
     use super::*;
+    use crate::flows::tests::{flow, sums};
 
     const NOW: UnixMillis = UnixMillis(1_795_366_861_000);
 

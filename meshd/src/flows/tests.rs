@@ -10,7 +10,7 @@ use mesh_core::time::UnixMillis;
 use mesh_net::pack;
 
 use super::TELL_BYTES;
-use super::kept::{self, Kept};
+use super::aggregate::{self, Kept};
 use super::records::Write;
 
 /// A call of `orders` that was answered.
@@ -136,7 +136,7 @@ impl World {
         let Some((ticket, body)) = self.servers[from].kept.untold_to(&name) else { return };
         let arrives = self.servers[to].is_up && !(loses && self.draw(4) == 0);
         if arrives {
-            for report in kept::parts(&body).unwrap() {
+            for report in aggregate::parts(&body).unwrap() {
                 let (node, report): (NodeName, FlowReport1) = pack::from_slice(report).unwrap();
                 self.servers[to].kept.take(&node, &report, NOW);
             }
@@ -266,7 +266,7 @@ fn what_others_do_not_take_is_kept_within_a_bound() {
     }
     let (last, body) = kept.untold_to(&other).unwrap();
     assert!(last > 60 && body.len() <= TELL_BYTES + 16, "{last}, {} bytes", body.len());
-    let told = kept::parts(&body).unwrap().len() as u64;
+    let told = aggregate::parts(&body).unwrap().len() as u64;
     assert_eq!(kept.told_to_all(), last - told);
     kept.told(&other, None);
     assert_eq!(kept.told_to_all(), u64::MAX, "nobody waits for who does not answer");
@@ -301,7 +301,7 @@ fn a_server_that_has_just_joined_misses_nothing() {
 
     second.meet(&[a.clone(), c.clone()].into());
     let (_, body) = second.untold_to(c).expect("what was reported meanwhile is kept for it");
-    for report in kept::parts(&body).unwrap() {
+    for report in aggregate::parts(&body).unwrap() {
         let (node, report): (NodeName, FlowReport1) = pack::from_slice(report).unwrap();
         third.take(&node, &report, NOW);
     }

@@ -11,8 +11,8 @@
 use std::io::Write;
 use std::path::Path;
 
+use mesh_raft::wal::{Mark, Wal};
 use mesh_tests::wal::{body, options, term_of};
-use meshd::raft::wal::{Mark, Wal};
 
 fn main() {
     let dir = std::env::args().nth(1).expect("a directory");

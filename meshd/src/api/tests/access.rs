@@ -7,7 +7,7 @@ use mesh_core::policy::AccessMode;
 use mesh_core::trust::Role;
 use serde_json::Value;
 
-use super::raw::{Shown, ask};
+use super::raw_client::{Shown, ask};
 use super::world::World;
 use crate::api::schema;
 

@@ -8,7 +8,7 @@ use mesh_core::name::RequestId;
 use mesh_core::trust::Role;
 use mesh_net::client::{Client, Consistency, ReadOptions, Wait};
 
-use super::raw::{Shown, ask};
+use super::raw_client::{Shown, ask};
 use super::world::World;
 
 async fn log(client: &Client) -> AuditAnswer {

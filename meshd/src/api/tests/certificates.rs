@@ -11,8 +11,8 @@ use mesh_net::tls::{PeerIdentity, Svid, SvidSource};
 use mesh_net::{clock, csr};
 
 use super::world::{World, config};
+use crate::api::attempt_limit::ISSUES_MAX;
 use crate::api::auth::by_certificate;
-use crate::api::budget::ISSUES_MAX;
 use crate::ca::CsrKey;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

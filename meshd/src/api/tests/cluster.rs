@@ -12,9 +12,9 @@ use mesh_net::client::ReadOptions;
 use tokio::time::{Instant, sleep};
 
 use super::world::{World, config, init_options};
+use crate::bootstrap::init::init;
+use crate::bootstrap::join::{JoinOptions, join};
 use crate::config::Config;
-use crate::init::init;
-use crate::join::{JoinOptions, join};
 
 /// A port that was free a moment ago.
 fn free_port() -> u16 {
@@ -36,7 +36,8 @@ pub(super) fn member(dir: &Path, name: &str) -> Config {
 pub(super) async fn first() -> World {
     let dir = tempfile::tempdir().unwrap();
     let config = member(dir.path(), "ctl-1");
-    let options = crate::init::InitOptions { config: config.clone(), ..init_options(dir.path()) };
+    let options =
+        crate::bootstrap::init::InitOptions { config: config.clone(), ..init_options(dir.path()) };
     init(options).await.unwrap();
     World::start(dir, config).await
 }

@@ -14,10 +14,10 @@ use mesh_core::policy::text;
 use mesh_core::trust::{Principal, Role};
 use mesh_net::client::{ClientError, ReadOptions};
 use mesh_net::token::{JoinToken, Secret};
+use mesh_raft::ProposeError;
 
 use super::cluster::{first, further, until, voters};
 use super::world::{Node, World, spec};
-use crate::raft::ProposeError;
 
 const ORDERS: &str = "[service.orders]\nprotocol = \"http\"\n";
 const PAY: &str = "[service.pay-eu]\nprotocol = \"http\"\n";

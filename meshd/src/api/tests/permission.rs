@@ -18,7 +18,7 @@ use mesh_net::{clock, csr};
 use tower::ServiceExt;
 
 use super::logins::log_in;
-use super::raw::{Shown, ask};
+use super::raw_client::{Shown, ask};
 use super::world::{Node, World};
 use crate::api::router;
 use crate::ca::CsrKey;

@@ -18,15 +18,15 @@ use mesh_core::trust::Role;
 use mesh_net::client::{ClientBuilder, ClientError, ReadOptions, Trust};
 use mesh_net::token::{JoinToken, Secret};
 use mesh_net::{clock, csr};
+use mesh_raft::{Clock, decode_backup, inspect};
 
 use super::cluster::{first, further, further_at, joined, member, until, voters};
 use super::world::{World, init_options};
+use crate::bootstrap::init::{InitOptions, init};
+use crate::bootstrap::rescue::admin_token;
 use crate::ca::WrapKey;
-use crate::ca::lead::ROTATE_EVERY;
 use crate::config::Backups;
-use crate::init::{InitOptions, init};
-use crate::raft::{Clock, decode_backup, inspect};
-use crate::rescue::admin_token;
+use crate::controllers::ca_rotation::ROTATE_EVERY;
 use crate::{Deps, RunError, start};
 
 const LIMIT: Duration = Duration::from_secs(30);

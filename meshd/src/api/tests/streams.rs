@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::until;
 use super::world::{Node, World, spec};
-use crate::watch::{Caller, open};
+use crate::distribution::{Caller, open};
 
 const LIMIT: Duration = Duration::from_secs(60);
 

@@ -13,15 +13,15 @@ use mesh_net::client::{Client, ClientBuilder, ClientError, Trust};
 use mesh_net::csr;
 use mesh_net::tls::{Svid, SvidSource};
 use mesh_net::token::{JoinToken, Secret};
+use mesh_raft::tamper;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
 use super::cluster::until;
 use crate::api::Server;
+use crate::bootstrap::init::{InitOptions, init};
 use crate::config::{Config, KekSource};
-use crate::init::{InitOptions, init};
-use crate::raft::tamper;
 use crate::{Deps, RunError, start};
 
 /// A running server.
@@ -57,7 +57,7 @@ pub(super) fn init_options(dir: &Path) -> InitOptions {
         datacenter: "dc1".parse().unwrap(),
         access: AccessMode::Enforce,
         token_out: dir.join("admin.token"),
-        token_life: crate::init::TOKEN_LIFE,
+        token_life: crate::bootstrap::init::TOKEN_LIFE,
         level: FEATURE_LEVEL,
     }
 }

@@ -2,8 +2,8 @@
 
 use mesh_core::identity::CaRole;
 
-use super::super::seal::{self, KeyName, SealError};
 use super::*;
+use crate::ca::seal::{self, KeyName, SealError};
 
 #[test]
 fn another_kek_opens_nothing_and_says_what_to_do() {

@@ -15,7 +15,7 @@ use mesh_net::tls::{
 
 use super::handshake::shake;
 use super::*;
-use crate::server::former_roots;
+use crate::credentials::former_roots;
 
 /// A mesh whose CA goes through its life.
 pub(super) struct Life {

@@ -1,0 +1,78 @@
+//! What of a state is only ever added to, the audit logs and the versions of policy, in files of its
+//! own: a checkpoint takes over those that are still the same instead of writing them again.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use mesh_core::audit::{AuditEntry, AuditOf};
+use mesh_core::state::{MeshState, PolicyVersion};
+use serde::Serialize;
+
+use crate::codec::{self, CodecError};
+
+/// A file's name and content.
+pub(super) type Segment = (String, Vec<u8>);
+
+/// `state` without what is in its segments, and these.
+pub(super) fn split(state: &MeshState) -> Result<(MeshState, Vec<Segment>), CodecError> {
+    let mut rest = state.clone();
+    let versions = std::mem::take(&mut rest.policy.versions);
+    let mut segments = segments(VERSIONS, VERSIONS_EACH, &versions)?;
+    for (kind, of) in AUDIT {
+        let Some(log) = rest.log_mut(of) else { continue };
+        let entries = std::mem::take(&mut Arc::make_mut(log).entries);
+        segments.extend(self::segments(kind, AUDIT_EACH, &entries)?);
+    }
+    Ok((rest, segments))
+}
+
+/// Puts the segment `name` back into `state`.
+pub(super) fn join(state: &mut MeshState, name: &str, bytes: &[u8]) -> Result<(), JoinError> {
+    if name.starts_with(VERSIONS) {
+        let versions: BTreeMap<u64, PolicyVersion> = codec::decode(bytes)?;
+        let versions = versions.into_iter().map(|(number, version)| (number, Arc::new(version)));
+        state.policy.versions.extend(versions);
+        return Ok(());
+    }
+    let kind = AUDIT.into_iter().find(|(kind, _)| name.starts_with(kind));
+    let log = kind.and_then(|(_, of)| state.log_mut(of).as_mut()).ok_or(JoinError::Stray)?;
+    let entries: BTreeMap<u64, AuditEntry> = codec::decode(bytes)?;
+    let entries = entries.into_iter().map(|(number, entry)| (number, Arc::new(entry)));
+    Arc::make_mut(log).entries.extend(entries);
+    Ok(())
+}
+
+/// Why a segment does not fit its state.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum JoinError {
+    /// Nothing in the state takes it.
+    #[error("it belongs to nothing in the state")]
+    Stray,
+    /// Not understood.
+    #[error(transparent)]
+    Content(#[from] CodecError),
+}
+
+/// The entries of `all` by `each` numbers, so that one that is full stays as it is.
+fn segments<T: Serialize>(
+    kind: &str, each: u64, all: &OrdMap<u64, Arc<T>>,
+) -> Result<Vec<Segment>, CodecError> {
+    let mut groups: BTreeMap<u64, BTreeMap<u64, &T>> = BTreeMap::new();
+    for (number, entry) in all {
+        groups.entry(number / each).or_default().insert(*number, entry.as_ref());
+    }
+    let encode = |(group, entries): (u64, BTreeMap<u64, &T>)| {
+        Ok((format!("{kind}{}.msgpack", group * each), codec::encode(&entries)?))
+    };
+    groups.into_iter().map(encode).collect()
+}
+
+const AUDIT: [(&str, AuditOf); 3] = [
+    ("audit-", AuditOf::Admins),
+    ("operators-audit-", AuditOf::Operators),
+    ("nodes-audit-", AuditOf::Nodes),
+];
+const AUDIT_EACH: u64 = 1000;
+const VERSIONS: &str = "policy-";
+const VERSIONS_EACH: u64 = 50;

@@ -1,0 +1,89 @@
+//! Histories in files of their own.
+
+use std::os::unix::fs::MetadataExt;
+
+use super::*;
+use crate::testing::World;
+
+/// A mesh with an audit log, and `versions` versions of policy.
+fn grown(world: &mut World, versions: u64) {
+    while world.state.policy.version < versions {
+        let text = format!("# {}\n", world.state.policy.version);
+        world.policy("a.toml", &text);
+    }
+}
+
+fn begun() -> World {
+    let mut world = World::new();
+    world.level(2);
+    world
+}
+
+fn write_now(root: &TempDir, world: &World) -> PathBuf {
+    let meta = checkpoint(world.state.revision.index).meta;
+    let path = root.path().join(name(&meta));
+    write(root.path(), &Checkpoint { meta, state: Arc::new(world.state.clone()) }).unwrap();
+    path
+}
+
+#[test]
+fn histories_come_back_whole() {
+    let (root, mut world) = (TempDir::new().unwrap(), begun());
+    grown(&mut world, 1300);
+    world.state.audit_nodes = world.state.audit.clone();
+    let path = write_now(&root, &world);
+    assert_eq!(*read(&path).unwrap().state, world.state);
+    let files = names(&path);
+    let count = |kind: &str| files.iter().filter(|name| name.starts_with(kind)).count();
+    assert!(count("policy-") > 10 && count("audit-") > 1, "{files:?}");
+    assert_eq!(count("nodes-audit-"), count("audit-"), "{files:?}");
+    let state = fs::metadata(path.join(STATE)).unwrap().len();
+    assert!(state < 100_000, "the state's own file has {state} bytes");
+}
+
+/// What was written once for each of the two that are kept is not written again, and the two share
+/// no file: a bad sector costs one of them.
+#[test]
+fn full_segments_are_taken_over_and_never_shared_by_both() {
+    let (root, mut world) = (TempDir::new().unwrap(), begun());
+    let inode = |path: &Path| fs::metadata(path.join("policy-0.msgpack")).unwrap().ino();
+    let mut inodes = Vec::new();
+    for versions in [120, 130, 140, 150, 160] {
+        grown(&mut world, versions);
+        let path = write_now(&root, &world);
+        assert_eq!(*read(&path).unwrap().state, world.state);
+        inodes.push(inode(&path));
+    }
+    assert_ne!(inodes[0], inodes[1]);
+    assert_eq!(inodes, [inodes[0], inodes[1], inodes[0], inodes[1], inodes[0]]);
+}
+
+#[test]
+fn a_damaged_segment_is_found_and_not_taken_over() {
+    let (root, mut world) = (TempDir::new().unwrap(), begun());
+    let mut paths = Vec::new();
+    for versions in [60, 70] {
+        grown(&mut world, versions);
+        paths.push(write_now(&root, &world));
+    }
+    let damage = |path: &Path| {
+        let file = File::options().write(true).open(path.join("policy-0.msgpack")).unwrap();
+        file.write_all_at(b"x", 9).unwrap();
+    };
+    damage(&paths[0]);
+    grown(&mut world, 80);
+    let third = write_now(&root, &world);
+    assert_eq!(*read(&third).unwrap().state, world.state);
+    damage(&third);
+    let found = newest(root.path(), None).unwrap().unwrap();
+    assert_eq!(found.state.policy.version, 70);
+}
+
+#[test]
+fn a_segment_of_nothing_is_refused() {
+    let mut state = World::new().state;
+    for name in ["audit-0.msgpack", "nodes-audit-0.msgpack", "other.msgpack"] {
+        let error = crate::checkpoint::segments::join(&mut state, name, &[0x80]).unwrap_err();
+        assert!(matches!(error, JoinError::Stray), "{name}");
+    }
+}

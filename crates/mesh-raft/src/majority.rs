@@ -1,0 +1,65 @@
+//! Whether a cluster can go on: the arithmetic of majorities. Pure.
+
+/// A voter, and whether it answers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Vote {
+    pub id: u64,
+    pub answers: bool,
+}
+
+/// How many of `voters` decide.
+pub fn majority(voters: usize) -> usize {
+    voters / 2 + 1
+}
+
+/// Voters, those of them that answer, and those that must.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Count {
+    pub voters: usize,
+    pub answer: usize,
+    pub needed: usize,
+}
+
+impl Count {
+    /// Of `votes`, but for `without`.
+    pub fn of(votes: &[Vote], without: Option<u64>) -> Self {
+        let left = || votes.iter().filter(|vote| Some(vote.id) != without);
+        let voters = left().count();
+        let answer = left().filter(|vote| vote.answers).count();
+        Self { voters, answer, needed: majority(voters) }
+    }
+
+    /// Whether these can write.
+    pub fn is_enough(self) -> bool {
+        self.voters > 0 && self.answer >= self.needed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn enough_is_more_than_half_of_those_who_are_left() {
+        // (who answers of voters 1, 2, ...; without; enough)
+        let cases: &[(&[bool], Option<u64>, bool)] = &[
+            (&[], None, false),
+            (&[true], None, true),
+            (&[true], Some(1), false),
+            (&[true, true], Some(2), true),
+            (&[true, false], None, false),
+            (&[true, false], Some(2), true),
+            (&[true, true, false], None, true),
+            (&[true, true, false], Some(2), false),
+            (&[true, true, false], Some(3), true),
+            (&[true, true, true, false, false], Some(1), false),
+            (&[true, true, true, false, false], Some(5), true),
+            (&[true, true, true, true, false], Some(1), true),
+        ];
+        for (answers, without, enough) in cases {
+            let votes = (1..).zip(*answers).map(|(id, answers)| Vote { id, answers: *answers });
+            let count = Count::of(&votes.collect::<Vec<_>>(), *without);
+            assert_eq!(count.is_enough(), *enough, "{answers:?} without {without:?}: {count:?}");
+        }
+    }
+}

@@ -1,0 +1,302 @@
+//! Changes of membership, one at a time, by the leader.
+//!
+//! Two changes at once may leave a joint configuration behind; so one task makes them all, and
+//! looks at what came of each.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_core::command::{Asked1, CommandKind, Outcome, Rejected, ServerRecord};
+use mesh_core::name::ServerName;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::{ClientWriteError, RaftError};
+use openraft::{ChangeMembers, Instant as _, RaftMetrics};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use crate::cluster::Cluster;
+use crate::majority::{Count, Vote};
+use crate::peers::describe;
+use crate::types::{ServerNode, TypeConfig};
+use crate::wire::{Change, ChangeReply, ProposeReply, Removal};
+
+/// A newcomer has this long to catch up.
+const MEMBERS_CHANGE_MAX: Duration = Duration::from_secs(90);
+const MEMBERS_WRITE_MAX: Duration = Duration::from_secs(10);
+
+/// A change and who waits for it.
+pub(crate) type Asked = (Change, oneshot::Sender<ChangeReply>);
+
+/// Makes changes until `stop`.
+pub(crate) async fn run(
+    cluster: Arc<Cluster>, mut changes: mpsc::Receiver<Asked>, transfer_max: Duration,
+    stop: CancellationToken,
+) {
+    // `recv` is cancel safe; a change under way when the server stops is cut off, and its caller
+    // told.
+    let work = async {
+        while let Some((change, reply)) = changes.recv().await {
+            let done = timeout(MEMBERS_CHANGE_MAX, make(&cluster, change, transfer_max)).await;
+            let done = done.unwrap_or_else(|_| Err(Failure::Failed(format!(
+                "not done within {MEMBERS_CHANGE_MAX:?}: is the server up, and its Raft port in reach?"
+            ))));
+            let answer = match done {
+                Ok(()) => ChangeReply::Done,
+                Err(Failure::NotLeader) => ChangeReply::NotLeader,
+                Err(Failure::Failed(why)) => ChangeReply::Failed(why),
+            };
+            // The caller may have given up.
+            let _ = reply.send(answer);
+        }
+    };
+    stop.run_until_cancelled(work).await;
+}
+
+enum Failure {
+    NotLeader,
+    Failed(String),
+}
+
+async fn make(cluster: &Cluster, change: Change, transfer_max: Duration) -> Result<(), Failure> {
+    if !cluster.is_leader() {
+        return Err(Failure::NotLeader);
+    }
+    match change {
+        Change::Admit(record) => admit(cluster, record).await,
+        Change::Promote(id) => {
+            commit(cluster, ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await?;
+            settle(cluster).await
+        }
+        Change::Expel(id) => expel(cluster, id, transfer_max).await,
+        Change::Remove(removal) => remove(cluster, removal, transfer_max).await,
+        Change::Transfer(to) => transfer(cluster, to.as_ref(), transfer_max).await,
+        Change::Settle => settle(cluster).await,
+    }
+}
+
+/// Takes the server in as a learner.
+async fn admit(cluster: &Cluster, record: ServerRecord) -> Result<(), Failure> {
+    let ServerRecord { name, id, api_address, raft_address, .. } = record;
+    let node = ServerNode { name, raft_address, api_address };
+    let membership = metrics(cluster).membership_config;
+    let namesake = membership.nodes().find(|(other, n)| n.name == node.name && **other != id);
+    if let Some((other, _)) = namesake {
+        let text = format!("server {} is a member with id {other}: remove it first", node.name);
+        return Err(Failure::Failed(text));
+    }
+    match membership.get_node(&id) {
+        Some(known) if *known == node => return Ok(()),
+        Some(_) => {
+            let moved = ChangeMembers::SetNodes(BTreeMap::from([(id, node)]));
+            return commit(cluster, moved, true).await;
+        }
+        None => {}
+    }
+    cluster.raft.add_learner(id, node, false).await.map(drop).map_err(refused)
+}
+
+/// Takes a member out of the membership, if those who are left can go on.
+async fn expel(cluster: &Cluster, id: u64, transfer_max: Duration) -> Result<(), Failure> {
+    let now = metrics(cluster);
+    let Some(node) = now.membership_config.get_node(&id) else { return Ok(()) };
+    let voters: BTreeSet<u64> = now.membership_config.voter_ids().collect();
+    let change = BTreeSet::from([id]);
+    if !voters.contains(&id) {
+        commit(cluster, ChangeMembers::RemoveNodes(change), false).await?;
+        return settle(cluster).await;
+    }
+    let votes = votes(&now, cluster.quorum.lease() * 2);
+    check_removal(&votes, id, &node.name, |id| name_of(&now, id)).map_err(Failure::Failed)?;
+    if id == now.id {
+        transfer(cluster, None, transfer_max).await?;
+        return Err(Failure::NotLeader);
+    }
+    commit(cluster, ChangeMembers::RemoveVoters(change), false).await?;
+    settle(cluster).await
+}
+
+/// Takes the server out of the membership, then out of the state.
+async fn remove(
+    cluster: &Cluster, removal: Removal, transfer_max: Duration,
+) -> Result<(), Failure> {
+    let Removal { server, by, request } = removal;
+    let now = metrics(cluster);
+    let found = now.membership_config.nodes().find(|(_, node)| node.name == server);
+    if let Some((id, _)) = found {
+        expel(cluster, *id, transfer_max).await?;
+    }
+    let kind = CommandKind::RemoveServer1(server);
+    let kind = match request {
+        Some(request) => CommandKind::Asked1(Box::new(Asked1 { request, kind })),
+        None => kind,
+    };
+    match cluster.propose_here(by, kind, MEMBERS_WRITE_MAX).await {
+        ProposeReply::Done(Outcome::Rejected(
+            Rejected::NotFound { .. } | Rejected::NotInitialised,
+        )) if found.is_some() => Ok(()),
+        ProposeReply::Done(Outcome::Rejected(why)) => Err(Failure::Failed(why.to_string())),
+        ProposeReply::Done(_) => Ok(()),
+        ProposeReply::NotLeader => Err(Failure::NotLeader),
+        ProposeReply::Unavailable(why) | ProposeReply::Unknown(why) => Err(Failure::Failed(why)),
+    }
+}
+
+/// The voters, each with whether it answered within `within`.
+fn votes(now: &RaftMetrics<TypeConfig>, within: Duration) -> Vec<Vote> {
+    let vote = |id| {
+        let heard = now.heartbeat.as_ref().and_then(|all| all.get(&id).copied().flatten());
+        let answers = id == now.id || heard.is_some_and(|heard| heard.elapsed() < within);
+        Vote { id, answers }
+    };
+    now.membership_config.voter_ids().map(vote).collect()
+}
+
+/// Refuses to take a voter away if those who are left could not write, and says what to do.
+fn check_removal(
+    votes: &[Vote], id: u64, name: &ServerName, name_of: impl Fn(u64) -> String,
+) -> Result<(), String> {
+    let Count { voters, answer, needed } = Count::of(votes, Some(id));
+    if voters == 0 {
+        return Err(format!("server {name} is the only voter, and cannot be removed"));
+    }
+    if answer >= needed {
+        return Ok(());
+    }
+    let silent = votes.iter().filter(|vote| !vote.answers && vote.id != id);
+    let silent: Vec<String> = silent.map(|vote| name_of(vote.id)).collect();
+    let (verb, silent) = (if silent.len() == 1 { "does" } else { "do" }, silent.join(", "));
+    Err(format!(
+        "without server {name} there would be {voters} voters, of which {answer} would answer and \
+         {needed} must: {silent} {verb} not; start what does not answer, or remove that first, or \
+         add a server (`mesh server add`)"
+    ))
+}
+
+fn name_of(now: &RaftMetrics<TypeConfig>, id: u64) -> String {
+    let node = now.membership_config.get_node(&id);
+    node.map_or_else(|| id.to_string(), |node| node.name.to_string())
+}
+
+/// Hands leadership to `to`, or to the voter that is furthest along; returns once it is gone.
+pub(crate) async fn hand_over(
+    cluster: &Cluster, to: Option<&ServerName>, limit: Duration,
+) -> Result<(), String> {
+    let now = metrics(cluster);
+    let target = match to {
+        Some(name) => successor_named(&now, name, cluster.quorum.lease() * 2)?,
+        None => {
+            let matched =
+                |id: u64| now.replication.as_ref().and_then(|all| all.get(&id).copied().flatten());
+            let votes = votes(&now, cluster.quorum.lease() * 2);
+            successor(&votes, now.id, matched).ok_or("no other voter answers")?
+        }
+    };
+    if target == now.id {
+        return Ok(());
+    }
+    cluster.raft.trigger().transfer_leader(target).await.map_err(|e| describe(&e))?;
+    let gone = |m: &RaftMetrics<TypeConfig>| m.current_leader.is_some_and(|id| id != m.id);
+    let waited = cluster.raft.wait(Some(limit)).metrics(gone, "hand over").await;
+    waited.map(drop).map_err(|_| format!("leadership did not move within {limit:?}"))
+}
+
+async fn transfer(
+    cluster: &Cluster, to: Option<&ServerName>, limit: Duration,
+) -> Result<(), Failure> {
+    hand_over(cluster, to, limit).await.map_err(Failure::Failed)
+}
+
+fn successor_named(
+    now: &RaftMetrics<TypeConfig>, name: &ServerName, within: Duration,
+) -> Result<u64, String> {
+    let membership = &now.membership_config;
+    let found = membership.nodes().find(|(_, node)| node.name == *name).map(|(id, _)| *id);
+    let id = found.ok_or_else(|| format!("server {name} is no member of the cluster"))?;
+    match votes(now, within).iter().find(|vote| vote.id == id) {
+        Some(Vote { answers: true, .. }) => Ok(id),
+        Some(_) => {
+            Err(format!("server {name} does not answer: start it, or hand over to another one"))
+        }
+        None => {
+            Err(format!("server {name} does not vote yet: `mesh server list` says when it does"))
+        }
+    }
+}
+
+/// The voter besides `me` that answers and is furthest along, by what `matched` says.
+fn successor<T: Ord>(votes: &[Vote], me: u64, matched: impl Fn(u64) -> T) -> Option<u64> {
+    let able = votes.iter().filter(|vote| vote.answers && vote.id != me);
+    able.map(|vote| vote.id).max_by_key(|id| matched(*id))
+}
+
+/// Makes one step of membership and waits until it is committed.
+async fn commit(
+    cluster: &Cluster, change: ChangeMembers<u64, ServerNode>, retain: bool,
+) -> Result<(), Failure> {
+    cluster.raft.change_membership(change, retain).await.map(drop).map_err(refused)
+}
+
+/// Leaves a joint configuration, should one have stayed.
+async fn settle(cluster: &Cluster) -> Result<(), Failure> {
+    if metrics(cluster).membership_config.get_joint_config().len() > 1 {
+        commit(cluster, ChangeMembers::AddVoterIds(BTreeSet::new()), true).await?;
+    }
+    Ok(())
+}
+
+/// Whether a joint configuration has stayed: its entry is committed, and none follows it. Until one
+/// does, nothing can be written unless the voters of before and those of now each have a majority.
+pub(crate) fn is_joint(now: &RaftMetrics<TypeConfig>) -> bool {
+    let committed = &now.committed_membership_config;
+    *committed == now.membership_config && committed.get_joint_config().len() > 1
+}
+
+fn refused(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Failure {
+    match error {
+        RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => Failure::NotLeader,
+        error => Failure::Failed(describe(&error)),
+    }
+}
+
+fn metrics(cluster: &Cluster) -> RaftMetrics<TypeConfig> {
+    cluster.raft.metrics().borrow_watched().clone()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leadership_goes_to_who_answers_and_is_furthest_along() {
+        let votes = |answers: [bool; 3]| {
+            (1..).zip(answers).map(|(id, answers)| Vote { id, answers }).collect::<Vec<_>>()
+        };
+        let to =
+            |answers, logs: [u64; 3]| successor(&votes(answers), 1, |id| logs[id as usize - 1]);
+        assert_eq!(to([true, true, true], [9, 7, 9]), Some(3));
+        assert_eq!(to([true, true, false], [9, 7, 9]), Some(2), "the other one is dead");
+        assert_eq!(to([true, false, false], [9, 9, 9]), None);
+    }
+
+    #[test]
+    fn a_removal_that_would_stop_the_cluster_is_refused_with_what_to_do() {
+        let name: ServerName = "ctl-1".parse().unwrap();
+        let votes = |answers: &[bool]| -> Vec<Vote> {
+            (1..).zip(answers).map(|(id, answers)| Vote { id, answers: *answers }).collect()
+        };
+        let check =
+            |answers: &[bool]| check_removal(&votes(answers), 1, &name, |id| format!("ctl-{id}"));
+        assert_eq!(check(&[true, true, true]), Ok(()));
+        assert_eq!(check(&[false, true, true]), Ok(()));
+        assert_eq!(check(&[true, true]), Ok(()));
+        let only = check(&[true]).unwrap_err();
+        assert!(only.contains("only voter"), "{only}");
+        let one = check(&[true, true, false]).unwrap_err();
+        let text = "2 voters, of which 1 would answer and 2 must: ctl-3 does not; start what";
+        assert!(one.contains(text), "{one}");
+        let two = check(&[true, true, true, false, false]).unwrap_err();
+        assert!(two.contains("ctl-4, ctl-5 do not; start"), "{two}");
+    }
+}

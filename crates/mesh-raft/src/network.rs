@@ -1,0 +1,339 @@
+//! openraft's calls to the other members.
+
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use futures_util::Stream;
+use mesh_core::state::MeshState;
+use mesh_core::time::UnixMillis;
+use openraft::alias::{SnapshotOf, VoteOf};
+use openraft::base::{BoxFuture, BoxStream};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::time::{Instant, sleep_until};
+
+use crate::backup::encode_backup;
+use crate::coalesce::{Message, coalesce};
+use crate::codec;
+use crate::commit_times::{Commits, Told};
+use crate::leader_lease::Quorum;
+use crate::peers::{Peer, Peers};
+use crate::replication_stream::Lane;
+use crate::types::{ServerNode, TypeConfig};
+use crate::wire::{self, Append, SnapshotHead, millis};
+
+/// At least this long from one snapshot to the next for the same member.
+const SNAPSHOTS_APART: Duration = Duration::from_secs(2);
+
+/// Makes a [`Network`] for each peer.
+pub(crate) struct Factory {
+    peers: Arc<Peers>,
+    quorum: Arc<Quorum>,
+    commits: Arc<Commits>,
+    /// How long a message with entries may take. openraft's own figure, one heartbeat, is less than
+    /// a disk may need to sync, or a link for a large entry; heartbeats go another way.
+    append_max: Duration,
+}
+
+impl RaftNetworkFactory<TypeConfig> for Factory {
+    type Network = Network;
+
+    async fn new_client(&mut self, target: u64, node: &ServerNode) -> Network {
+        let peer = self.peers.get(target, node);
+        let lane = Some(Lane::new(Arc::clone(&peer)));
+        // a simulation carries requests, and has no sockets
+        #[cfg(test)]
+        let lane = lane.filter(|_| peer.me().port.is_none());
+        Network { lane, ..self.network(peer, Some(self.append_max)) }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, node: &ServerNode) -> Network {
+        self.network(self.peers.get(target, node), None)
+    }
+
+    /// On a connection of its own, so that bulk never stands before heartbeats.
+    async fn new_snapshot_client(&mut self, target: u64, node: &ServerNode) -> Network {
+        self.network(self.peers.another(target, node), None)
+    }
+}
+
+impl Factory {
+    pub(crate) fn new(
+        peers: &Arc<Peers>, quorum: &Arc<Quorum>, commits: &Arc<Commits>, append_max: Duration,
+    ) -> Self {
+        let (peers, quorum, commits) = (Arc::clone(peers), Arc::clone(quorum), Arc::clone(commits));
+        Self { peers, quorum, commits, append_max }
+    }
+
+    fn network(&self, peer: Arc<Peer>, append_max: Option<Duration>) -> Network {
+        let (quorum, commits) = (Arc::clone(&self.quorum), Arc::clone(&self.commits));
+        Network {
+            peer,
+            quorum,
+            commits,
+            append_max,
+            lane: None,
+            told: Told::Nothing,
+            snapshot_at: None,
+        }
+    }
+}
+
+/// Calls one peer for openraft.
+pub(crate) struct Network {
+    peer: Arc<Peer>,
+    quorum: Arc<Quorum>,
+    commits: Arc<Commits>,
+    append_max: Option<Duration>,
+    /// For the one that sends entries.
+    lane: Option<Lane>,
+    told: Told,
+    /// When it began to send the last snapshot.
+    snapshot_at: Option<Instant>,
+}
+
+impl Network {
+    async fn call<A: Serialize, B: DeserializeOwned>(
+        &self, route: &str, message: &A, limit: Duration,
+    ) -> Result<B, Unreachable<TypeConfig>> {
+        let body = codec::encode(message).map_err(|e| Unreachable::new(&e))?;
+        self.send(route, body.into(), limit).await
+    }
+
+    /// Dead, slow and unwilling peers are all "unreachable" to openraft: it then backs off.
+    async fn send<B: DeserializeOwned>(
+        &self, route: &str, body: Bytes, limit: Duration,
+    ) -> Result<B, Unreachable<TypeConfig>> {
+        let answer = self.peer.call(route, body, wire::META_BYTES_MAX, limit).await;
+        let answer = answer.map_err(|e| Unreachable::new(&e))?;
+        codec::decode(&answer).map_err(|e| Unreachable::new(&e))
+    }
+
+    /// A snapshot costs a pass over the whole state, and openraft asks for one five times a second while it
+    /// fails: so this connects first, and sends the next one to who refuses them only after a pause. Cancel
+    /// safe: one that is half sent is never installed.
+    async fn send_snapshot(
+        &mut self, vote: VoteOf<TypeConfig>, snapshot: SnapshotOf<TypeConfig, Arc<MeshState>>,
+        limit: Duration,
+    ) -> Result<SnapshotResponse<TypeConfig>, Unreachable<TypeConfig>> {
+        self.peer.ready().await.map_err(|e| Unreachable::new(&e))?;
+        if let Some(last) = self.snapshot_at {
+            sleep_until(last + SNAPSHOTS_APART).await;
+        }
+        self.snapshot_at = Some(Instant::now());
+        let encode = tokio::task::spawn_blocking(move || encode_snapshot(vote, &snapshot));
+        let body = encode.await.map_err(|e| Unreachable::new(&e))?;
+        let body = body.map_err(Unreachable::<TypeConfig>::from_string)?;
+        tracing::info!(peer = self.peer.id(), bytes = body.len(), "sending a snapshot");
+        let limit = limit + wire::bulk(body.len());
+        self.send(wire::SNAPSHOT, body, limit).await
+    }
+}
+
+impl Message for AppendEntriesRequest<TypeConfig> {
+    fn is_bare(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    fn awaits_commit(&self) -> bool {
+        self.entries.last().is_some_and(|last| Some(last.log_id) > self.leader_commit)
+    }
+
+    fn forget_commit(&mut self) {
+        self.leader_commit = None;
+    }
+}
+
+/// Most entries fit.
+const ENTRY_SIZE: usize = 640;
+
+/// What a follower says to one message after the other.
+type Appended<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+
+impl RaftNetworkV2<TypeConfig> for Network {
+    type SnapshotData = Arc<MeshState>;
+
+    async fn append_entries(
+        &mut self, rpc: AppendEntriesRequest<TypeConfig>, option: RPCOption,
+    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let limit = self.append_max.unwrap_or(option.hard_ttl());
+        let quorum_ms = self.quorum.age().map(millis);
+        let committed = self.told.next(rpc.leader_commit.map(|last| last.index));
+        let committed = committed.and_then(|index| self.commits.at(index));
+        let commit_us = committed.and_then(|at| at.elapsed().as_micros().try_into().ok());
+        let mut body = Vec::with_capacity((rpc.entries.len() + 1) * ENTRY_SIZE);
+        mesh_net::pack::to_buffer(&mut body, &Append { quorum_ms, commit_us, rpc: &rpc })
+            .map_err(|e| Unreachable::new(&e))?;
+        let end = Instant::now() + limit;
+        if let Some(lane) = &mut self.lane
+            && let Some(answer) = lane.append(&body, end).await.map_err(|e| Unreachable::new(&e))?
+        {
+            return Ok(answer);
+        }
+        let left = end.saturating_duration_since(Instant::now());
+        Ok(self.send(wire::APPEND, body.into(), left).await?)
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self, input: S, option: RPCOption,
+    ) -> BoxFuture<'s, Result<Appended<'s>, RPCError<TypeConfig>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+    {
+        let input = Box::pin(coalesce(input));
+        stream_append_sequential(self, input, option)
+    }
+
+    async fn vote(
+        &mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        Ok(self.call(wire::VOTE, &rpc, option.hard_ttl()).await?)
+    }
+
+    async fn pre_vote(
+        &mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        Ok(self.call(wire::PRE_VOTE, &rpc, option.hard_ttl()).await?)
+    }
+
+    async fn full_snapshot(
+        &mut self, vote: VoteOf<TypeConfig>, snapshot: SnapshotOf<TypeConfig, Self::SnapshotData>,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static, option: RPCOption,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        // Both are cancel safe.
+        tokio::select! {
+            answer = self.send_snapshot(vote, snapshot, option.hard_ttl()) => Ok(answer?),
+            closed = cancel => Err(closed.into()),
+        }
+    }
+
+    async fn transfer_leader(
+        &mut self, request: TransferLeaderRequest<TypeConfig>, option: RPCOption,
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+        Ok(self.call(wire::TRANSFER, &request, option.hard_ttl()).await?)
+    }
+}
+
+fn encode_snapshot(
+    vote: VoteOf<TypeConfig>, snapshot: &SnapshotOf<TypeConfig, Arc<MeshState>>,
+) -> Result<Bytes, String> {
+    let head = codec::encode(&SnapshotHead { vote, meta: snapshot.meta.clone() });
+    let head = head.map_err(|e| e.to_string())?;
+    let len = u32::try_from(head.len()).map_err(|e| e.to_string())?;
+    let state = encode_backup(&snapshot.snapshot, UnixMillis::default());
+    let state = state.map_err(|e| e.to_string())?;
+    let mut body = BytesMut::with_capacity(4 + head.len() + state.len());
+    body.put_u32(len);
+    body.put_slice(&head);
+    body.put_slice(&state);
+    Ok(body.freeze())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use std::future::pending;
+    use std::net::SocketAddr;
+    use std::sync::mpsc;
+
+    use mesh_net::testing::TestCa;
+    use openraft::alias::LeaderIdOf;
+    use openraft::vote::{RaftLeaderId, RaftVote};
+    use tokio::io::copy_bidirectional;
+    use tokio::net::{TcpListener, TcpStream};
+    use tokio_util::task::AbortOnDropHandle;
+
+    use super::*;
+    use crate::Options;
+    use crate::peers::Me;
+    use crate::tests::World;
+    use crate::tests::replication_streams::stale;
+    use crate::types::{SnapshotMeta, Vote};
+
+    /// The calls of `s1`.
+    fn factory() -> Factory {
+        let ca = TestCa::new("abc.mesh.internal");
+        let me = Me {
+            id: 1,
+            name: "s1".parse().unwrap(),
+            trust_domain: ca.trust_domain.clone(),
+            datacenter: ca.datacenter.clone(),
+            identity: ca.source(&ca.server_id("s1")),
+            trust: ca.trust(),
+            cut: Arc::default(),
+            port: None,
+        };
+        let second = Duration::from_secs(1);
+        Factory {
+            peers: Peers::new(me),
+            quorum: Arc::new(Quorum::new(second)),
+            commits: Arc::default(),
+            append_max: second,
+        }
+    }
+
+    /// A server at whose address nobody listens.
+    fn down() -> ServerNode {
+        let (raft_address, api_address) = ("127.0.0.1:1".to_owned(), String::new());
+        ServerNode { name: "s2".parse().unwrap(), raft_address, api_address }
+    }
+
+    /// Whether a message to the one server of `world`, at `address`, goes by a lane.
+    async fn takes_the_lane(world: &World, address: SocketAddr) -> bool {
+        let mut factory = factory();
+        let identity = world.ca.source(&world.ca.server_id("s1"));
+        let me = Me { identity, trust: world.ca.trust(), ..factory.peers.me().clone() };
+        (factory.peers, factory.append_max) = (Peers::new(me), Duration::from_secs(20));
+        let (name, raft_address) = ("s1".parse().unwrap(), address.to_string());
+        let mut network = factory.new_client(1, &ServerNode { name, raft_address, ..down() }).await;
+        let answer = network.append_entries(stale(), RPCOption::new(Duration::ZERO)).await;
+        assert!(matches!(answer, Ok(AppendEntriesResponse::HigherVote(_))), "{answer:?}");
+        network.lane.is_some_and(|lane| lane.is_open())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn entries_go_by_a_lane_and_by_http_while_no_new_connection_can_be_made() {
+        let world = World::new(Options::default()).await;
+        let address = world.machines[&1].address;
+        assert!(takes_the_lane(&world, address).await);
+        let once = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let front = once.local_addr().unwrap();
+        let _relay = AbortOnDropHandle::new(tokio::spawn(async move {
+            let (mut near, _) = once.accept().await?;
+            drop(once);
+            copy_bidirectional(&mut near, &mut TcpStream::connect(address).await?).await
+        }));
+        assert!(!takes_the_lane(&world, front).await);
+        world.end().await;
+    }
+
+    /// The one thread that could encode a snapshot is taken.
+    #[test]
+    fn no_snapshot_is_made_for_a_member_that_is_down() {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_all().max_blocking_threads(1).build().unwrap();
+        runtime.block_on(async {
+            let (end, ended) = mpsc::channel::<()>();
+            let thread = tokio::task::spawn_blocking(move || ended.recv());
+            let mut network = factory().new_snapshot_client(2, &down()).await;
+            let vote = Vote::from_leader_id(LeaderIdOf::<TypeConfig>::new(1, 1), true);
+            let (meta, state) = (SnapshotMeta::default(), Arc::<MeshState>::default());
+            let snapshot = SnapshotOf::<TypeConfig, _> { meta, snapshot: state };
+            let option = RPCOption::new(Duration::from_secs(1));
+            let sent = network.full_snapshot(vote, snapshot, pending(), option);
+            let sent = tokio::time::timeout(Duration::from_secs(30), sent).await.unwrap();
+            assert!(matches!(sent, Err(StreamingError::Unreachable(_))), "{sent:?}");
+            drop(end);
+            assert!(thread.await.unwrap().is_err());
+        });
+    }
+}

@@ -1,0 +1,246 @@
+//! Going on with one server when a majority is lost for good. Offline: nothing runs meanwhile.
+//!
+//! Raft gives no answer then: a majority may have acknowledged what this server never saw. So an
+//! operator decides, and what comes of it is a cluster of one in a higher epoch. The one file that
+//! decides is the checkpoint: before it is renamed to its place nothing has happened, afterwards
+//! all has.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mesh_core::command::Rejected;
+use mesh_core::revision::Revision;
+use mesh_core::state::MeshState;
+use openraft::EntryPayload;
+use openraft::alias::{EntryOf, LeaderIdOf};
+use openraft::vote::{RaftLeaderId, RaftVote};
+
+use crate::checkpoint::{self, Checkpoint, CheckpointError};
+use crate::codec::{self, CodecError};
+use crate::identity::{IdentityError, LOG, ServerIdentity};
+use crate::state_machine::LevelUnknown;
+use crate::types::{LogId, Membership, Request, ServerNode, SnapshotMeta, TypeConfig, Vote};
+use crate::wal::{Mark, Options, RealVfs, Wal, WalError, WalState};
+
+/// Why a server cannot go on alone.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RecoverError {
+    /// The directory is not this server's, or its log is lost.
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    /// The log is in use, or must not be used.
+    #[error("cannot open the log: is meshd stopped on this host?")]
+    Wal(#[from] WalError),
+    /// No checkpoint fits the log.
+    #[error(transparent)]
+    Checkpoint(#[from] CheckpointError),
+    /// The log is of a newer release.
+    #[error(transparent)]
+    Level(#[from] LevelUnknown),
+    /// An entry that this release does not understand.
+    #[error("entry {index} of the log cannot be read by this release")]
+    Entry {
+        /// Which.
+        index: u64,
+        /// Why.
+        #[source]
+        source: CodecError,
+    },
+    /// Nothing to go on with.
+    #[error("this server was never a member of a mesh: there is nothing to go on with")]
+    Empty,
+    /// The state cannot begin anew.
+    #[error("the state cannot be gone on with: {0}")]
+    State(#[from] Rejected),
+    /// What would be written cannot be.
+    #[error("cannot write what a log holds")]
+    Encode(#[from] CodecError),
+    /// The membership would not be sound.
+    #[error("the membership would not be sound: {0}")]
+    Membership(String),
+    /// The disk refused.
+    #[error("cannot make {path:?}")]
+    Io {
+        /// What.
+        path: PathBuf,
+        /// Why.
+        #[source]
+        source: io::Error,
+    },
+}
+
+/// A server's disk, opened to go on with it alone; nobody else can use it meanwhile. Blocks.
+#[derive(Debug)]
+pub struct Recovery {
+    dir: PathBuf,
+    me: ServerIdentity,
+    wal: Wal,
+    term: u64,
+    last: u64,
+    committed: Option<u64>,
+    voters: Vec<(u64, ServerNode)>,
+    state: MeshState,
+}
+
+impl Recovery {
+    /// Opens `dir`, which is `<data>/raft` of the server `me`, which speaks `level`, and folds its
+    /// log to the end: also entries of which it does not know whether a majority has them.
+    ///
+    /// # Errors
+    /// [`RecoverError`]; nothing is changed.
+    pub fn open(dir: &Path, me: ServerIdentity, level: u32) -> Result<Self, RecoverError> {
+        me.check(dir, &RealVfs)?;
+        checkpoint::sweep(dir, &RealVfs)?;
+        let wal = Wal::open(&dir.join(LOG), Options::default())?;
+        let WalState { vote, purged, committed, .. } = wal.state()?;
+        let checkpoint = checkpoint::newest(&dir.join(checkpoint::DIR), purged.map(|m| m.index))?;
+        let (meta, state) = match checkpoint {
+            Some(Checkpoint { meta, state }) => (meta, MeshState::clone(&state)),
+            None => (SnapshotMeta::default(), MeshState::default()),
+        };
+        LevelUnknown::check(level, state.feature_level, &"the newest checkpoint")?;
+        let mut folded = Folded {
+            state,
+            membership: meta.last_membership,
+            last: meta.last_log_id.map_or(0, |id| id.index),
+            term: meta.last_log_id.map_or(0, |id| checkpoint::term(&id)),
+        };
+        for (index, body) in wal.read(folded.last + 1.., usize::MAX)? {
+            let entry = codec::decode(&body);
+            folded
+                .take_in(entry.map_err(|source| RecoverError::Entry { index, source })?, level)?;
+        }
+        let Folded { state, membership, last, term } = folded;
+        if state.mesh.is_none() {
+            return Err(RecoverError::Empty);
+        }
+        let voted = vote.map(|vote| codec::decode::<Vote>(&vote)).transpose()?;
+        let term = voted.map_or(0, |vote| vote.leader_id().term).max(term);
+        let votes = |id: u64| membership.voter_ids().any(|voter| voter == id);
+        let voters = membership.nodes().filter(|(id, _)| votes(**id));
+        let voters = voters.map(|(id, node)| (*id, node.clone())).collect();
+        let (dir, committed) = (dir.to_owned(), committed.map(|mark| mark.index));
+        Ok(Self { dir, me, wal, term, last, committed, voters, state })
+    }
+
+    /// Takes the empty `dir`, which is to be `<data>/raft` of the new server `me`, for a cluster that
+    /// begins with `state`, in which `me` is on record. Blocks.
+    ///
+    /// # Errors
+    /// [`RecoverError`].
+    pub fn anew(dir: &Path, me: ServerIdentity, state: MeshState) -> Result<Self, RecoverError> {
+        let checkpoints = dir.join(checkpoint::DIR);
+        std::fs::create_dir_all(&checkpoints)
+            .map_err(|source| RecoverError::Io { path: checkpoints, source })?;
+        me.check(dir, &RealVfs)?;
+        let wal = Wal::open(&dir.join(LOG), Options::default())?;
+        me.keep(dir, true)?;
+        let (term, last, committed) = (0, 0, None);
+        let (dir, voters) = (dir.to_owned(), Vec::new());
+        Ok(Self { dir, me, wal, term, last, committed, voters, state })
+    }
+
+    /// The state to go on with.
+    pub fn state(&self) -> &MeshState {
+        &self.state
+    }
+
+    /// The last entry on this disk.
+    pub fn last(&self) -> u64 {
+        self.last
+    }
+
+    /// How many of the last entries this server does not know a majority to have: each may have
+    /// been acknowledged to somebody, or refused.
+    pub fn uncertain(&self) -> u64 {
+        self.last.saturating_sub(self.committed.unwrap_or(0))
+    }
+
+    /// The term this server knows.
+    pub fn term(&self) -> u64 {
+        self.term
+    }
+
+    /// The other voters that this server knows of.
+    pub fn others(&self) -> impl Iterator<Item = &ServerNode> {
+        self.voters.iter().filter(|(id, _)| *id != self.me.id).map(|(_, node)| node)
+    }
+
+    /// How many voters there are, this server among them or not.
+    pub fn voters(&self) -> usize {
+        self.voters.len()
+    }
+
+    /// Makes this server the only one of its cluster, in `epoch`; what others have is given up.
+    /// From now on it is reached as `node` says: it may have moved. Returns the state's revision.
+    /// Blocks.
+    ///
+    /// # Errors
+    /// [`RecoverError`]; then all is as it was, but for a vote of a higher term.
+    pub fn carry_out(self, epoch: u64, node: ServerNode) -> Result<Revision, RecoverError> {
+        let (term, index) = (self.term + 1, self.last + 1);
+        let mut state = self.state.recovered(&self.me.name, epoch, index)?;
+        let record = state.servers.get_mut(&self.me.name).ok_or(RecoverError::Empty)?;
+        let record = Arc::make_mut(record);
+        record.raft_address.clone_from(&node.raft_address);
+        record.api_address.clone_from(&node.api_address);
+        let leader = LeaderIdOf::<TypeConfig>::new(term, self.me.id);
+        // before the checkpoint: in this term nobody else may ever have led
+        self.wal.save_vote_blocking(encode(&Vote::from_leader_id(leader, false))?)?;
+        let log_id = LogId::new(leader.to_committed(), index);
+        let alone = vec![BTreeSet::from([self.me.id])];
+        let nodes = BTreeMap::from([(self.me.id, node)]);
+        let membership = openraft::Membership::new(alone, nodes);
+        let membership = membership.map_err(|e| RecoverError::Membership(e.to_string()))?;
+        let meta = SnapshotMeta {
+            last_log_id: Some(log_id),
+            last_membership: Membership::new(Some(log_id), membership),
+        };
+        let revision = state.revision;
+        let checkpoint = Checkpoint { meta, state: Arc::new(state) };
+        checkpoint::write(&self.dir.join(checkpoint::DIR), &checkpoint)?;
+        // From here on it is done: a crash now leaves a log that ends before the checkpoint, which
+        // the next start makes good.
+        let mark = Mark { index, body: encode(&log_id)? };
+        self.wal.purge(mark.clone())?;
+        self.wal.save_committed(Some(mark))?;
+        self.wal.close()?;
+        Ok(revision)
+    }
+}
+
+/// A log, folded so far.
+struct Folded {
+    state: MeshState,
+    membership: Membership,
+    last: u64,
+    term: u64,
+}
+
+impl Folded {
+    fn take_in(&mut self, entry: EntryOf<TypeConfig>, level: u32) -> Result<(), RecoverError> {
+        let index = entry.log_id.index;
+        match entry.payload {
+            EntryPayload::Blank => {}
+            EntryPayload::Normal(Request(command)) => {
+                let what = format_args!("entry {index} of the log");
+                LevelUnknown::check(level, command.kind.level(), &what)?;
+                // what it did was told to whoever asked for it, if anybody waited
+                let _outcome = self.state.apply(index, &command);
+            }
+            EntryPayload::Membership(membership) => {
+                self.membership = Membership::new(Some(entry.log_id), membership);
+            }
+        }
+        (self.last, self.term) = (index, checkpoint::term(&entry.log_id));
+        Ok(())
+    }
+}
+
+fn encode(value: &impl serde::Serialize) -> Result<Bytes, CodecError> {
+    codec::encode(value).map(Bytes::from)
+}

@@ -1,0 +1,247 @@
+//! The lane: a connection of its own on which a leader sends its entries to one follower.
+//!
+//! State kind: *ephemeral*. A follower has one message under way at a time, so streams and headers of
+//! HTTP/2 would only cost (docs/decisions/0020-durable-writes.md). Within mutual TLS, chosen by
+//! [`ALPN`], go frames: a length as u32 (big-endian) and that much MessagePack. The first is the
+//! leader's [`Caller`]; each further one is a [`wire::Append`], and is answered by one [`Reply`].
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Buf;
+use mesh_net::tls::{PeerIdentity, Svid};
+use openraft::raft::AppendEntriesResponse;
+use rustix::net::sockopt;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout, timeout_at};
+use tokio_rustls::client::TlsStream;
+
+use crate::codec;
+use crate::peers::{self, CallError, KEEP_ALIVE, Peer, describe};
+use crate::service::{Refusal, SERVICE_BODY_MAX, Service};
+use crate::types::TypeConfig;
+use crate::wire::{self, Caller, SERVER_HANDSHAKE_MAX};
+
+/// A lane ends once the other host has acknowledged nothing for so long.
+const LANE_SILENT_MS_MAX: u32 = 4_000;
+/// How long after a lane could not be made it is tried again.
+const LANE_AGAIN: Duration = Duration::from_secs(60);
+pub(crate) const CALLER_BYTES_MAX: usize = 1 << 10;
+
+/// Names the protocol, and its version, in the handshake.
+pub(crate) const ALPN: &[u8] = b"mesh-append/1";
+
+type Appended = AppendEntriesResponse<TypeConfig>;
+
+/// What a follower says to one message. After all but `Done` it closes the lane.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+enum Reply {
+    Done(Appended),
+    /// Nothing was done.
+    Refused(String),
+    /// Perhaps something was.
+    Failed(String),
+}
+
+/// The leader's end.
+pub(crate) struct Lane {
+    peer: Arc<Peer>,
+    /// None during a call, so that one which is cancelled leaves no half frame behind.
+    open: Option<Box<Open>>,
+    /// None could be made: there is no further try before this.
+    absent_until: Option<Instant>,
+}
+
+struct Open {
+    stream: TlsStream<TcpStream>,
+    /// With what we proved who we are: a renewed certificate needs a new connection.
+    svid: Arc<Svid>,
+}
+
+impl Lane {
+    /// Connects when it is first used.
+    pub(crate) fn new(peer: Arc<Peer>) -> Self {
+        Self { peer, open: None, absent_until: None }
+    }
+
+    /// Sends an encoded [`wire::Append`], and waits for the answer until `end`. None if there is no
+    /// lane to the peer: then it is to go by HTTP/2. Cancel safe.
+    ///
+    /// # Errors
+    /// [`CallError`]; the next call connects anew.
+    pub(crate) async fn append(
+        &mut self, message: &[u8], end: Instant,
+    ) -> Result<Option<Appended>, CallError> {
+        if self.peer.me().is_cut() {
+            return Err(self.peer.unreachable("cut off by a test"));
+        }
+        let limit = end.saturating_duration_since(Instant::now());
+        let answer = timeout_at(end, self.send(message, limit / 2)).await;
+        answer.map_err(|_| self.peer.late(limit))?
+    }
+
+    async fn send(
+        &mut self, message: &[u8], dial_max: Duration,
+    ) -> Result<Option<Appended>, CallError> {
+        let svid = self.peer.me().identity.current();
+        // Nobody reads a lane at rest: that its peer restarted is found only now. To append twice is
+        // harmless, and to fail would have openraft pause.
+        if let Some(mut open) = self.open.take().filter(|open| Arc::ptr_eq(&open.svid, &svid))
+            && let Ok(reply) = open.exchange(message).await
+        {
+            return self.told(open, reply).map(Some);
+        }
+        let Some(mut open) = self.connect(dial_max).await? else { return Ok(None) };
+        let reply = open.exchange(message).await.map_err(|e| self.peer.lost(describe(&e)))?;
+        self.told(open, reply).map(Some)
+    }
+
+    fn told(&mut self, open: Box<Open>, reply: Reply) -> Result<Appended, CallError> {
+        match reply {
+            Reply::Done(appended) => {
+                self.open = Some(open);
+                Ok(appended)
+            }
+            Reply::Refused(why) => Err(self.peer.refused(why.as_bytes())),
+            Reply::Failed(why) => Err(self.peer.lost(peers::text(why.as_bytes()))),
+        }
+    }
+
+    async fn connect(&mut self, limit: Duration) -> Result<Option<Box<Open>>, CallError> {
+        if self.absent_until.is_some_and(|until| Instant::now() < until) {
+            return Ok(None);
+        }
+        // who is down or paused gets one attempt at a time, not two
+        self.peer.ready().await?;
+        // Names may not resolve, or ports be full, while the connection that stands carries
+        // heartbeats: nobody would elect another leader, so entries must go that way too.
+        let open = timeout(limit, dial(&self.peer)).await;
+        let open = open.unwrap_or_else(|_| Err(format!("no connection within {limit:?}")));
+        let open = open.inspect_err(|why| {
+            tracing::info!(peer = %self.peer.name(), why, "no lane: entries go by HTTP/2");
+            self.absent_until = Some(Instant::now() + LANE_AGAIN);
+        });
+        Ok(open.ok())
+    }
+
+    #[cfg(test)]
+    pub(crate) fn is_open(&self) -> bool {
+        self.open.is_some()
+    }
+}
+
+impl Open {
+    async fn exchange(&mut self, message: &[u8]) -> io::Result<Reply> {
+        send(&mut self.stream, message).await?;
+        let reply = receive(&mut self.stream, wire::META_BYTES_MAX).await?;
+        codec::decode(&reply).map_err(io::Error::other)
+    }
+}
+
+/// Offers HTTP/2 as well, so that to a release without a lane this is no failed handshake.
+async fn dial(peer: &Peer) -> Result<Box<Open>, String> {
+    let me = peer.me();
+    let svid = me.identity.current();
+    let mut stream = peers::secure(me, peer.node(), &[ALPN, peers::ALPN]).await?;
+    let (tcp, tls) = stream.get_ref();
+    if tls.alpn_protocol() != Some(ALPN) {
+        return Err("its release knows none".to_owned());
+    }
+    keep_alive(tcp).map_err(|e| describe(&e))?;
+    let caller = Caller { cluster: me.trust_domain.to_string(), to: peer.id(), from: me.id };
+    let caller = codec::encode(&caller).map_err(|e| describe(&e))?;
+    send(&mut stream, &caller).await.map_err(|e| describe(&e))?;
+    Ok(Box::new(Open { stream, svid }))
+}
+
+/// The follower's end: answers until the leader goes, or is refused.
+///
+/// # Errors
+/// Why it ended, for the log.
+pub(crate) async fn serve(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin, peer: &PeerIdentity, service: &Service,
+) -> io::Result<()> {
+    let caller = timeout(SERVER_HANDSHAKE_MAX, receive(&mut stream, CALLER_BYTES_MAX)).await??;
+    let caller: Caller = codec::decode(&caller).map_err(io::Error::other)?;
+    loop {
+        // without a deadline: a cluster may rest for long, and `keep_alive` finds a leader that is gone
+        let len = length(&mut stream, wire::APPEND_BYTES_MAX).await?;
+        let appended = match service.admit(peer, &caller, true) {
+            Ok(_) => append(&mut stream, len, service).await?,
+            Err(refusal) => Err(refusal),
+        };
+        let reply = match appended {
+            Ok(appended) => Reply::Done(appended),
+            Err(Refusal::Not(_, why)) => Reply::Refused(why),
+            Err(Refusal::Failed(why)) => Reply::Failed(why),
+        };
+        let encoded = codec::encode(&reply).map_err(io::Error::other)?;
+        timeout(SERVICE_BODY_MAX, send(&mut stream, &encoded)).await??;
+        if let Reply::Refused(why) | Reply::Failed(why) = reply {
+            return Err(io::Error::other(why));
+        }
+    }
+}
+
+async fn append(
+    stream: &mut (impl AsyncRead + Unpin), len: usize, service: &Service,
+) -> io::Result<Result<Appended, Refusal>> {
+    let message = timeout(SERVICE_BODY_MAX + wire::bulk(len), body(stream, len)).await??;
+    // A leader that waits says nothing. One that gave up must not leave a lane behind at each try
+    // while the disk stalls. Both branches are cancel safe.
+    tokio::select! {
+        biased;
+        appended = service.append(&message) => Ok(appended),
+        _ = stream.read_u8() => Err(io::Error::other("the leader did not wait for the answer")),
+    }
+}
+
+/// Has the kernel end a lane whose other end is gone without a word.
+pub(crate) fn keep_alive(tcp: &TcpStream) -> io::Result<()> {
+    sockopt::set_tcp_keepidle(tcp, KEEP_ALIVE)?;
+    sockopt::set_tcp_keepintvl(tcp, KEEP_ALIVE)?;
+    sockopt::set_tcp_user_timeout(tcp, LANE_SILENT_MS_MAX)?;
+    Ok(sockopt::set_socket_keepalive(tcp, true)?)
+}
+
+async fn send(stream: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -> io::Result<()> {
+    let len = u32::try_from(frame.len()).map_err(io::Error::other)?.to_be_bytes();
+    // together, for one record of TLS and one packet
+    stream.write_all_buf(&mut Buf::chain(&len[..], frame)).await?;
+    stream.flush().await
+}
+
+async fn receive(stream: &mut (impl AsyncRead + Unpin), max: usize) -> io::Result<Vec<u8>> {
+    let len = length(stream, max).await?;
+    body(stream, len).await
+}
+
+async fn length(stream: &mut (impl AsyncRead + Unpin), max: usize) -> io::Result<usize> {
+    let found = stream.read_u32().await?;
+    let len = usize::try_from(found).ok().filter(|len| *len <= max);
+    len.ok_or_else(|| io::Error::other(format!("frame has {found} bytes, expected at most {max}")))
+}
+
+async fn body(stream: &mut (impl AsyncRead + Unpin), len: usize) -> io::Result<Vec<u8>> {
+    let mut body = vec![0; len];
+    stream.read_exact(&mut body).await?;
+    Ok(body)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use super::*;
+
+    #[test]
+    fn replies_keep_their_bytes() {
+        let bytes = |reply| codec::encode(&reply).unwrap();
+        assert_eq!(bytes(Reply::Done(Appended::Success)), b"\x81\xa4Done\xa7Success");
+        assert_eq!(bytes(Reply::Failed("x".to_owned())), b"\x81\xa6Failed\xa1x");
+    }
+}

@@ -1,0 +1,166 @@
+//! The Raft port: accepts control servers and nobody else.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::Request;
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use hyper::server::conn::http2::Builder;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use mesh_core::identity::CaRole;
+use mesh_net::tls::{ClientAuth, PeerIdentity, Resolver, TlsError, peer_identity, server_config};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
+
+use crate::peers::{KEEP_ALIVE, KEEP_ALIVE_MAX, Me, WINDOW, describe};
+use crate::replication_stream;
+use crate::service::Service;
+use crate::wire::SERVER_HANDSHAKE_MAX;
+
+/// A cluster has five members at most; the rest is room for reconnects.
+pub(crate) const SERVER_CONNECTIONS_MAX: usize = 64;
+const SERVER_STREAMS_MAX: u32 = 256;
+const HEADER_BYTES_MAX: u32 = 8 << 10;
+/// Handshakes under way, of anybody ...
+const SERVER_HANDSHAKES_MAX: usize = 256;
+/// ... and of one address: a member makes one or two.
+const SERVER_HANDSHAKES_EACH_MAX: usize = 8;
+const SERVER_ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Who may even finish a handshake here.
+pub(crate) fn acceptor(me: &Me, protocols: &[&[u8]]) -> Result<TlsAcceptor, TlsError> {
+    let identity = Resolver::One(Arc::clone(&me.identity));
+    let roles = ClientAuth::Required(&[CaRole::Server]);
+    let config = server_config(identity, Arc::clone(&me.trust), roles, protocols)?;
+    Ok(TlsAcceptor::from(config))
+}
+
+/// Serves until `stop`; then drops what is open.
+pub(crate) async fn serve(
+    listener: TcpListener, acceptor: TlsAcceptor, service: Arc<Service>, stop: CancellationToken,
+) {
+    let (room, mut turns) = (Arc::new(Semaphore::new(SERVER_CONNECTIONS_MAX)), Turns::new());
+    let mut connections = JoinSet::new();
+    loop {
+        // All branches are cancel safe.
+        let accepted = tokio::select! {
+            () = stop.cancelled() => break,
+            Some(_) = connections.join_next() => continue,
+            accepted = listener.accept() => accepted,
+        };
+        let (stream, address) = match accepted {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                tracing::warn!(%error, "the Raft port cannot accept");
+                // Out of descriptors, most likely: let some close.
+                tokio::time::sleep(SERVER_ACCEPT_PAUSE).await;
+                continue;
+            }
+        };
+        let Some(turn) = turns.take(address.ip()) else {
+            tracing::warn!(%address, "the Raft port has too many unfinished handshakes");
+            continue;
+        };
+        let (acceptor, service) = (acceptor.clone(), Arc::clone(&service));
+        let room = Arc::clone(&room);
+        connections.spawn(async move {
+            if let Err(why) = connection(stream, &acceptor, turn, &room, service).await {
+                tracing::debug!(%address, why, "a connection on the Raft port ended");
+            }
+        });
+    }
+    connections.shutdown().await;
+}
+
+/// Whose handshakes are under way. Strangers can begin them, too: they take no room from members, and
+/// one address takes few of the turns.
+struct Turns {
+    all: Arc<Semaphore>,
+    each: BTreeMap<IpAddr, Arc<Semaphore>>,
+}
+
+/// Held until a handshake is done.
+type Turn = (OwnedSemaphorePermit, OwnedSemaphorePermit);
+
+impl Turns {
+    fn new() -> Self {
+        Self { all: Arc::new(Semaphore::new(SERVER_HANDSHAKES_MAX)), each: BTreeMap::new() }
+    }
+
+    /// A turn for `from`, unless it has too many under way, or all have.
+    fn take(&mut self, from: IpAddr) -> Option<Turn> {
+        // only who has some under way is remembered
+        self.each.retain(|_, own| own.available_permits() < SERVER_HANDSHAKES_EACH_MAX);
+        let few = || Arc::new(Semaphore::new(SERVER_HANDSHAKES_EACH_MAX));
+        let own = Arc::clone(self.each.entry(from).or_insert_with(few));
+        let own = own.try_acquire_owned().ok()?;
+        Some((own, Arc::clone(&self.all).try_acquire_owned().ok()?))
+    }
+}
+
+async fn connection(
+    stream: TcpStream, acceptor: &TlsAcceptor, turn: Turn, room: &Semaphore, service: Arc<Service>,
+) -> Result<(), String> {
+    stream.set_nodelay(true).map_err(|e| describe(&e))?;
+    let stream = timeout(SERVER_HANDSHAKE_MAX, acceptor.accept(stream))
+        .await
+        .map_err(|_| format!("no handshake within {SERVER_HANDSHAKE_MAX:?}"))?
+        .map_err(|e| describe(&e))?;
+    let peer = identify(stream.get_ref().1)?;
+    drop(turn);
+    let Ok(_place) = room.try_acquire() else {
+        tracing::warn!(max = SERVER_CONNECTIONS_MAX, "the Raft port has too many connections");
+        return Ok(());
+    };
+    let (tcp, tls) = stream.get_ref();
+    if tls.alpn_protocol() == Some(replication_stream::ALPN) {
+        replication_stream::keep_alive(tcp).map_err(|e| describe(&e))?;
+        return replication_stream::serve(stream, &peer, &service).await.map_err(|e| describe(&e));
+    }
+    let answer = service_fn(move |request: Request<Incoming>| {
+        let (service, peer) = (Arc::clone(&service), Arc::clone(&peer));
+        let request = request.map(BodyExt::boxed_unsync);
+        async move { Ok::<_, std::convert::Infallible>(service.answer(&peer, request).await) }
+    });
+    Builder::new(TokioExecutor::new())
+        .timer(TokioTimer::new())
+        .keep_alive_interval(KEEP_ALIVE)
+        .keep_alive_timeout(KEEP_ALIVE_MAX)
+        .initial_stream_window_size(WINDOW)
+        .initial_connection_window_size(WINDOW)
+        .max_concurrent_streams(SERVER_STREAMS_MAX)
+        .max_header_list_size(HEADER_BYTES_MAX)
+        .serve_connection(TokioIo::new(stream), answer)
+        .await
+        .map_err(|e| describe(&e))
+}
+
+fn identify(connection: &rustls::ServerConnection) -> Result<Arc<PeerIdentity>, String> {
+    let peer = peer_identity(connection.peer_certificates()).map_err(|e| describe(&e))?;
+    peer.map(Arc::new).ok_or_else(|| "it has no certificate".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_address_takes_few_of_the_turns() {
+        let (idle, member) = (IpAddr::from([10, 0, 0, 9]), IpAddr::from([10, 0, 0, 2]));
+        let mut turns = Turns::new();
+        let held: Vec<Turn> = std::iter::from_fn(|| turns.take(idle)).collect();
+        assert_eq!(held.len(), SERVER_HANDSHAKES_EACH_MAX);
+        assert!(turns.take(member).is_some());
+        drop(held);
+        assert!(turns.take(idle).is_some(), "they are given back");
+        assert_eq!(turns.each.len(), 1, "who has none under way is forgotten");
+    }
+}

@@ -1,0 +1,439 @@
+//! The state machine: folds committed commands into [`MeshState`] and publishes it.
+//!
+//! State kind: *replicated*. In memory; on disk as checkpoints, from which a restart folds the log
+//! on. Beside each state that is published its hash, which tells whether servers hold the same.
+
+use std::fmt;
+use std::io;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use arc_swap::ArcSwap;
+use futures_util::{Stream, TryStreamExt};
+use mesh_core::command::Outcome;
+use mesh_core::revision::Revision;
+use mesh_core::state::MeshState;
+use openraft::alias::SnapshotOf;
+use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
+use openraft::{EntryPayload, OptionalSend};
+use tokio::sync::watch;
+
+use crate::background;
+use crate::checkpoint::{self, Checkpoint, CheckpointError};
+use crate::peers::describe;
+use crate::state_hash::{Fold, Hashes};
+use crate::types::{LogId, Membership, Request, SnapshotMeta, TypeConfig};
+
+/// The state in force: readers never wait, and see whole batches.
+#[derive(Debug)]
+pub(crate) struct Published {
+    in_force: ArcSwap<InForce>,
+    revision: watch::Sender<Revision>,
+    trust_modified: watch::Sender<Revision>,
+    hashes: Mutex<Hashes>,
+    halt: watch::Sender<Option<String>>,
+    checkpoint_bytes: watch::Sender<u64>,
+    /// Held while a checkpoint is written, so that a build and an install do not cross; true once the
+    /// node has stopped.
+    writing: Mutex<bool>,
+    /// Checkpoints fall behind, and so give way to writes no more.
+    pub(crate) is_log_long: AtomicBool,
+}
+
+/// A state with its place in the log, and its hash.
+#[derive(Clone, Debug)]
+pub struct InForce {
+    /// The state.
+    pub state: Arc<MeshState>,
+    /// The last entry applied.
+    pub index: u64,
+    /// Equal on two servers exactly if their states are.
+    pub hash: [u8; 32],
+}
+
+impl Published {
+    pub(crate) fn load(&self) -> Arc<MeshState> {
+        Arc::clone(&self.in_force.load().state)
+    }
+
+    /// The state with its place in the log, and its hash.
+    pub(crate) fn in_force(&self) -> Arc<InForce> {
+        self.in_force.load_full()
+    }
+
+    pub(crate) fn changed(&self) -> watch::Receiver<Revision> {
+        self.revision.subscribe()
+    }
+
+    pub(crate) fn trust_changed(&self) -> watch::Receiver<Revision> {
+        self.trust_modified.subscribe()
+    }
+
+    /// Has the server end: it was given something that it must not go on with. The first reason
+    /// counts.
+    pub(crate) fn halt(&self, why: &(dyn std::error::Error + 'static)) {
+        let why = describe(why);
+        tracing::error!(why, "this server must not go on");
+        self.halt.send_if_modified(|halted| {
+            let first = halted.is_none();
+            halted.get_or_insert(why);
+            first
+        });
+    }
+
+    /// Becomes `Some` once the server must end.
+    pub(crate) fn halted(&self) -> watch::Receiver<Option<String>> {
+        self.halt.subscribe()
+    }
+
+    /// Bytes of the newest checkpoint; 0 before the first.
+    pub(crate) fn checkpoint_bytes(&self) -> u64 {
+        *self.checkpoint_bytes.borrow()
+    }
+
+    /// The same, told with each checkpoint that is written.
+    pub(crate) fn checkpointed(&self) -> watch::Receiver<u64> {
+        self.checkpoint_bytes.subscribe()
+    }
+
+    /// Blocks while a checkpoint is being written; none is built after. For a Raft that has stopped.
+    pub(crate) fn close(&self) {
+        *self.writing.lock().unwrap_or_else(PoisonError::into_inner) = true;
+    }
+
+    /// The hashes of the states that were in force last, each for the index of its last entry.
+    pub(crate) fn hashes(&self) -> MutexGuard<'_, Hashes> {
+        self.hashes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn publish(&self, in_force: InForce) {
+        let (now, trust) = (in_force.state.revision, in_force.state.trust_modified);
+        self.hashes().push(in_force.index, in_force.hash);
+        self.in_force.store(Arc::new(in_force));
+        self.trust_modified.send_if_modified(|known| std::mem::replace(known, trust) != trust);
+        self.revision.send_if_modified(|revision| std::mem::replace(revision, now) != now);
+    }
+}
+
+/// openraft's state machine.
+#[derive(Debug)]
+pub(crate) struct Machine {
+    published: Arc<Published>,
+    state: Arc<MeshState>,
+    fold: Fold,
+    last_applied: Option<LogId>,
+    membership: Membership,
+    store: Store,
+    level: u32,
+}
+
+/// Something was written that this release cannot read, or must not act on.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{what} is of feature level {found}, and this release of meshd speaks {spoken}: install the \
+     release that the other servers run, or a newer one, and start this server again; it has \
+     changed nothing"
+)]
+pub struct LevelUnknown {
+    /// What was written.
+    pub what: String,
+    /// Its level.
+    pub found: u32,
+    /// What this server speaks.
+    pub spoken: u32,
+}
+
+impl LevelUnknown {
+    /// Refuses what is above `spoken`.
+    pub fn check(spoken: u32, found: u32, what: &dyn fmt::Display) -> Result<(), Self> {
+        if found <= spoken {
+            return Ok(());
+        }
+        Err(Self { what: what.to_string(), found, spoken })
+    }
+}
+
+impl Machine {
+    /// Starts from the newest checkpoint below `root`; the log was purged up to `purged`, and this
+    /// server speaks `level`. Blocks.
+    ///
+    /// # Errors
+    /// As [`checkpoint::newest`].
+    pub(crate) fn open(
+        root: PathBuf, purged: Option<u64>, level: u32,
+    ) -> Result<Self, CheckpointError> {
+        let current = checkpoint::newest(&root, purged)?;
+        let (meta, state) = match &current {
+            Some(found) => (found.meta.clone(), Arc::clone(&found.state)),
+            None => (SnapshotMeta::default(), Arc::default()),
+        };
+        let fold = Fold::of(&state);
+        let (index, hash) = (meta.last_log_id.map_or(0, |last| last.index), fold.hash(&state));
+        let mut hashes = Hashes::default();
+        hashes.push(index, hash);
+        let in_force = InForce { state: Arc::clone(&state), index, hash };
+        let published = Arc::new(Published {
+            in_force: ArcSwap::from_pointee(in_force),
+            revision: watch::Sender::new(state.revision),
+            trust_modified: watch::Sender::new(state.trust_modified),
+            hashes: Mutex::new(hashes),
+            halt: watch::Sender::new(None),
+            checkpoint_bytes: watch::Sender::new(0),
+            writing: Mutex::new(false),
+            is_log_long: AtomicBool::new(false),
+        });
+        let store = Store {
+            root,
+            current: Arc::new(Mutex::new(current)),
+            published: Arc::clone(&published),
+        };
+        store.measure();
+        let SnapshotMeta { last_log_id: last_applied, last_membership: membership } = meta;
+        Ok(Self { published, state, fold, last_applied, membership, store, level })
+    }
+
+    pub(crate) fn published(&self) -> Arc<Published> {
+        Arc::clone(&self.published)
+    }
+
+    fn publish(&self) {
+        let index = self.last_applied.map_or(0, |last| last.index);
+        let (state, hash) = (Arc::clone(&self.state), self.fold.hash(&self.state));
+        self.published.publish(InForce { state, index, hash });
+    }
+
+    /// Ends the server for what this release does not speak.
+    fn check_level(&self, found: u32, what: &dyn fmt::Display) -> io::Result<()> {
+        LevelUnknown::check(self.level, found, what).map_err(|error| {
+            self.published.halt(&error);
+            io::Error::other(error)
+        })
+    }
+}
+
+impl RaftStateMachine<TypeConfig> for Machine {
+    type SnapshotData = Arc<MeshState>;
+    type SnapshotBuilder = Builder;
+
+    async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), io::Error> {
+        Ok((self.last_applied, self.membership.clone()))
+    }
+
+    /// Callers are answered after the batch is published, so that each reads its own write.
+    async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
+    where
+        Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
+    {
+        let mut next = MeshState::clone(&self.state);
+        let mut answers = Vec::new();
+        while let Some((entry, responder)) = entries.try_next().await? {
+            let index = entry.log_id.index;
+            let outcome = match &entry.payload {
+                EntryPayload::Normal(Request(command)) => {
+                    let what = format_args!("entry {index} of the log");
+                    self.check_level(command.kind.level(), &what)?;
+                    let outcome = next.apply(index, command);
+                    let what = format_args!("the state after entry {index}");
+                    self.check_level(next.feature_level, &what)?;
+                    outcome
+                }
+                EntryPayload::Blank => Outcome::Done(next.revision),
+                EntryPayload::Membership(membership) => {
+                    self.membership = Membership::new(Some(entry.log_id), membership.clone());
+                    Outcome::Done(next.revision)
+                }
+            };
+            self.last_applied = Some(entry.log_id);
+            answers.extend(responder.map(|responder| (responder, outcome)));
+        }
+        // Once for the batch: nobody sees a state in between. Followers mostly end theirs where the
+        // leader did, and always once writes pause, and so have hashes to compare.
+        self.fold.advance(&self.state, &next);
+        self.state = Arc::new(next);
+        self.publish();
+        for (responder, outcome) in answers {
+            responder.send(outcome);
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
+        let meta = SnapshotMeta {
+            last_log_id: self.last_applied,
+            last_membership: self.membership.clone(),
+        };
+        let checkpoint = Checkpoint { meta, state: Arc::clone(&self.state) };
+        Builder { store: self.store.clone(), checkpoint, fold: self.fold }
+    }
+
+    async fn install_snapshot(
+        &mut self, meta: &SnapshotMeta, state: Self::SnapshotData,
+    ) -> Result<(), io::Error> {
+        self.check_level(state.feature_level, &"the state that the leader sent")?;
+        let checkpoint = Checkpoint { meta: meta.clone(), state: Arc::clone(&state) };
+        let fold = self.store.clone().save(checkpoint, None).await?;
+        self.last_applied = meta.last_log_id;
+        self.membership = meta.last_membership.clone();
+        (self.state, self.fold) = (state, fold);
+        self.publish();
+        Ok(())
+    }
+
+    async fn get_current_snapshot(
+        &mut self,
+    ) -> Result<Option<SnapshotOf<TypeConfig, Self::SnapshotData>>, io::Error> {
+        Ok(self.store.current().clone().map(into_snapshot))
+    }
+}
+
+/// Writes one checkpoint, of the state at the time it was asked for.
+#[derive(Debug)]
+pub(crate) struct Builder {
+    store: Store,
+    checkpoint: Checkpoint,
+    fold: Fold,
+}
+
+impl RaftSnapshotBuilder<TypeConfig> for Builder {
+    type SnapshotData = Arc<MeshState>;
+
+    async fn build_snapshot(
+        &mut self,
+    ) -> Result<SnapshotOf<TypeConfig, Self::SnapshotData>, io::Error> {
+        self.store.clone().save(self.checkpoint.clone(), Some(self.fold)).await?;
+        Ok(into_snapshot(self.checkpoint.clone()))
+    }
+}
+
+/// Checkpoints on disk, and the newest of them in memory, where it shares most with the state.
+#[derive(Clone, Debug)]
+struct Store {
+    root: PathBuf,
+    /// Never held for long: entries are applied by the task that reads it.
+    current: Arc<Mutex<Option<Checkpoint>>>,
+    published: Arc<Published>,
+}
+
+impl Store {
+    /// Writes `checkpoint` unless a newer one is there; the fold of its whole state. One that is not
+    /// `kept`, which came of each change by itself, is not written: the log it stands for would go.
+    async fn save(self, checkpoint: Checkpoint, kept: Option<Fold>) -> io::Result<Fold> {
+        // Entries wait for one that is installed, and the log grows while one is built.
+        let is_urgent = kept.is_none() || self.published.is_log_long.load(Ordering::Relaxed);
+        let write = move || {
+            let whole = Fold::of(&checkpoint.state);
+            if kept.is_some_and(|kept| kept != whole) {
+                self.published.halt(&CheckpointError::Parted);
+                return Err(CheckpointError::Parted);
+            }
+            let stopped = self.published.writing.lock().unwrap_or_else(PoisonError::into_inner);
+            if *stopped && kept.is_some() {
+                return Ok(whole);
+            }
+            let current = self.current().as_ref().and_then(|now| now.meta.last_log_id);
+            if current <= checkpoint.meta.last_log_id {
+                checkpoint::write(&self.root, &checkpoint)?;
+                // dropped after the lock: it may be large
+                let _former = self.current().replace(checkpoint.clone());
+                self.measure();
+            }
+            Ok(whole)
+        };
+        let write = move || if is_urgent { write() } else { background::run(write) };
+        let outcome = tokio::task::spawn_blocking(write).await.map_err(io::Error::other)?;
+        outcome.map_err(|error: CheckpointError| {
+            tracing::error!(%error, source = ?std::error::Error::source(&error),
+                "checkpoint was not written");
+            io::Error::other(error)
+        })
+    }
+
+    /// Keeps how large the newest checkpoint is. One that cannot be read is told of where it is
+    /// needed.
+    fn measure(&self) {
+        if let Ok(bytes) = checkpoint::bytes(&self.root) {
+            self.published.checkpoint_bytes.send_replace(bytes);
+        }
+    }
+
+    fn current(&self) -> MutexGuard<'_, Option<Checkpoint>> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn into_snapshot(Checkpoint { meta, state }: Checkpoint) -> SnapshotOf<TypeConfig, Arc<MeshState>> {
+    SnapshotOf::<TypeConfig, _> { meta, snapshot: state }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use std::fs::{self, File};
+    use std::time::Duration;
+
+    use rustix::fs::{CWD, Mode, mkfifoat};
+
+    use super::*;
+
+    #[test]
+    fn who_follows_trust_is_woken_by_its_changes_and_by_no_others() {
+        let root = tempfile::tempdir().unwrap();
+        let mut machine = Machine::open(root.path().to_owned(), None, 1).unwrap();
+        let (any, trust) = (machine.published.changed(), machine.published.trust_changed());
+        Arc::make_mut(&mut machine.state).revision.index += 1;
+        machine.publish();
+        assert!(any.has_changed().unwrap() && !trust.has_changed().unwrap());
+        let state = Arc::make_mut(&mut machine.state);
+        state.trust_modified = state.revision;
+        machine.publish();
+        assert!(trust.has_changed().unwrap());
+    }
+
+    /// A bit of the state, or of its hash, flipped: the log goes on standing for the state.
+    #[tokio::test]
+    async fn a_state_that_is_not_the_sum_of_its_changes_is_not_written() {
+        let root = tempfile::tempdir().unwrap();
+        let mut machine = Machine::open(root.path().to_owned(), None, 1).unwrap();
+        let halted = machine.published().halted();
+        machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
+        assert_eq!(*halted.borrow(), None);
+        let written = checkpoint::indices(root.path()).unwrap();
+        let other = MeshState { clock: mesh_core::time::UnixMillis(7), ..MeshState::default() };
+        let mut other = Arc::new(other);
+        Arc::make_mut(&mut other).policy.files.insert("x.toml".to_owned(), Arc::new(file()));
+        machine.state = other;
+        let error = machine.get_snapshot_builder().await.build_snapshot().await.unwrap_err();
+        assert!(error.to_string().contains("not the sum of its changes"), "{error}");
+        assert!(halted.borrow().as_ref().is_some_and(|why| why.contains("goes by its log")));
+        assert_eq!(checkpoint::indices(root.path()).unwrap(), written);
+    }
+
+    /// The disk takes its time: what is there is a pipe, which is read until somebody closes it.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_checkpoint_that_is_being_written_holds_up_nobody() {
+        let root = tempfile::tempdir().unwrap();
+        let mut machine = Machine::open(root.path().to_owned(), None, 1).unwrap();
+        let there = root.path().join("0-0");
+        fs::create_dir(&there).unwrap();
+        let pipe = there.join("MANIFEST");
+        mkfifoat(CWD, &pipe, Mode::RUSR | Mode::WUSR).unwrap();
+        let mut builder = machine.get_snapshot_builder().await;
+        let built = tokio::spawn(async move { builder.build_snapshot().await.map(drop) });
+        // returns once it is being read
+        let open = move || File::options().write(true).open(pipe);
+        let held = tokio::task::spawn_blocking(open).await.unwrap().unwrap();
+        let asked = tokio::spawn(async move { machine.get_current_snapshot().await });
+        let current = tokio::time::timeout(Duration::from_secs(30), asked).await;
+        assert!(matches!(current, Ok(Ok(Ok(None)))), "{current:?}");
+        drop(held);
+        built.await.unwrap().unwrap();
+        assert_eq!(checkpoint::indices(root.path()).unwrap(), [0]);
+    }
+
+    fn file() -> mesh_core::state::FileInForce {
+        let file = mesh_core::policy::text::parse("x.toml", "").unwrap();
+        mesh_core::state::FileInForce { file, version: 1 }
+    }
+}

@@ -1,0 +1,19 @@
+//! For tests: a state that no command made.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+use std::path::Path;
+use std::sync::Arc;
+
+use mesh_core::state::MeshState;
+
+use crate::checkpoint;
+
+/// Changes the newest checkpoint in `dir`, which is `<data>/raft` of a server that is stopped. Its
+/// checksums are right afterwards.
+pub fn tamper(dir: &Path, change: impl FnOnce(&mut MeshState)) {
+    let root = dir.join(checkpoint::DIR);
+    let mut newest = checkpoint::newest(&root, None).unwrap().unwrap();
+    change(Arc::make_mut(&mut newest.state));
+    std::fs::remove_dir_all(&root).unwrap();
+    checkpoint::write(&root, &newest).unwrap();
+}

@@ -1,0 +1,174 @@
+//! Servers of two releases: what one does not know stops it, and says what to do.
+
+use mesh_core::command::{Rejected, ReplaceServer1, SetServerLevel1};
+
+use openraft::EntryPayload;
+use openraft::alias::EntryOf;
+
+use super::*;
+use crate::peers::describe;
+use crate::wal::Wal;
+
+fn of_level_2() -> CommandKind {
+    CommandKind::ReplaceServer1(ReplaceServer1 {
+        enrol: EnrolServer1 {
+            token: "none".parse().unwrap(),
+            secret: KeyHash([0; 32]),
+            name: name(9),
+            api_address: "127.0.0.1:9".to_owned(),
+            raft_address: "127.0.0.1:9".to_owned(),
+            key: KeyHash([9; 32]),
+            feature_level: 2,
+        },
+        replaces: 1,
+    })
+}
+
+impl World {
+    /// A mesh of three servers in which level 1 is in force; they speak `levels`.
+    async fn of_levels(levels: [u32; 3]) -> Self {
+        let mut world = Self::of(3, Options { level: 1, ..Options::default() }).await;
+        for (id, level) in (1..).zip(levels) {
+            if level != 1 {
+                world.reboot(id, level).await.unwrap();
+            }
+        }
+        let end = Instant::now() + Duration::from_secs(10);
+        while world.leader().await != 1 {
+            assert!(Instant::now() < end, "the first does not lead");
+            // another may have been elected meanwhile
+            let _moved = world.nodes[&1].transfer(Some(name(1))).await;
+        }
+        world
+    }
+
+    /// Ends the server, if it runs, and starts it as a release that speaks `level`.
+    async fn reboot(&mut self, id: u64, level: u32) -> Result<(), OpenError> {
+        if let Some(node) = self.nodes.remove(&id) {
+            // one that was halted ends with an error
+            let _ended = node.shutdown().await;
+        }
+        self.options.level = level;
+        let booted = self.boot(id, Start::Resume).await;
+        self.options.level = 1;
+        booted
+    }
+
+    /// All servers say that they speak level 2, whether they do or not, and it comes in force.
+    async fn raise(&self, by: &Node) {
+        for id in 1..=3 {
+            let set = SetServerLevel1 { server: name(id), level: 2 };
+            let kind = CommandKind::SetServerLevel1(set);
+            by.propose(Principal::Server(name(id)), kind).await.unwrap();
+        }
+        let raise = CommandKind::SetFeatureLevel1(2);
+        by.propose(Principal::Server(by.name().clone()), raise).await.unwrap();
+    }
+}
+
+async fn halted(failed: impl Future<Output = NodeFailed>) -> String {
+    let failed = tokio::time::timeout(Duration::from_secs(10), failed).await;
+    match failed.expect("it must not go on") {
+        NodeFailed::Halted(why) => why,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_command_is_refused_while_one_server_does_not_speak_it() {
+    let world = World::of_levels([2, 2, 1]).await;
+    for id in [1, 3] {
+        let refused = world.nodes[&id].propose(admin(), of_level_2()).await.unwrap_err();
+        let want = Rejected::FeatureLevel { now: 1, found: 2 };
+        assert!(matches!(&refused, ProposeError::Rejected(why) if *why == want), "{refused}");
+    }
+    let early = CommandKind::SetFeatureLevel1(2);
+    let by = Principal::Server(name(1));
+    let refused = world.nodes[&1].propose(by, early).await.unwrap_err();
+    let behind = matches!(refused, ProposeError::Rejected(Rejected::ServerBehind { .. }));
+    assert!(behind, "{refused}");
+    world.converge().await;
+    world.end().await;
+}
+
+/// The third claims to speak level 2 and does not: what it cannot know ends it, whether it comes
+/// by the state or as an entry, and nothing is lost once it is upgraded.
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_release_does_not_know_stops_it_and_an_upgrade_mends_that() {
+    let mut world = World::of_levels([2, 2, 1]).await;
+    let failed = world.nodes[&3].failed();
+    let leading = world.nodes[&1].clone();
+    world.raise(&leading).await;
+    let why = halted(failed).await;
+    assert!(why.contains("the state after entry") && why.contains("feature level 2"), "{why}");
+    assert!(why.contains("install the release that the other servers run"), "{why}");
+    world.nodes[&2].propose(admin(), numbered(1)).await.unwrap();
+
+    let again = world.reboot(3, 1).await;
+    let why = match again {
+        Ok(()) => halted(world.nodes[&3].failed()).await,
+        Err(error) => describe(&error),
+    };
+    assert!(why.contains("install the release"), "{why}");
+
+    world.reboot(3, 2).await.unwrap();
+    until("it caught up", || holds(&world.nodes[&3], 1)).await;
+    world.converge().await;
+    let back = world.reboot(2, 1).await.map(|()| world.nodes[&2].failed());
+    let why = match back {
+        Ok(failed) => halted(failed).await,
+        Err(error) => describe(&error),
+    };
+    assert!(why.contains("speaks 1: install the release"), "a level in force is for good: {why}");
+    world.reboot(2, 2).await.unwrap();
+    world.leader().await;
+    world.converge().await;
+    world.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_entry_that_a_release_does_not_know_never_enters_its_log() {
+    let mut world = World::of_levels([2, 2, 1]).await;
+    world.cut(3, true);
+    let failed = world.nodes[&3].failed();
+    let some = world.nodes[&1].clone();
+    world.raise(&some).await;
+    let refused = some.propose(admin(), of_level_2()).await.unwrap_err();
+    assert!(matches!(refused, ProposeError::Rejected(_)), "in the log, and rejected: {refused}");
+    world.cut(3, false);
+    let why = halted(failed).await;
+    assert!(why.contains("is of feature level 2"), "{why}");
+    let _ended = world.nodes.remove(&3).unwrap().shutdown().await;
+    let wal = world.machines[&3].dir.path().join("raft/wal");
+    let wal = Wal::open(&wal, world.options.wal.clone()).unwrap();
+    for (index, body) in wal.read(.., usize::MAX).unwrap() {
+        let entry: EntryOf<TypeConfig> = codec::decode(&body).unwrap();
+        let known = match entry.payload {
+            EntryPayload::Normal(Request(command)) => command.kind.level() == 1,
+            EntryPayload::Blank | EntryPayload::Membership(_) => true,
+        };
+        assert!(known, "entry {index} was written down");
+    }
+    wal.close().unwrap();
+    world.reboot(3, 2).await.unwrap();
+    world.leader().await;
+    world.converge().await;
+    world.end().await;
+}
+
+/// While level 1 is in force a server may go back to the release before, with what it wrote.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_release_may_be_taken_back_until_its_level_is_in_force() {
+    let mut world = World::of_levels([2, 2, 2]).await;
+    world.nodes[&1].propose(admin(), numbered(1)).await.unwrap();
+    world.nodes[&1].checkpoint().await.unwrap();
+    until("a checkpoint", || world.nodes[&1].metrics().checkpoint.is_some()).await;
+    for id in 1..=3 {
+        world.reboot(id, 1).await.unwrap();
+        world.leader().await;
+    }
+    world.nodes[&3].propose(admin(), numbered(2)).await.unwrap();
+    world.converge().await;
+    assert!(holds(&world.nodes[&1], 1) && holds(&world.nodes[&1], 2));
+    world.end().await;
+}

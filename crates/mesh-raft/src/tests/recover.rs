@@ -1,0 +1,154 @@
+//! Going on alone.
+
+use std::path::Path;
+
+use mesh_core::revision::Revision;
+use mesh_core::trust::Revoked;
+
+use super::*;
+use crate::recover::RecoverError;
+
+impl World {
+    fn raft_dir(&self, id: u64) -> std::path::PathBuf {
+        self.machines[&id].dir.path().join("raft")
+    }
+
+    fn recovery(&self, id: u64) -> Result<Recovery, RecoverError> {
+        let identity = ServerIdentity {
+            id,
+            name: name(id),
+            trust_domain: self.ca.trust_domain.clone(),
+            datacenter: self.ca.datacenter.clone(),
+        };
+        Recovery::open(&self.raft_dir(id), identity, self.options.level)
+    }
+
+    fn node_of(&self, id: u64) -> ServerNode {
+        let ServerRecord { name, raft_address, api_address, .. } = self.record(id);
+        ServerNode { name, raft_address, api_address }
+    }
+}
+
+/// Three servers with forty writes; then none runs.
+async fn three_that_stopped() -> World {
+    let mut world = World::of(3, Options { checkpoint_every: 15, ..Options::default() }).await;
+    for number in 0..40 {
+        world.nodes[&1].propose(admin(), numbered(number)).await.unwrap();
+    }
+    world.converge().await;
+    for id in 1..=3 {
+        world.halt(id).await;
+    }
+    world
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_of_three_goes_on_with_all_it_has_and_without_the_others() {
+    let mut world = three_that_stopped().await;
+    let recovery = world.recovery(2).unwrap();
+    let (last, before) = (recovery.last(), recovery.state().clone());
+    assert_eq!(recovery.voters(), 3);
+    let others: Vec<_> = recovery.others().map(|node| node.name.clone()).collect();
+    assert_eq!(others, [name(1), name(3)]);
+    // all three were given new addresses
+    let (raft_address, api_address) = ("10.9.0.2:7301".to_owned(), "10.9.0.2:7300".to_owned());
+    let moved = ServerNode { name: name(2), raft_address, api_address };
+    let revision = recovery.carry_out(2, moved.clone()).unwrap();
+    assert_eq!(revision, Revision::new(2, last + 1));
+
+    world.boot(2, Start::Resume).await.unwrap();
+    let alone = world.nodes[&2].clone();
+    until("it leads alone", || alone.is_leader()).await;
+    let members: Vec<_> = alone.members().into_iter().map(|member| member.node).collect();
+    assert_eq!(members, std::slice::from_ref(&moved));
+    let state = alone.state();
+    let record = state.servers.get(&name(2)).unwrap();
+    assert_eq!(
+        (&record.raft_address, &record.api_address),
+        (&moved.raft_address, &moved.api_address)
+    );
+    assert!((0..40).all(|number| holds(&alone, number)) && state.tokens == before.tokens);
+    assert_eq!(state.servers.len(), 1);
+    for id in [1, 3] {
+        let denied = Revoked::Key(KeyHash([id; 32]));
+        assert!(state.revoked.iter().any(|one| one.what == denied), "the key of {id}");
+    }
+    let written = alone.propose(admin(), numbered(100)).await.unwrap().revision().unwrap();
+    assert!(written > revision && written.epoch == 2, "{written}");
+
+    // The two that were given up come back from their disks: they are a majority of what was, and
+    // no part of what is.
+    world.boot(1, Start::Resume).await.unwrap();
+    world.boot(3, Start::Resume).await.unwrap();
+    until("they lead the old mesh on", || [1, 3].iter().any(|id| world.nodes[id].is_leader()))
+        .await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert!(alone.is_leader() && alone.state().revision == written, "it listened to them");
+    assert!(!holds(&world.nodes[&1], 100));
+    for id in [1, 3] {
+        world.halt(id).await;
+    }
+
+    // What follows is a restart, and a newcomer.
+    world.halt(2).await;
+    world.boot(2, Start::Resume).await.unwrap();
+    until("it leads again", || world.nodes[&2].is_leader()).await;
+    assert!(holds(&world.nodes[&2], 100) && holds(&world.nodes[&2], 39));
+    world.end().await;
+}
+
+/// The checkpoint decides: with it a log that ends before it is made good, without it nothing
+/// happened.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_crash_at_any_step_leaves_the_old_cluster_or_the_new_one() {
+    let mut world = three_that_stopped().await;
+    let (wal, kept) = (world.raft_dir(1).join("wal"), world.raft_dir(1).join("wal.before"));
+    copy(&wal, &kept);
+    let recovery = world.recovery(1).unwrap();
+    let index = recovery.carry_out(2, world.node_of(1)).unwrap().index;
+    std::fs::remove_dir_all(&wal).unwrap();
+    std::fs::rename(&kept, &wal).unwrap();
+    world.boot(1, Start::Resume).await.unwrap();
+    until("it leads alone", || world.nodes[&1].is_leader()).await;
+    assert_eq!(world.nodes[&1].members().len(), 1);
+    assert!((0..40).all(|number| holds(&world.nodes[&1], number)));
+    assert!(world.nodes[&1].metrics().last_log > Some(index));
+    world.halt(1).await;
+
+    // Only the vote was written.
+    let recovery = world.recovery(2).unwrap();
+    let before = recovery.state().revision;
+    drop(recovery);
+    world.boot(2, Start::Resume).await.unwrap();
+    world.boot(3, Start::Resume).await.unwrap();
+    until("two of three lead on", || [2, 3].iter().any(|id| world.nodes[id].is_leader())).await;
+    assert_eq!(world.nodes[&2].state().revision, before);
+    world.end().await;
+}
+
+fn copy(from: &Path, to: &Path) {
+    std::fs::create_dir(to).unwrap();
+    for entry in std::fs::read_dir(from).unwrap() {
+        let entry = entry.unwrap();
+        std::fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_disk_in_use_or_without_a_mesh_is_refused() {
+    let mut world = World::new(Options::default()).await;
+    let busy = world.recovery(1).unwrap_err();
+    assert!(matches!(busy, RecoverError::Wal(_)), "{busy:?}");
+    assert!(busy.to_string().contains("is meshd stopped"), "{busy}");
+    world.halt(1).await;
+    let same = world.recovery(1).unwrap().carry_out(1, world.node_of(1));
+    assert!(same.is_err(), "the epoch must rise");
+    std::fs::rename(world.raft_dir(1).join("wal"), world.raft_dir(1).join("gone")).unwrap();
+    let lost = world.recovery(1).unwrap_err();
+    assert!(matches!(lost, RecoverError::Identity(IdentityError::DiskLost { .. })), "{lost:?}");
+    let machine = Machine { dir: TempDir::new().unwrap(), ..world.machines.remove(&1).unwrap() };
+    world.machines.insert(2, machine);
+    std::fs::create_dir_all(world.raft_dir(2)).unwrap();
+    let empty = world.recovery(2).unwrap_err();
+    assert!(matches!(empty, RecoverError::Empty), "{empty:?}");
+}

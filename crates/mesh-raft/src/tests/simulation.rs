@@ -1,0 +1,327 @@
+//! Whole clusters on a simulated network, on simulated disks, by a clock that jumps from one event to
+//! the next.
+//!
+//! Servers are as they ship, from [`Node`] down to the log's segments, but for TLS and sockets: their
+//! calls are carried by [`net`]. Faults, delays, losses and openraft's own chance come of the seed, and
+//! `SIM_SEED=7` replays one (docs/testing.md). That is nearly the same run, and not the same to the
+//! bit: tokio draws too, and checkpoints are written by threads, for which the clock waits.
+//!
+//! Oracles: [`invariants`] and [`agent`] at each step, [`clients`] in the end.
+
+mod clients;
+
+mod faults;
+
+mod invariants;
+
+mod net;
+
+mod runtime;
+
+mod snapshots;
+
+mod agent;
+
+use std::ops::RangeInclusive;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Mutex;
+
+pub(crate) use net::Port;
+pub(crate) use runtime::Host;
+#[allow(
+    unreachable_pub,
+    reason = "the type of the log's configuration, which is public, names it"
+)]
+pub use runtime::Runtime;
+
+use tokio::time::{sleep, sleep_until};
+
+use super::*;
+use crate::wal::Vfs;
+use crate::wal::sim::{On, Pace, Rng, Sim};
+use agent::Watcher;
+use clients::Clients;
+use invariants::Ledger;
+use net::Net;
+
+/// How long faults go on, by the simulated clock.
+const STORM: Duration = Duration::from_secs(15);
+
+/// Runs in which clients are told less than that, each in the mean, prove nothing.
+const ANSWERS_MIN: usize = 50;
+
+/// A server that runs, and its process.
+type Server = (Node, Host);
+
+/// What surrounds simulated servers.
+pub(crate) struct Lab {
+    net: Arc<Net>,
+    ledger: Arc<Ledger>,
+    rng: Arc<Mutex<Rng>>,
+    places: Mutex<BTreeMap<u64, Place>>,
+    running: Mutex<BTreeMap<u64, Server>>,
+    began: Instant,
+    notes: Mutex<Vec<String>>,
+}
+
+/// What stays of a simulated server while it is down.
+#[derive(Clone, Default)]
+struct Place {
+    disk: Sim,
+    /// Milliseconds that a sync takes at most, beside the usual.
+    slow: Arc<AtomicU64>,
+    may_fail: Arc<AtomicBool>,
+}
+
+impl Lab {
+    fn new(seed: u64) -> Arc<Self> {
+        let ledger = Arc::<Ledger>::default();
+        Arc::new(Self {
+            net: Arc::new(Net::new(seed + 1_000_000, Arc::clone(&ledger))),
+            ledger,
+            rng: Arc::new(Mutex::new(Rng(seed + 2_000_000))),
+            places: Mutex::default(),
+            running: Mutex::default(),
+            began: Instant::now(),
+            notes: Mutex::default(),
+        })
+    }
+
+    fn place(&self, id: u64) -> Place {
+        self.places.lock().unwrap().entry(id).or_default().clone()
+    }
+
+    /// What a new process of this server gets.
+    pub(crate) fn parts(&self, id: u64) -> (Arc<dyn Vfs>, Port) {
+        let (place, host) = (self.place(id), Host::default());
+        place.may_fail.store(false, Ordering::Relaxed);
+        let rng = Arc::clone(&self.rng);
+        let takes = move || {
+            let mut rng = rng.lock().unwrap();
+            let most = 3 + place.slow.load(Ordering::Relaxed);
+            let mut drawn = || Duration::from_millis(rng.draw(most));
+            (drawn(), drawn())
+        };
+        let pace = Pace { host: host.clone(), takes: Arc::new(takes) };
+        let disk = Arc::new(place.disk.mount_at(pace));
+        (disk, Port { net: Arc::clone(&self.net), id, host })
+    }
+
+    /// Opens a node as a process of its own, and looks at what it does.
+    pub(crate) async fn boot(
+        &self, port: Port, open: impl Future<Output = Result<Node, OpenError>>,
+    ) -> Result<Node, OpenError> {
+        let Port { id, host, .. } = port;
+        let node = host.run(open).await?;
+        self.running.lock().unwrap().insert(id, (node.clone(), host.clone()));
+        let (ledger, place, followed) = (Arc::clone(&self.ledger), self.place(id), node.clone());
+        host.spawn(async move { ledger.follow(followed, place.may_fail).await });
+        Ok(node)
+    }
+
+    /// Ends a server's process where it stands; with `power`, its machine loses what was not synced.
+    fn kill(&self, world: &mut World, id: u64, power: Option<&mut Rng>) {
+        let Some((_, host)) = self.running.lock().unwrap().remove(&id) else { return };
+        host.kill();
+        world.nodes.remove(&id);
+        match power {
+            Some(rng) => self.place(id).disk.power_cycle(rng),
+            None => self.place(id).disk.process_restart(),
+        }
+    }
+
+    /// Has the server's disk refuse once, which it must not survive.
+    fn fail(&self, id: u64, (on, errno): (On, i32)) {
+        let place = self.place(id);
+        place.may_fail.store(true, Ordering::Relaxed);
+        place.disk.fail_next(on, errno);
+    }
+
+    fn slow(&self, id: u64, ms: u64) {
+        self.place(id).slow.store(ms, Ordering::Relaxed);
+    }
+
+    fn server(&self, id: u64) -> Option<Server> {
+        self.running.lock().unwrap().get(&id).cloned()
+    }
+
+    /// Any server that runs.
+    fn any(&self, rng: &mut Rng) -> Option<Server> {
+        let running = self.running.lock().unwrap();
+        let at = rng.draw(running.len().max(1) as u64);
+        running.values().nth(at as usize).cloned()
+    }
+
+    /// Notes who leads, for ever.
+    async fn watch(&self) {
+        let mut last = Vec::new();
+        loop {
+            let leading = |(id, (node, _)): (&u64, &Server)| node.is_leader().then_some(*id);
+            let now: Vec<u64> = self.running.lock().unwrap().iter().filter_map(leading).collect();
+            if now != last {
+                self.note(format!("leading: {now:?}"));
+                last = now;
+            }
+            sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    /// For whoever looks for the reason of a failure.
+    fn note(&self, what: String) {
+        let at = self.began.elapsed().as_millis();
+        self.notes.lock().unwrap().push(format!("{at:>6} ms {what}"));
+    }
+}
+
+/// What happened in a run that went well.
+#[derive(Debug, Default)]
+struct Run {
+    answers: usize,
+    terms: usize,
+    /// How often an agent asked a server that was behind it.
+    behind: usize,
+}
+
+/// How long a fault is felt after it was mended: a message that was lost is waited for until its
+/// deadline, and the next one goes after openraft's pause of 200 ms.
+fn aftermath(options: &Options) -> Duration {
+    options.timing.append_deadline() + Duration::from_millis(200)
+}
+
+/// Has a cluster live through the faults of `seed`.
+async fn live(seed: u64, servers: u64, options: Options, lab: Arc<Lab>) -> Result<Run, String> {
+    let mut world = World::simulated(servers, options.clone(), Arc::clone(&lab)).await;
+    lab.note("all run".to_owned());
+    let (clients, stop) = (Arc::<Clients>::default(), Arc::<AtomicBool>::default());
+    let mut tasks = tokio::task::JoinSet::new();
+    for client in 0..4 {
+        let (clients, lab, stop) = (Arc::clone(&clients), Arc::clone(&lab), Arc::clone(&stop));
+        let rng = Rng(seed ^ (client << 32));
+        tasks.spawn(async move { clients.go(&lab, rng, &stop).await });
+    }
+    let (agent, around, end) = (Watcher::new(&world.ca), Arc::clone(&lab), Arc::clone(&stop));
+    let rng = Rng(seed ^ (4 << 32));
+    let agent = tokio::spawn(async move { agent.go(&around, rng, &end).await });
+    let watched = Arc::clone(&lab);
+    let watch = tokio::spawn(async move { watched.watch().await });
+    faults::storm(&mut world, &mut Rng(seed), STORM).await;
+    lab.note("all is mended".to_owned());
+    let settled = Instant::now() + aftermath(&options);
+    world.leader().await;
+    watch.abort();
+    stop.store(true, Ordering::Relaxed);
+    tasks.join_all().await;
+    let agent = agent.await.unwrap();
+    sleep_until(settled).await;
+    world.converge().await;
+    for id in world.nodes.keys() {
+        clients.read_all(&lab.server(*id).unwrap()).await?;
+    }
+    let terms = lab.ledger.judge()?;
+    let (mut answers, mut behind) = (0, 0);
+    for node in world.nodes.values() {
+        answers = clients.judge(node)?;
+        behind = agent.judge(&node.state())?;
+    }
+    Ok(Run { answers, terms, behind })
+}
+
+/// A runtime whose clock jumps, with openraft's chance from `seed`.
+fn jumping(seed: u64) -> tokio::runtime::Runtime {
+    runtime::seed(seed);
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    builder.enable_all().start_paused(true).build().unwrap()
+}
+
+fn simulate(seed: u64, servers: u64, options: &Options) -> Result<Run, String> {
+    let runtime = jumping(seed);
+    let _inside = runtime.enter();
+    let lab = Lab::new(seed);
+    let run = live(seed, servers, options.clone(), Arc::clone(&lab));
+    let ran = catch_unwind(AssertUnwindSafe(|| runtime.block_on(run)));
+    let ran = ran.unwrap_or_else(|_| Err("a panic, above".to_owned()));
+    // what went wrong first says most
+    let ran = lab.ledger.judge().and(ran);
+    ran.map_err(|wrong| {
+        let notes = lab.notes.lock().unwrap().join("\n");
+        format!("{notes}\n{servers} servers: {wrong}; replay it with SIM_SEED={seed}")
+    })
+}
+
+fn options() -> Options {
+    Options { checkpoint_every: 40, ..Options::default() }
+}
+
+/// What `SIM_SEED` names: one seed, such as `7`, or some, such as `1-200`.
+fn asked() -> Option<RangeInclusive<u64>> {
+    let asked = std::env::var("SIM_SEED").ok()?;
+    let (first, last) = asked.split_once('-').unwrap_or((&asked, &asked));
+    Some(first.parse().unwrap()..=last.parse().unwrap())
+}
+
+/// Simulates `seeds`, unless others are asked for.
+fn sweep(servers: u64, seeds: RangeInclusive<u64>) {
+    let (since, mut all, mut failed) = (std::time::Instant::now(), Run::default(), Vec::new());
+    let seeds = asked().unwrap_or(seeds);
+    for seed in seeds.clone() {
+        match simulate(seed, servers, &options()) {
+            Ok(ran) => {
+                println!("seed {seed}: {ran:?}");
+                (all.answers, all.terms) = (all.answers + ran.answers, all.terms + ran.terms);
+                all.behind += ran.behind;
+            }
+            Err(wrong) => {
+                println!("{wrong}\n");
+                failed.push(seed);
+            }
+        }
+    }
+    println!("measured: {seeds:?} of {servers} servers in {:?}, {all:?}", since.elapsed());
+    assert!(failed.is_empty(), "seeds {failed:?} failed, see above");
+    let least = seeds.count() * ANSWERS_MIN;
+    assert!(asked().is_some() || all.answers >= least, "too few answers, expected {least}");
+    assert!(asked().is_some() || all.behind > 0, "no server was ever behind the agent");
+}
+
+#[test]
+fn three_servers_keep_their_promises_whatever_befalls_them() {
+    sweep(3, 1..=12);
+}
+
+#[test]
+fn five_servers_keep_their_promises_whatever_befalls_them() {
+    sweep(5, 1..=3);
+}
+
+/// The fault of docs/decisions/0007, put back: a leader that is killed leads on in its term.
+#[test]
+fn the_simulation_finds_a_leader_that_leads_on_without_what_it_sent() {
+    let options = Options { leader_restore: true, ..options() };
+    // the first of these finds it as a rule, and about one in ten of the others
+    let mut seeds = asked().unwrap_or(10..=200);
+    let found = seeds.find_map(|seed| simulate(seed, 3, &options).err());
+    println!("{}", found.expect("it was not found"));
+}
+
+/// Found by seed 3 of five servers, whose last reads were asked for too early.
+#[test]
+fn a_follower_whose_entries_were_lost_reads_nothing_old_and_is_sent_them_again() {
+    jumping(1).block_on(async {
+        let lab = Lab::new(1);
+        let world = World::simulated(3, options(), Arc::clone(&lab)).await;
+        let (leader, follower) = (world.leader().await, world.follower().await);
+        world.converge().await;
+        lab.net.cut(&[(leader, follower)], true);
+        world.nodes[&leader].propose(admin(), numbered(1)).await.unwrap();
+        sleep(Duration::from_millis(50)).await;
+        lab.net.mend();
+        let settled = Instant::now() + aftermath(&options());
+        let (node, host) = lab.server(follower).unwrap();
+        let read = || host.run(node.linearizable(Duration::from_millis(500)));
+        let early = read().await;
+        assert!(matches!(early, Err(ReadError::Behind(_))), "{early:?}");
+        sleep_until(settled).await;
+        read().await.unwrap();
+        assert!(holds(&node, 1));
+    });
+}

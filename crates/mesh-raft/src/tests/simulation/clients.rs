@@ -1,0 +1,135 @@
+//! Clients of simulated servers: what they are told must fit one order of all that was asked.
+
+use std::sync::Mutex;
+
+use mesh_core::command::{ApplyPolicy1, Rejected};
+use mesh_core::name::ServiceName;
+use mesh_core::policy::text::parse;
+use mesh_net::testing::linear::{Ask, Record, Told, Value};
+use tokio::time::{sleep, timeout};
+
+use super::*;
+use crate::wal::sim::Rng;
+
+/// How many registers there are: few, so that clients meet.
+const REGISTERS: u64 = 3;
+/// How long a client waits for a server that says nothing.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+/// What clients did, and what they were told.
+#[derive(Default)]
+pub(super) struct Clients {
+    record: Record,
+    next: AtomicU64,
+    acknowledged: Mutex<Vec<usize>>,
+    refused: Mutex<Vec<usize>>,
+}
+
+impl Clients {
+    /// Asks one server after another until `stop`.
+    pub(super) async fn go(&self, lab: &Lab, mut rng: Rng, stop: &AtomicBool) {
+        while !stop.load(Ordering::Relaxed) {
+            sleep(Duration::from_millis(5 + rng.draw(200))).await;
+            let Some(server) = lab.any(&mut rng) else { continue };
+            let key = rng.draw(REGISTERS) as usize;
+            match rng.draw(4) {
+                0 => self.number(&server).await,
+                1 => self.write(&server, key, None).await,
+                _ => {
+                    let Ok((from, version)) = self.read(&server, key).await else { continue };
+                    let Some(server) = lab.any(&mut rng) else { continue };
+                    self.write(&server, key, Some((from, version))).await;
+                }
+            }
+        }
+    }
+
+    /// What the register holds, and the version of the policy that it is from.
+    async fn read(&self, (node, host): &Server, key: usize) -> Result<(Value, u64), String> {
+        let asked = self.record.ask(key, Ask::Read);
+        let read = host.run(async {
+            node.linearizable(PATIENCE / 2).await.map_err(|error| error.to_string())?;
+            let state = node.state();
+            let file = state.policy.files.get(&file(key));
+            let text = file.map(|one| one.file.text.trim_start_matches("# "));
+            let value = text.map(|text| text.lines().next().unwrap().parse().unwrap());
+            Ok((value, state.policy.version))
+        });
+        let read = timeout(PATIENCE, read).await.unwrap_or_else(|_| Err("silence".to_owned()));
+        let told = read.as_ref().map_or(Told::Nothing, |(value, _)| Told::Holds(*value));
+        self.record.answer(asked, told);
+        read
+    }
+
+    /// Writes the register; only if nothing was written since, if that is said.
+    async fn write(&self, server: &Server, key: usize, since: Option<(Value, u64)>) {
+        let to = self.next.fetch_add(1, Ordering::Relaxed);
+        // says something of a service, so that agents are told
+        let text = format!("# {to}\n[service.register-{key}]");
+        let ask = since.map_or(Ask::Write(to), |(from, _)| Ask::Swap { from, to });
+        let apply = ApplyPolicy1 {
+            expected: since.map(|(_, version)| version),
+            files: vec![parse(&file(key), &text).unwrap()],
+            remove: Vec::new(),
+            message: String::new(),
+            confirm_ms: None,
+        };
+        let asked = self.record.ask(key, ask);
+        let told = propose(server, CommandKind::ApplyPolicy1(apply)).await;
+        self.record.answer(asked, told);
+    }
+
+    /// Writes something that nobody takes away.
+    async fn number(&self, server: &Server) {
+        let number = self.next.fetch_add(1, Ordering::Relaxed) as usize;
+        match propose(server, numbered(number)).await {
+            Told::Done => self.acknowledged.lock().unwrap().push(number),
+            Told::Refused => self.refused.lock().unwrap().push(number),
+            Told::Holds(_) | Told::Nothing => {}
+        }
+    }
+
+    /// Reads all registers at `server` once more, which must work.
+    pub(super) async fn read_all(&self, server: &Server) -> Result<(), String> {
+        for key in 0..REGISTERS as usize {
+            let read = self.read(server, key).await;
+            read.map_err(|why| format!("{} answers no read in the end: {why}", server.0.name()))?;
+        }
+        Ok(())
+    }
+
+    /// Whether what clients were told fits, and `node` holds what it must; how many answers there
+    /// were.
+    pub(super) fn judge(&self, node: &Node) -> Result<usize, String> {
+        self.record.judge().map_err(|wrong| wrong.to_string())?;
+        let (acknowledged, refused) =
+            (self.acknowledged.lock().unwrap(), self.refused.lock().unwrap());
+        let lost: Vec<_> = acknowledged.iter().filter(|number| !holds(node, **number)).collect();
+        let ghosts: Vec<_> = refused.iter().filter(|number| holds(node, **number)).collect();
+        if lost.is_empty() && ghosts.is_empty() {
+            return Ok(self.record.answered() + acknowledged.len());
+        }
+        Err(format!("{} lost {lost:?}, and has {ghosts:?} that were refused", node.name()))
+    }
+}
+
+fn file(key: usize) -> String {
+    format!("register-{key}.toml")
+}
+
+/// The services that registers speak of.
+pub(super) fn services() -> impl Iterator<Item = ServiceName> {
+    (0..REGISTERS).map(|key| format!("register-{key}").parse().unwrap())
+}
+
+/// Only what is surely not applied counts as refused.
+async fn propose((node, host): &Server, kind: CommandKind) -> Told {
+    let write = host.run(node.propose_within(admin(), kind, PATIENCE / 2));
+    match timeout(PATIENCE, write).await {
+        Ok(Ok(_)) => Told::Done,
+        Ok(Err(ProposeError::Rejected(Rejected::Conflict { .. }))) => Told::Refused,
+        Ok(Err(ProposeError::NoLeader(_) | ProposeError::Unavailable(_))) => Told::Refused,
+        Ok(Err(ProposeError::Unknown(_))) | Err(_) => Told::Nothing,
+        Ok(Err(error)) => panic!("{error}"),
+    }
+}

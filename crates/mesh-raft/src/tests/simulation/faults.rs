@@ -1,0 +1,168 @@
+//! What befalls simulated servers, drawn by seed: one or two faults at a time, each mended after a
+//! while.
+
+use tokio::time::{sleep, timeout};
+
+use super::net::Weather;
+use super::*;
+use crate::wal::sim::{On, Rng};
+
+const EIO: i32 = 5;
+const ENOSPC: i32 = 28;
+
+/// A fault that lasts.
+enum Fault {
+    /// These are down.
+    Down(Vec<u64>),
+    /// It stands still.
+    Paused(Host),
+    /// Nothing goes these ways.
+    Cut(Vec<(u64, u64)>),
+    /// Messages are late and get lost.
+    Weather,
+    /// Its disk takes its time.
+    Slow(u64),
+    /// It ends by itself, for its disk refuses.
+    Failing(u64),
+}
+
+/// Faults come and go for as long as `time`; in the end all is mended.
+pub(super) async fn storm(world: &mut World, rng: &mut Rng, time: Duration) {
+    let end = Instant::now() + time;
+    let mut open = Vec::new();
+    while Instant::now() < end {
+        open.extend(begin(world, rng).await);
+        let lasts = [30, 200, 700, 1_500, 4_000][rng.draw(5) as usize];
+        sleep(Duration::from_millis(1 + rng.draw(lasts))).await;
+        let kept = rng.draw(2) as usize;
+        while open.len() > kept {
+            mend(world, open.remove(0)).await;
+        }
+        sleep(Duration::from_millis(rng.draw(1_500))).await;
+    }
+    for fault in open {
+        mend(world, fault).await;
+    }
+}
+
+/// A server that runs: whoever leads, as often as not.
+fn victim(world: &World, rng: &mut Rng) -> Option<u64> {
+    let leading = world.nodes.values().find(|node| node.is_leader()).map(Node::id);
+    let at = rng.draw(world.nodes.len().max(1) as u64);
+    let any = world.nodes.keys().nth(at as usize).copied();
+    if rng.draw(2) == 0 { leading.or(any) } else { any }
+}
+
+async fn begin(world: &mut World, rng: &mut Rng) -> Option<Fault> {
+    let one = victim(world, rng)?;
+    let lab = world.lab.clone()?;
+    let kind = rng.draw(13);
+    lab.note(format!("{} of s{one}", WHAT[kind as usize]));
+    Some(match kind {
+        0 | 1 => {
+            lab.kill(world, one, (kind == 1).then_some(&mut *rng));
+            Fault::Down(vec![one])
+        }
+        2 => {
+            let running: Vec<u64> = world.nodes.keys().copied().collect();
+            for id in &running {
+                let power = rng.draw(2) == 0;
+                lab.kill(world, *id, power.then_some(&mut *rng));
+            }
+            Fault::Down(running)
+        }
+        3 => {
+            let host = lab.server(one)?.1;
+            host.pause();
+            Fault::Paused(host)
+        }
+        4..=8 => {
+            let others: Vec<u64> = world.machines.keys().copied().filter(|id| *id != one).collect();
+            let ways = ways(kind, one, &others);
+            lab.net.cut(&ways, true);
+            Fault::Cut(ways)
+        }
+        9 => {
+            let weather = Weather { loss: rng.draw(30), delay: 1 + rng.draw(400) };
+            lab.net.set_weather(weather);
+            Fault::Weather
+        }
+        10 => {
+            lab.slow(one, 50 + rng.draw(1_000));
+            Fault::Slow(one)
+        }
+        11 => {
+            let fault = [(On::Sync, EIO), (On::Write, ENOSPC)][rng.draw(2) as usize];
+            lab.fail(one, fault);
+            Fault::Failing(one)
+        }
+        _ => {
+            // it may have become one that is behind, or cut off
+            let node = lab.server(one)?.0;
+            let _moved = timeout(Duration::from_secs(2), node.transfer(Some(name(one)))).await;
+            return None;
+        }
+    })
+}
+
+/// What is cut around `one`, by kind.
+fn ways(kind: u64, one: u64, others: &[u64]) -> Vec<(u64, u64)> {
+    let from = others.iter().map(|id| (one, *id));
+    let to = others.iter().map(|id| (*id, one));
+    match kind {
+        4 => from.chain(to).collect(),
+        5 => from.collect(),
+        6 => to.collect(),
+        7 => from.take(1).collect(),
+        // it alone sees both sides
+        _ => {
+            let (left, right): (Vec<u64>, Vec<u64>) = others.iter().partition(|id| **id % 2 == 0);
+            let pairs = left.iter().flat_map(|a| right.iter().map(move |b| (*a, *b)));
+            pairs.flat_map(|(a, b)| [(a, b), (b, a)]).collect()
+        }
+    }
+}
+
+/// By kind.
+const WHAT: [&str; 13] = [
+    "the death",
+    "a power cut",
+    "the death of all beside that",
+    "a pause",
+    "the isolation",
+    "the silence",
+    "the deafness",
+    "one way cut",
+    "a split around that",
+    "bad weather for all beside that",
+    "a slow disk",
+    "a failing disk",
+    "the election",
+];
+
+async fn mend(world: &mut World, fault: Fault) {
+    let Some(lab) = world.lab.clone() else { return };
+    match fault {
+        Fault::Down(ids) => {
+            for id in ids {
+                // it may have been started since, for another fault
+                if !world.nodes.contains_key(&id) {
+                    lab.note(format!("s{id} starts"));
+                    world.boot(id, Start::Resume).await.unwrap();
+                }
+            }
+        }
+        Fault::Paused(host) => host.go_on(),
+        Fault::Cut(ways) => lab.net.cut(&ways, false),
+        Fault::Weather => lab.net.set_weather(Weather::FAIR),
+        Fault::Slow(id) => lab.slow(id, 0),
+        Fault::Failing(id) => {
+            if world.nodes.contains_key(&id) {
+                lab.kill(world, id, None);
+                sleep(Duration::from_millis(50)).await;
+                lab.note(format!("s{id} starts"));
+                world.boot(id, Start::Resume).await.unwrap();
+            }
+        }
+    }
+}

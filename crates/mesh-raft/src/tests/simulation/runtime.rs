@@ -1,0 +1,198 @@
+//! openraft's runtime as a simulation has it: tokio's, whose tasks stand still or are gone with the
+//! server that they are a part of, and whose chance comes of a seed.
+
+use std::cell::Cell;
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::hash::{BuildHasher, Hasher, RandomState};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Poll, Waker};
+
+use openraft::OptionalSend;
+use openraft::async_runtime::AsyncRuntime;
+use rand_core::TryRng;
+use tokio::task::JoinHandle;
+use tokio::time::{Sleep, Timeout};
+
+use super::*;
+use crate::wal::sim::Rng;
+
+tokio::task_local! {
+    static HOST: Host;
+}
+
+thread_local! {
+    static CHANCE: Cell<u64> = Cell::new(RandomState::new().build_hasher().finish());
+}
+
+/// From now on, openraft's chance on this thread comes of `seed`.
+pub(super) fn seed(seed: u64) {
+    CHANCE.set(seed);
+}
+
+/// One process: all that runs by it can be stopped for a while, or for good.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Host(Arc<Mutex<Life>>);
+
+#[derive(Debug, Default)]
+struct Life {
+    paused: bool,
+    dead: bool,
+    waiting: Vec<Waker>,
+}
+
+impl Host {
+    fn life(&self) -> MutexGuard<'_, Life> {
+        self.0.lock().unwrap()
+    }
+
+    /// As SIGSTOP does: time goes on without it.
+    pub(super) fn pause(&self) {
+        self.life().paused = true;
+    }
+
+    /// As SIGCONT does.
+    pub(super) fn go_on(&self) {
+        let waiting = {
+            let mut life = self.life();
+            life.paused = false;
+            std::mem::take(&mut life.waiting)
+        };
+        waiting.into_iter().for_each(Waker::wake);
+    }
+
+    /// As SIGKILL does: not another step of it is made.
+    pub(super) fn kill(&self) {
+        self.life().dead = true;
+        self.go_on();
+    }
+
+    pub(super) fn is_dead(&self) -> bool {
+        self.life().dead
+    }
+
+    /// Has `future` run as a task of this process.
+    pub(crate) fn spawn<F>(&self, future: F) -> JoinHandle<F::Output>
+    where
+        F: Future + Send + 'static,
+        F::Output: Send + 'static,
+    {
+        let host = self.clone();
+        tokio::spawn(async move { host.run(future).await })
+    }
+
+    /// Runs `future` as a part of this process, and with it all that it has openraft spawn. Never
+    /// ends if the process does.
+    pub(crate) async fn run<F: Future>(&self, future: F) -> F::Output {
+        let mut future = Some(Box::pin(HOST.scope(self.clone(), future)));
+        poll_fn(|cx| {
+            let mut life = self.life();
+            if life.dead {
+                drop(life);
+                future = None;
+                return Poll::Pending;
+            }
+            if life.paused {
+                life.waiting.push(cx.waker().clone());
+                return Poll::Pending;
+            }
+            drop(life);
+            future.as_mut().map_or(Poll::Pending, |future| future.as_mut().poll(cx))
+        })
+        .await
+    }
+}
+
+/// See the module.
+#[derive(Debug)]
+#[allow(unreachable_pub, reason = "the type of the log's configuration, which is public, names it")]
+pub struct Runtime(Tokio);
+
+#[allow(deprecated, reason = "openraft's default; its new place is a crate of its own")]
+type Tokio = openraft::impls::TokioRuntime;
+
+impl AsyncRuntime for Runtime {
+    type JoinError = tokio::task::JoinError;
+    type JoinHandle<T: OptionalSend + 'static> = JoinHandle<T>;
+    type Sleep = Sleep;
+    type Instant = <Tokio as AsyncRuntime>::Instant;
+    type TimeoutError = tokio::time::error::Elapsed;
+    type Timeout<R, T: Future<Output = R> + OptionalSend> = Timeout<T>;
+    type ThreadLocalRng = Chance;
+    type Mpsc = <Tokio as AsyncRuntime>::Mpsc;
+    type Watch = <Tokio as AsyncRuntime>::Watch;
+    type Oneshot = <Tokio as AsyncRuntime>::Oneshot;
+    type Mutex<T: OptionalSend + 'static> = <Tokio as AsyncRuntime>::Mutex<T>;
+
+    fn spawn<T>(future: T) -> JoinHandle<T::Output>
+    where
+        T: Future + OptionalSend + 'static,
+        T::Output: OptionalSend + 'static,
+    {
+        match HOST.try_with(Host::clone) {
+            Ok(host) => host.spawn(future),
+            Err(_) => tokio::spawn(future),
+        }
+    }
+
+    fn sleep(duration: Duration) -> Sleep {
+        Tokio::sleep(duration)
+    }
+
+    fn sleep_until(deadline: Self::Instant) -> Sleep {
+        Tokio::sleep_until(deadline)
+    }
+
+    fn timeout<R, F: Future<Output = R> + OptionalSend>(
+        duration: Duration, future: F,
+    ) -> Timeout<F> {
+        Tokio::timeout(duration, future)
+    }
+
+    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(
+        deadline: Self::Instant, future: F,
+    ) -> Timeout<F> {
+        Tokio::timeout_at(deadline, future)
+    }
+
+    fn is_panic(error: &tokio::task::JoinError) -> bool {
+        error.is_panic()
+    }
+
+    fn thread_rng() -> Chance {
+        Chance
+    }
+
+    fn new(threads: usize) -> Self {
+        Self(Tokio::new(threads))
+    }
+
+    fn block_on<F: Future<Output = T>, T>(&mut self, future: F) -> T {
+        self.0.block_on(future)
+    }
+}
+
+/// This thread's chance.
+#[derive(Clone, Copy, Debug)]
+#[allow(unreachable_pub, reason = "as for the runtime")]
+pub struct Chance;
+
+impl TryRng for Chance {
+    type Error = Infallible;
+
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+        self.try_next_u64().map(|drawn| (drawn >> 32) as u32)
+    }
+
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+        let mut rng = Rng(CHANCE.get());
+        let drawn = rng.next();
+        CHANCE.set(rng.0);
+        Ok(drawn)
+    }
+
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
+        bytes.fill_with(|| self.try_next_u64().map_or(0, |drawn| drawn as u8));
+        Ok(())
+    }
+}

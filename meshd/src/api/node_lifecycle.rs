@@ -1,0 +1,74 @@
+//! What operators decide about nodes that are out of service, lost or long gone.
+
+use std::time::Duration;
+
+use mesh_core::api::{DrainRequest, NodesWritten, PruneRequest};
+use mesh_core::catalog::{Liveness, Node};
+use mesh_core::command::{AcceptLoss1, CommandKind, DrainNode1, ForgetNodes1};
+use mesh_core::limits::FORGET_LEAST_MS;
+use mesh_core::name::NodeName;
+use mesh_core::state::MeshState;
+use mesh_core::time::UnixMillis;
+use mesh_net::clock;
+
+use super::Answer;
+use super::error::Failure;
+use super::nodes::{REASON_BYTES_MAX, check_text, write};
+use super::request::Call;
+use crate::liveness::FORGET_BATCH;
+
+pub(super) const NODES_FRESH_MAX: Duration = Duration::from_secs(5);
+
+pub(super) async fn drain(call: &Call) -> Result<Answer, Failure> {
+    let DrainRequest { drained, reason } = call.json()?;
+    check_text("reason", &reason, REASON_BYTES_MAX)?;
+    let drain = DrainNode1 { node: call.name()?, reason: drained.then_some(reason) };
+    write(call, CommandKind::DrainNode1(drain)).await
+}
+
+pub(super) async fn accept_loss(call: &Call) -> Result<Answer, Failure> {
+    call.server.node.linearizable(NODES_FRESH_MAX).await?;
+    let state = call.server.node.state();
+    let nodes = those(&state, |node| node.liveness == Liveness::Suspect);
+    propose(call, &state, nodes, |nodes| CommandKind::AcceptLoss1(AcceptLoss1 { nodes })).await
+}
+
+pub(super) async fn prune(call: &Call) -> Result<Answer, Failure> {
+    let PruneRequest { silent_seconds, dry_run } = call.json()?;
+    let least = FORGET_LEAST_MS / 1000;
+    if silent_seconds < least {
+        let text = format!(
+            "silent_seconds is {silent_seconds}, expected at least {least}: until then a node holds \
+             certificates that are good; `mesh node remove` denies them"
+        );
+        return Err(Failure::field("silent_seconds", text));
+    }
+    call.server.node.linearizable(NODES_FRESH_MAX).await?;
+    let state = call.server.node.state();
+    let silent = silent_seconds.saturating_mul(1000);
+    let seen_until = UnixMillis(clock::now().0.saturating_sub(silent));
+    let is_old = |node: &Node| node.liveness == Liveness::Gone && node.last_seen <= seen_until;
+    let nodes = those(&state, is_old);
+    if dry_run {
+        return Answer::json(&NodesWritten { nodes, revision: state.revision }, state.revision);
+    }
+    let kind = |nodes| ForgetNodes1 { nodes, seen_until, enrolment: true };
+    propose(call, &state, nodes, |nodes| CommandKind::ForgetNodes1(kind(nodes))).await
+}
+
+fn those(state: &MeshState, are: impl Fn(&Node) -> bool) -> Vec<NodeName> {
+    state.nodes.values().filter(|node| are(node)).map(|node| node.name.clone()).collect()
+}
+
+/// Writes nothing where there is nothing to do, and many nodes by a few commands: one that is cut off
+/// in between is to be asked again.
+async fn propose(
+    call: &Call, state: &MeshState, nodes: Vec<NodeName>,
+    kind: impl Fn(Vec<NodeName>) -> CommandKind,
+) -> Result<Answer, Failure> {
+    let mut revision = state.revision;
+    for batch in nodes.chunks(FORGET_BATCH) {
+        revision = call.propose(kind(batch.to_vec())).await?.revision()?;
+    }
+    Answer::json(&NodesWritten { nodes, revision }, revision)
+}

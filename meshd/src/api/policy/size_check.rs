@@ -1,0 +1,102 @@
+//! Whether agents can be told what policy says: a resource above the bound of a message reaches none
+//! of them, and they would go on with the one before.
+
+use mesh_core::command::{ApplyPolicy1, Command, CommandKind, Outcome};
+use mesh_core::compile;
+use mesh_core::limits::STREAM_MESSAGE_BYTES_MAX;
+use mesh_core::resource::ResourceKey;
+use mesh_core::state::MeshState;
+use mesh_core::trust::Principal;
+use mesh_net::{pack, stream};
+
+use super::Change;
+use crate::api::error::{Failure, Kind};
+
+/// Refuses a change after which the routes or the access of a service fit in no message, unless they
+/// did not before either, and do not grow: so that they can be made smaller in steps.
+pub(super) fn check(state: &MeshState, change: &Change, by: &Principal) -> Result<(), Failure> {
+    let apply = ApplyPolicy1 {
+        expected: None,
+        files: change.files.clone(),
+        remove: change.remove.clone(),
+        message: String::new(),
+        confirm_ms: None,
+    };
+    let kind = CommandKind::ApplyPolicy1(apply);
+    let mut next = state.clone();
+    let command = Command { at: state.clock, by: by.clone(), kind };
+    if let Outcome::Rejected(_) = next.apply(state.revision.index + 1, &command) {
+        // the servers say why, once it is proposed
+        return Ok(());
+    }
+    let services = next.policy.services.iter();
+    for (service, _) in services.filter(|(_, entry)| entry.modified == next.revision) {
+        for key in [ResourceKey::Routes(service.clone()), ResourceKey::Access(service.clone())] {
+            let Some(body) = told(&next, &key)? else { continue };
+            if stream::encode_resource_frame(&body).is_err() && grows(told(state, &key)?, &body) {
+                let (found, max) = (body.len(), STREAM_MESSAGE_BYTES_MAX);
+                let text = format!(
+                    "what policy says of service {service} has {found} bytes for an agent, expected \
+                     less than {max}: give it fewer rules, sources or routes"
+                );
+                return Err(Failure::new(Kind::TooLarge, "too_large", text));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// What agents are told of `key`, as bytes.
+fn told(state: &MeshState, key: &ResourceKey) -> Result<Option<Vec<u8>>, Failure> {
+    let body = compile::resource(state, key).map(|resource| pack::to_vec(&resource));
+    body.transpose().map_err(|error| Failure::internal(&error))
+}
+
+/// Whether `next` is neither smaller than what was told `before` nor the same.
+fn grows(before: Option<Vec<u8>>, next: &[u8]) -> bool {
+    before.is_none_or(|before| next.len() >= before.len() && next != before)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use std::ops::Range;
+
+    use mesh_core::limits::SOURCES_PER_RULE_MAX;
+
+    use super::*;
+    use crate::testing::{World, admin, file, files};
+
+    #[test]
+    fn what_agents_cannot_be_told_is_refused() {
+        let sources = (0..SOURCES_PER_RULE_MAX).map(|number| format!("\"s{number:062}\""));
+        let sources = sources.collect::<Vec<_>>().join(", ");
+        let rule =
+            |number: usize| format!("[[deny.web]]\nname = \"r-{number}\"\nfrom = [{sources}]\n");
+        // 15 rules are just below the bound of a file
+        let some = |number: usize| {
+            let rules: String = (number * 15..(number + 1) * 15).map(rule).collect();
+            file(&format!("{number}.toml"), &rules)
+        };
+        let mut world = World::new();
+        let put = |state: &MeshState, numbers: Range<usize>, remove: &[&str]| {
+            let change = Change {
+                expected: None,
+                files: numbers.map(some).collect(),
+                remove: remove.iter().map(|name| (*name).to_owned()).collect(),
+                message: String::new(),
+                warnings: Vec::new(),
+            };
+            check(state, &change, &admin())
+        };
+        assert_eq!(put(&world.state, 0..1, &[]), Ok(()));
+        let refused = put(&world.state, 0..5, &[]).unwrap_err();
+        assert_eq!((refused.kind, refused.code), (Kind::TooLarge, "too_large"));
+        assert!(refused.message.contains("service web has"), "{refused:?}");
+        // as it may be since before there was a bound
+        world.done(&admin(), files((0..6).map(some).collect(), &[]));
+        assert_eq!(put(&world.state, 0..0, &["5.toml"]), Ok(()), "a step towards the bound");
+        assert!(put(&world.state, 6..7, &[]).is_err(), "and none away from it");
+    }
+}

@@ -1,0 +1,65 @@
+//! A token that is forgotten while its bearer sends a body, or waits, is good for nothing more.
+
+use std::convert::Infallible;
+
+use axum::body::Body;
+use axum::http::{Request, StatusCode, header};
+use futures_util::stream;
+use mesh_core::api::{CreateTokenRequest, TokenPurpose};
+use mesh_core::command::CommandKind;
+use mesh_core::name::TokenId;
+use mesh_core::trust::{Principal, Role};
+use mesh_net::token::JoinToken;
+use mesh_raft::Node;
+use tower::ServiceExt;
+
+use super::world::World;
+use crate::api::router;
+
+/// A new token with its id.
+async fn token(world: &World, role: Role) -> (String, TokenId) {
+    let token = world.token(TokenPurpose::Api { role }).await;
+    let id = token.parse::<JoinToken>().unwrap().id.clone();
+    (token, id)
+}
+
+/// Forgets a token, as another admin does.
+async fn forget(node: Node, id: TokenId) {
+    let by = Principal::Token { id: "other".parse().unwrap(), role: Role::Admin };
+    node.propose(by, CommandKind::DeleteToken1(id)).await.unwrap();
+}
+
+async fn ask(world: &World, token: &str, method: &str, path: &str, body: Body) -> StatusCode {
+    let shown = format!("Bearer {token}");
+    let request = Request::builder().method(method).uri(path).header(header::AUTHORIZATION, shown);
+    let request = request.body(body).unwrap();
+    router(&world.server).oneshot(request).await.unwrap().status()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_token_that_goes_while_its_body_comes_makes_no_other() {
+    let world = World::new().await;
+    let (token, id) = token(&world, Role::Admin).await;
+    let purpose = TokenPurpose::Api { role: Role::Admin };
+    let wanted = CreateTokenRequest { purpose, ttl_seconds: 600, note: String::new() };
+    let (text, node) = (serde_json::to_vec(&wanted).unwrap(), world.server.node.clone());
+    let body = stream::once(async move {
+        forget(node, id).await;
+        Ok::<_, Infallible>(text)
+    });
+    let status = ask(&world, &token, "POST", "/v1/tokens", Body::from_stream(body)).await;
+    assert_eq!(status, StatusCode::UNAUTHORIZED);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_token_that_goes_while_it_waits_is_told_nothing() {
+    let world = World::new().await;
+    let (token, id) = token(&world, Role::Viewer).await;
+    // nothing that happens meanwhile ends the wait
+    let path = "/v1/nodes?index=1.999999&wait=2s";
+    let waits = ask(&world, &token, "GET", path, Body::empty());
+    let (status, ()) = tokio::join!(waits, forget(world.server.node.clone(), id));
+    assert_eq!(status, StatusCode::UNAUTHORIZED);
+    world.stop().await;
+}

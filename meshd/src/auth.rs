@@ -1,0 +1,4 @@
+//! Join tokens and API tokens: creation, verification and expiry warnings.
+
+pub(crate) mod token_expiry;
+pub mod tokens;

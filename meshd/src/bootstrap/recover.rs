@@ -1,0 +1,198 @@
+//! `mesh server recover`: goes on with this server alone when a majority is lost for good.
+
+use std::time::Duration;
+
+use mesh_core::command::FEATURE_LEVEL;
+use mesh_core::name::ServerName;
+use mesh_core::revision::Revision;
+use mesh_core::state::MeshState;
+use mesh_core::time::UnixMillis;
+use mesh_net::clock;
+use mesh_raft::majority::majority;
+use mesh_raft::{RecoverError, Recovery, ServerNode, listens};
+
+use crate::config::Config;
+use crate::disk::{Disk, DiskError};
+
+pub(crate) const DIAL_MAX: Duration = Duration::from_secs(1);
+
+/// What this server would go on with, and without.
+#[derive(Debug)]
+pub struct Plan {
+    recovery: Recovery,
+    disk: Disk,
+    /// How this server is reached from then on: by its settings, for it may have moved.
+    node: ServerNode,
+    /// This server.
+    pub server: ServerName,
+    /// The other voters, each with whether its Raft port answers.
+    pub others: Vec<(ServerName, bool)>,
+}
+
+/// Why it cannot.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum PlanError {
+    /// The data directory is of no use.
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+    /// Its log is of no use, or cannot be written.
+    #[error(transparent)]
+    Recover(#[from] Box<RecoverError>),
+    /// There is nothing to recover from.
+    #[error(
+        "{} answer, and {needed} of {voters} voters are a majority: start meshd here rather; going on alone would split the mesh in two",
+        .answer.join(", ")
+    )]
+    Majority {
+        /// Those that answer, this server among them.
+        answer: Vec<String>,
+        /// How many decide.
+        needed: usize,
+        /// How many vote.
+        voters: usize,
+    },
+    /// A thread for blocking work failed.
+    #[error("cannot work on the disk")]
+    Thread(#[from] tokio::task::JoinError),
+}
+
+/// Reads this server's disk, which nothing else may use meanwhile, and looks who else answers.
+///
+/// # Errors
+/// [`PlanError`], also if those that answer are a majority; nothing is changed.
+pub async fn plan(config: &Config) -> Result<Plan, PlanError> {
+    let disk = Disk::new(&config.data_dir);
+    let of_task = disk.clone();
+    let open = move || {
+        let disk = of_task;
+        let me = disk.membership()?;
+        let server = me.name.clone();
+        let recovery = Recovery::open(&disk.raft(), me, FEATURE_LEVEL).map_err(Box::new);
+        // opening it writes, too
+        disk.give_back()?;
+        Ok::<_, PlanError>((server, recovery?))
+    };
+    let (server, recovery) = tokio::task::spawn_blocking(open).await??;
+    let dials = recovery
+        .others()
+        .map(async |node| (node.name.clone(), listens(&node.raft_address, DIAL_MAX).await));
+    let others = futures_util::future::join_all(dials).await;
+    let answer = others.iter().filter(|(_, answers)| *answers).map(|(name, _)| name);
+    let answer: Vec<String> =
+        std::iter::once(&server).chain(answer).map(ToString::to_string).collect();
+    let (voters, needed) = (recovery.voters(), majority(recovery.voters()));
+    if voters > 1 && answer.len() >= needed {
+        return Err(PlanError::Majority { answer, needed, voters });
+    }
+    let node = ServerNode {
+        name: server.clone(),
+        raft_address: config.raft_address.clone(),
+        api_address: config.api_address.clone(),
+    };
+    Ok(Plan { recovery, disk, node, server, others })
+}
+
+impl Plan {
+    /// What may be lost and what happens, for people.
+    pub fn text(&self) -> String {
+        let state = self.recovery.state();
+        let (last, uncertain) = (self.recovery.last(), self.recovery.uncertain());
+        let others = self.others.iter().map(|(name, answers)| match answers {
+            true => format!("{name} (answers)"),
+            false => format!("{name} (does not answer)"),
+        });
+        let others: Vec<String> = others.collect();
+        format!(
+            "server    {} would go on alone, with the state of revision {}: {} nodes, {} services, policy v{}\n\
+             reached   at {} by servers, and at {} by agents and operators: by its settings\n\
+             log       to entry {last}; of the last {uncertain} it is not known whether a majority has them: each \
+             may have been refused, and counts from now on\n\
+             lost      every write after entry {last} that the others acknowledged\n\
+             given up  {}: forgotten, and their keys denied. Make sure that none of them runs, and that none \
+             ever starts from its old disk: two of them could lead the old mesh on\n\
+             epoch     {} or more, so that every agent fetches everything again: the seconds since the mesh \
+             was made, so that no recovery before this one had it; give --epoch if an agent, or another \
+             server's disk, was of a higher one",
+            self.server,
+            state.revision,
+            state.nodes.len(),
+            state.service_names().len(),
+            state.policy.version,
+            self.node.raft_address,
+            self.node.api_address,
+            if others.is_empty() { "nobody".to_owned() } else { others.join(", ") },
+            self.epoch(None),
+        )
+    }
+
+    fn epoch(&self, asked: Option<u64>) -> u64 {
+        let least = least_epoch(self.recovery.state(), clock::now());
+        asked.unwrap_or(least).max(least)
+    }
+
+    /// Makes this server the only one, in an epoch above its own, and no lower than `epoch`. It is
+    /// started afterwards as ever.
+    ///
+    /// # Errors
+    /// [`PlanError`]; then all is as it was.
+    pub async fn carry_out(self, epoch: Option<u64>) -> Result<Revision, PlanError> {
+        let epoch = self.epoch(epoch);
+        let Self { recovery, disk, node, .. } = self;
+        let work = move || {
+            let done = recovery.carry_out(epoch, node).map_err(Box::new);
+            disk.give_back()?;
+            Ok::<_, PlanError>(done?)
+        };
+        tokio::task::spawn_blocking(work).await?
+    }
+}
+
+/// The first epoch that nobody can have had at `now`. One more than this server knows of does not do:
+/// another server may have gone on alone before, which this one never heard of. So it is the age of
+/// the mesh, which has risen since.
+pub(crate) fn least_epoch(state: &MeshState, now: UnixMillis) -> u64 {
+    let made = state.mesh.as_ref().map_or(now, |mesh| mesh.created_at);
+    (now.since(made) / 1000).max(state.revision.epoch + 1)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use std::sync::Arc;
+
+    use mesh_core::policy::AccessMode;
+    use mesh_core::state::Mesh;
+    use mesh_core::trust::{CertAuthority, CertDer, SealedKey};
+
+    use super::*;
+
+    #[test]
+    fn no_two_recoveries_begin_the_same_epoch() {
+        let made = UnixMillis(1_800_000_000_000);
+        let mesh = Mesh {
+            trust_domain: "td".parse().unwrap(),
+            datacenter: "dc1".parse().unwrap(),
+            access: AccessMode::Enforce,
+            ca: CertAuthority {
+                root: CertDer(vec![1]),
+                root_key: SealedKey(vec![2]),
+                intermediates: Default::default(),
+            },
+            created_at: made,
+        };
+        let mesh = Some(Arc::new(mesh));
+        let state = |epoch| MeshState {
+            revision: Revision::new(epoch, 7),
+            mesh: mesh.clone(),
+            ..MeshState::default()
+        };
+        // ctl-2 goes on alone and is lost; then ctl-3, which never heard of that
+        let first = least_epoch(&state(1), made.plus(86_400_000));
+        let second = least_epoch(&state(1), made.plus(86_460_000));
+        assert!(first > 1 && second > first, "{first}, {second}");
+        assert_eq!(least_epoch(&state(9), made.plus(3_000)), 10, "always above its own");
+        assert_eq!(least_epoch(&state(9), UnixMillis(0)), 10, "a clock that is wrong");
+    }
+}

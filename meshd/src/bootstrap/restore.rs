@@ -1,0 +1,201 @@
+//! `mesh server recover --backup`: a mesh whose servers are all lost begins anew on this one, with what
+//! a backup has. And what a backup must be for any mesh to go on with it.
+
+use std::sync::Arc;
+
+use mesh_core::catalog::KeyHash;
+use mesh_core::command::{FEATURE_LEVEL, Rejected, ServerRecord};
+use mesh_core::identity::SpiffeId;
+use mesh_core::revision::Revision;
+use mesh_core::state::MeshState;
+use mesh_net::tls::{TrustStore, describe};
+use mesh_net::{clock, csr};
+use mesh_raft::{
+    BackupError, LevelUnknown, RecoverError, Recovery, ServerIdentity, ServerNode, decode_backup,
+    listens,
+};
+
+use crate::bootstrap::recover::{DIAL_MAX, least_epoch};
+use crate::ca::{CsrKey, Issuer, Kek, KekError, LEAF_LIFETIME, pem};
+use crate::config::{Config, load_kek};
+use crate::disk::{Disk, DiskError};
+
+/// How far ahead of this server's clock a backup's may be: no two are the same.
+const CLOCK_AHEAD_MS_MAX: u64 = 24 * 3_600_000;
+
+/// Why no mesh begins with a backup.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RestoreError {
+    /// The file is no backup that this release reads.
+    #[error(transparent)]
+    Backup(#[from] Box<BackupError>),
+    /// The key-encryption key cannot be read.
+    #[error("cannot read the key-encryption key, without which nobody can use a backup")]
+    Kek(#[from] Box<KekError>),
+    /// No mesh could live on with it.
+    #[error("the backup is of no use here: {0}")]
+    Unfit(String),
+    /// The backup is of a newer release.
+    #[error(transparent)]
+    Level(#[from] LevelUnknown),
+    /// The mesh has a server.
+    #[error(
+        "{} of this mesh still answers: go on with what is there (`mesh server recover` on that host, if it has \
+         no majority), or stop it if it is of no use",
+        .0.join(", ")
+    )]
+    Alive(Vec<String>),
+    /// The state refuses what is done to it.
+    #[error("the backup cannot be gone on with: {0}")]
+    State(#[from] Rejected),
+    /// This server's certificate cannot be made.
+    #[error("cannot make this server's certificate: {0}")]
+    Leaf(String),
+    /// The data directory is in use, or cannot be written.
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+    /// The log cannot be written.
+    #[error(transparent)]
+    Recover(#[from] Box<RecoverError>),
+    /// A thread for blocking work failed.
+    #[error("cannot work on the disk")]
+    Thread(#[from] tokio::task::JoinError),
+}
+
+/// Whether a mesh can live on with `backup`: a whole file may be made to harm, and once it is in the log
+/// there is no way back.
+pub(crate) fn check(backup: &MeshState, kek: &Kek) -> Result<(), String> {
+    let (clock, wall) = (backup.clock, clock::now());
+    if clock.since(wall) > CLOCK_AHEAD_MS_MAX {
+        return Err(format!("it is of {clock}, expected the past: every token would have ended"));
+    }
+    let (Some(mesh), Some(bundle)) = (&backup.mesh, backup.bundle()) else {
+        return Err("it holds no initialised mesh".to_owned());
+    };
+    backup.verify_audit().map_err(|why| format!("its audit log is no chain: {why}"))?;
+    // also the CA of a rotation that the backup was made in
+    let other = backup.rotation().map(|rotation| rotation.other());
+    for ca in other.into_iter().chain([&mesh.ca]) {
+        Issuer::open(&mesh.trust_domain, ca, kek).map_err(|error| {
+            let why = describe(&error);
+            format!("its CA does not open with this server's key-encryption key: {why}")
+        })?;
+    }
+    TrustStore::new(&bundle).map(drop).map_err(|error| describe(&error))
+}
+
+/// A mesh that can begin anew. Not printed: it holds a key.
+pub struct Plan {
+    config: Config,
+    backup: MeshState,
+    kek: Kek,
+}
+
+/// Reads a backup, and whether this host can go on with it. Nothing is written.
+///
+/// # Errors
+/// [`RestoreError`].
+pub async fn plan(config: &Config, bytes: Vec<u8>) -> Result<Plan, RestoreError> {
+    let config = config.clone();
+    let read = move || {
+        let backup = decode_backup(&bytes).map_err(Box::new)?;
+        LevelUnknown::check(FEATURE_LEVEL, backup.feature_level, &"the backup")?;
+        let kek = load_kek(&config).map_err(Box::new)?;
+        check(&backup, &kek).map_err(RestoreError::Unfit)?;
+        Ok::<_, RestoreError>(Plan { config, backup, kek })
+    };
+    let plan = tokio::task::spawn_blocking(read).await??;
+    let dials = plan.backup.servers.values().map(async |server| {
+        let answers = listens(&server.raft_address, DIAL_MAX).await;
+        answers.then(|| server.name.to_string())
+    });
+    let alive: Vec<String> =
+        futures_util::future::join_all(dials).await.into_iter().flatten().collect();
+    if alive.is_empty() { Ok(plan) } else { Err(RestoreError::Alive(alive)) }
+}
+
+impl Plan {
+    /// What begins, and what is lost, for people.
+    pub fn text(&self) -> String {
+        let Self { config, backup, .. } = self;
+        let mesh = backup.mesh.as_ref();
+        let lost: Vec<&str> = backup.servers.keys().map(|name| name.as_str()).collect();
+        format!(
+            "server    {} would begin {} anew, with the state of {}: {} nodes, {} services, policy v{}\n\
+             lost      every write since: nodes that enrolled later need new tokens, and who was revoked later is \
+             let in again until you revoke them anew\n\
+             given up  {}: forgotten, and their keys denied. Make sure that none of them runs, and that none \
+             ever starts from its old disk",
+            config.name,
+            mesh.map_or_else(String::new, |mesh| mesh.trust_domain.to_string()),
+            backup.clock,
+            backup.nodes.len(),
+            backup.service_names().len(),
+            backup.policy.version,
+            lost.join(", "),
+        )
+    }
+
+    /// Makes this host the only server of the mesh, in an epoch above any that was, and no lower than
+    /// `epoch`. It is started afterwards as ever.
+    ///
+    /// # Errors
+    /// [`RestoreError`]; the data directory must be emptied then.
+    pub async fn carry_out(self, epoch: Option<u64>) -> Result<Revision, RestoreError> {
+        tokio::task::spawn_blocking(move || self.write(epoch)).await?
+    }
+
+    fn write(self, epoch: Option<u64>) -> Result<Revision, RestoreError> {
+        let Self { config, backup, kek } = self;
+        let disk = Disk::new(&config.data_dir);
+        disk.create()?;
+        let unfit = || RestoreError::Unfit("it holds no initialised mesh".to_owned());
+        let mesh = Arc::clone(backup.mesh.as_ref().ok_or_else(unfit)?);
+        let key = certify(&config, &backup, &disk, &kek)?;
+        let state = backup.with_newcomer(ServerRecord {
+            name: config.name.clone(),
+            id: 0,
+            api_address: config.api_address.clone(),
+            raft_address: config.raft_address.clone(),
+            key,
+            feature_level: config.feature_level.max(backup.feature_level),
+        })?;
+        let me = ServerIdentity {
+            id: state.server_id_last,
+            name: config.name,
+            trust_domain: mesh.trust_domain.clone(),
+            datacenter: mesh.datacenter.clone(),
+        };
+        let node = ServerNode {
+            name: me.name.clone(),
+            raft_address: config.raft_address,
+            api_address: config.api_address,
+        };
+        let epoch = epoch.unwrap_or(0).max(least_epoch(&state, clock::now()));
+        let recovery = Recovery::anew(&disk.raft(), me.clone(), state).map_err(Box::new)?;
+        let revision = recovery.carry_out(epoch, node).map_err(Box::new)?;
+        // last: from here on the server can start
+        disk.write_membership(&me)?;
+        Ok(revision)
+    }
+}
+
+/// Makes this server's key and certificate; the key's hash.
+fn certify(
+    config: &Config, backup: &MeshState, disk: &Disk, kek: &Kek,
+) -> Result<KeyHash, RestoreError> {
+    let leaf = |why: &dyn std::fmt::Display| RestoreError::Leaf(why.to_string());
+    let (Some(mesh), Some(bundle)) = (&backup.mesh, backup.bundle()) else {
+        return Err(leaf(&"the backup has no CA"));
+    };
+    let issuer = Issuer::open(&mesh.trust_domain, &mesh.ca, kek).map_err(|why| leaf(&why))?;
+    let (key, request) = csr::generate().map_err(|why| leaf(&why))?;
+    let request = CsrKey::from_pem(&request).map_err(|why| leaf(&why))?;
+    let id = SpiffeId::server(&mesh.trust_domain, &mesh.datacenter, &config.name);
+    let made = issuer.issue(&id, &request, LEAF_LIFETIME, clock::now());
+    let made = made.map_err(|why| leaf(&describe(&why)))?;
+    let roots = pem::certificates(&bundle.roots);
+    disk.write_identity(&key, &issuer.pem_with_root(&made), &roots)?;
+    Ok(request.hash())
+}

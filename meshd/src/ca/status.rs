@@ -1,0 +1,269 @@
+//! How the CA stands, for people: its certificates, a rotation under way, and what ends soon.
+
+use std::time::Duration;
+
+use mesh_core::api::{
+    AgentStatus, CaStatus, CertInfo, FormerInfo, RequestInfo, RotationInfo, WaitingNode,
+};
+use mesh_core::catalog::Liveness;
+use mesh_core::limits::{CA_MISSING_MAX, LEAF_LATE_PART};
+use mesh_core::name::NodeName;
+use mesh_core::rotation::{Lives, Missing, Phase, Rotation, Rules, Why, waiting};
+use mesh_core::state::{Mesh, MeshState};
+use mesh_core::time::UnixMillis;
+use mesh_core::trust::CertDer;
+use mesh_net::hash;
+use mesh_net::tls::OFFLINE_GRACE_MS;
+use x509_parser::certificate::X509Certificate;
+use x509_parser::prelude::FromDer;
+
+use super::LEAF_LIFETIME;
+use super::authority::{CaError, lives};
+use super::seal::KeyName;
+
+/// How far the clocks of servers may be apart: ten minutes.
+const SKEW_MS: u64 = 600_000;
+/// Permille of a root's life that are left when its end is warned of.
+const ROOT_WARN_PERMILLE: u64 = 100;
+/// The same of an intermediate's, which is replaced at half of its life.
+const INTERMEDIATE_WARN_PERMILLE: u64 = 400;
+
+/// What rotations go by.
+pub(crate) fn rules() -> Rules {
+    let leaf = u64::try_from(LEAF_LIFETIME.as_millis()).unwrap_or(u64::MAX);
+    Rules { leaf, skew: SKEW_MS, grace: OFFLINE_GRACE_MS }
+}
+
+/// The lives of the intermediates in force.
+pub(crate) fn intermediates(mesh: &Mesh) -> Result<Vec<Lives>, CaError> {
+    let of = |(role, one): (&_, &mesh_core::trust::Intermediate)| {
+        let name = KeyName { trust_domain: mesh.trust_domain.clone(), role: Some(*role) };
+        lives(&one.cert, &name)
+    };
+    mesh.ca.intermediates.iter().map(of).collect()
+}
+
+/// The certificates in force by name: the root, and the intermediate of each role.
+pub(crate) fn ends(mesh: &Mesh) -> Result<Vec<(&'static str, Lives)>, CaError> {
+    let root = KeyName { trust_domain: mesh.trust_domain.clone(), role: None };
+    let roles = mesh.ca.intermediates.keys().map(|role| role.as_str());
+    let all = roles.zip(intermediates(mesh)?);
+    Ok([("root", lives(&mesh.ca.root, &root)?)].into_iter().chain(all).collect())
+}
+
+/// What ends soon, and what to do about it.
+pub(crate) fn warnings(mesh: &Mesh, now: UnixMillis) -> Vec<String> {
+    let ends = match ends(mesh) {
+        Ok(ends) => ends,
+        Err(error) => return vec![mesh_net::tls::describe(&error)],
+    };
+    let warning = |(what, life): (&str, Lives)| {
+        let permille = match what {
+            "root" => ROOT_WARN_PERMILLE,
+            _ => INTERMEDIATE_WARN_PERMILLE,
+        };
+        let left = life.not_after.since(now);
+        if left > life.not_after.since(life.not_before) / 1000 * permille {
+            return None;
+        }
+        let verb = if left == 0 { "ended" } else { "ends" };
+        let todo = match what {
+            "root" => "rotate it with `mesh ca rotate`",
+            _ => {
+                "it should have been replaced by itself: see the log of the leader, or run `mesh ca \
+                 rotate --intermediates`"
+            }
+        };
+        let name = if what == "root" {
+            "the anchor".to_owned()
+        } else {
+            format!("the intermediate for {what}s")
+        };
+        Some(format!("{name} of the CA {verb} on {}: {todo}", life.not_after))
+    };
+    ends.into_iter().filter_map(warning).collect()
+}
+
+/// Certificates of agents that should have been renewed long ago.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Late {
+    /// How many there are.
+    pub(crate) count: usize,
+    /// A node that has one of them, and which.
+    first: Option<(NodeName, String)>,
+}
+
+/// Looks for them in what `agents` report, of certificates that are good for `life`. One that is switched off reports nothing new, and counts
+/// until its certificates have ended.
+pub(crate) fn late(agents: &[AgentStatus], life: Duration, now: UnixMillis) -> Late {
+    let late_ms = u64::try_from(life.as_millis()).unwrap_or(u64::MAX) / LEAF_LATE_PART;
+    let leaves = agents
+        .iter()
+        .flat_map(|agent| agent.report.leaves.iter().map(|(id, end)| (&agent.node, id, *end)));
+    let mut late = leaves.filter(|(_, _, end)| *end > now && end.since(now) < late_ms);
+    let first = late.next().map(|(node, id, _)| (node.clone(), id.clone()));
+    Late { count: late.count() + usize::from(first.is_some()), first }
+}
+
+impl Late {
+    /// The same in words, if there are any.
+    pub(crate) fn text(&self) -> Option<String> {
+        let (node, id) = self.first.as_ref()?;
+        Some(format!(
+            "{} certificates of agents end within hours and were not renewed, such as that of {id} \
+             on {node}: see the agent's log there",
+            self.count
+        ))
+    }
+}
+
+/// The answer to who asks for the CA; `agents` are those that the leader knows, whose certificates are good
+/// for `life`.
+pub(crate) fn status(
+    state: &MeshState, mesh: &Mesh, agents: &[AgentStatus], life: Duration, now: UnixMillis,
+) -> Result<CaStatus, String> {
+    let rules = rules();
+    let roles = mesh.ca.intermediates.iter();
+    let intermediates =
+        roles.map(|(role, one)| info(role.as_str(), &one.cert)).collect::<Result<_, _>>()?;
+    let former = state.former_anchors().iter().map(|former| {
+        let (anchor, until) = (info("root", &former.root)?, former.retired_at.plus(rules.grace));
+        Ok(FormerInfo { anchor, number: former.number, retired_at: former.retired_at, until })
+    });
+    let kept = state.ca.as_deref();
+    let request = kept.and_then(|kept| kept.request.as_ref());
+    let away: Vec<NodeName> = state
+        .nodes
+        .values()
+        .filter(|node| node.liveness == Liveness::Gone)
+        .map(|node| node.name.clone())
+        .collect();
+    let rotation = state.rotation().map(|of| rotation(state, of, agents, rules)).transpose()?;
+    Ok(CaStatus {
+        anchor: info("root", &mesh.ca.root)?,
+        intermediates,
+        rotations: kept.map_or(0, |kept| kept.rotations),
+        rotation,
+        former: former.collect::<Result<_, String>>()?,
+        request: request
+            .map(|request| RequestInfo { csr_pem: request.csr_pem.clone(), at: request.at }),
+        live: (state.nodes.len() - away.len()) as u64,
+        away: Missing::of(&away),
+        warnings: warnings(mesh, now),
+        leaf_seconds: rules.leaf / 1000,
+        agent_leaf_seconds: Some(life.as_secs()),
+        grace_seconds: rules.grace / 1000,
+    })
+}
+
+fn rotation(
+    state: &MeshState, of: &Rotation, agents: &[AgentStatus], rules: Rules,
+) -> Result<RotationInfo, String> {
+    let found = waiting(state, of, agents, rules);
+    let (since, missing) = match &of.phase {
+        Phase::Staged { .. } => (of.staged_at, Missing::of(&found.away)),
+        Phase::Acknowledged { at, missing, .. } | Phase::Active { at, missing, .. } => {
+            (*at, missing.clone())
+        }
+    };
+    let named = found.on.iter().take(CA_MISSING_MAX);
+    Ok(RotationInfo {
+        number: of.number,
+        scope: of.scope,
+        phase: of.phase.as_str().to_owned(),
+        by: of.by.clone(),
+        staged_at: of.staged_at,
+        since,
+        other: info("root", &of.other().root)?,
+        waiting: named.map(|(node, why)| waiting_for(of, node, *why)).collect(),
+        waiting_count: found.on.len() as u64,
+        until: found.until,
+        missing,
+    })
+}
+
+fn waiting_for(of: &Rotation, node: &NodeName, why: Why) -> WaitingNode {
+    let why = match why {
+        Why::NotHeard => "it lives, but the leader has heard nothing of it yet".to_owned(),
+        Why::Behind(has) => {
+            format!("it has {has} in force, and {} tells of the anchor", of.staged_in)
+        }
+        Why::OldLeaf(end) => format!("it holds a certificate of the CA before, until {end}"),
+    };
+    WaitingNode { node: node.clone(), why }
+}
+
+fn info(what: &str, cert: &CertDer) -> Result<CertInfo, String> {
+    let (_, parsed) = X509Certificate::from_der(&cert.0).map_err(|why| why.to_string())?;
+    let millis = |seconds: i64| UnixMillis(u64::try_from(seconds).unwrap_or(0) * 1000);
+    let serial = parsed.raw_serial();
+    let zeros = serial.iter().take_while(|byte| **byte == 0).count();
+    Ok(CertInfo {
+        what: what.to_owned(),
+        fingerprint: hex::encode(hash::sha256(&cert.0)),
+        key: hash::key_hash(parsed.public_key().raw).to_string(),
+        serial: hex::encode(&serial[zeros..]),
+        subject: parsed.subject().to_string(),
+        issuer: parsed.issuer().to_string(),
+        not_before: millis(parsed.validity().not_before.timestamp()),
+        not_after: millis(parsed.validity().not_after.timestamp()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use mesh_core::policy::AccessMode;
+
+    use super::*;
+    use crate::ca::{Kek, create};
+
+    const DAY: u64 = 86_400_000;
+
+    #[test]
+    fn what_ends_soon_is_said_with_what_to_do() {
+        let made = UnixMillis(1_800_000_000_000);
+        let (trust_domain, datacenter) = ("td".parse().unwrap(), "dc1".parse().unwrap());
+        let ca = create(&trust_domain, &datacenter, &Kek::generate().unwrap(), made).unwrap();
+        let access = AccessMode::Enforce;
+        let mesh = Mesh { trust_domain, datacenter, access, ca, created_at: made };
+        let said = |days: u64| warnings(&mesh, made.plus(days * DAY)).join("\n");
+        assert_eq!(said(1), "");
+        assert_eq!(said(210), "", "replaced at half: there is time");
+        let late = said(220);
+        assert_eq!(late.matches("replaced by itself").count(), 4, "{late}");
+        assert!(late.contains("the intermediate for nodes of the CA ends on 2028-01-15"), "{late}");
+        assert!(said(366).contains("ended on"));
+        assert!(!said(3_280).contains("anchor") && said(3_290).contains("mesh ca rotate"));
+    }
+
+    #[test]
+    fn leaves_that_were_not_renewed_are_counted_and_one_is_named() {
+        let now = UnixMillis(1_800_000_000_000);
+        let agent = |node: &str, hours: &[u64]| AgentStatus {
+            node: node.parse().unwrap(),
+            connected: true,
+            server: None,
+            generation: 1,
+            version: String::new(),
+            seen: now,
+            report: mesh_core::stream::Heartbeat1 {
+                leaves: hours.iter().map(|h| (format!("id-{h}"), now.plus(h * HOUR))).collect(),
+                ..Default::default()
+            },
+            error: None,
+            wanted: Default::default(),
+        };
+        let well = [agent("a", &[12, 6]), agent("ended", &[0])];
+        assert_eq!(late(&well, LEAF_LIFETIME, now), Late::default());
+        assert_eq!(late(&well, LEAF_LIFETIME, now).text(), None);
+        let some = [agent("a", &[12, 6]), agent("b", &[5, 4]), agent("c", &[1])];
+        let found = late(&some, LEAF_LIFETIME, now);
+        assert_eq!((found.count, found.first.clone().unwrap().0.as_str()), (3, "b"));
+        assert_eq!(late(&some, LEAF_LIFETIME / 6, now), Late::default(), "of four hours");
+        assert!(found.text().unwrap().starts_with("3 certificates of agents end within hours"));
+    }
+
+    const HOUR: u64 = 3_600_000;
+}

@@ -1,0 +1,46 @@
+//! The leader's task that takes back a version of policy which nobody confirmed in time.
+//!
+//! It keeps nothing: what is overdue is read off the state, so that whoever leads then does it.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use mesh_core::trust::Principal;
+use mesh_net::clock;
+use mesh_net::tasks::Stop;
+use mesh_raft::Node;
+use tokio::time::MissedTickBehavior;
+
+/// How often the leader looks whether a version of policy is to be taken back.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+const PROPOSE_MAX: Duration = Duration::from_secs(5);
+
+/// Runs until `stop`.
+pub(crate) async fn run(node: Node, mut stop: Stop) -> Result<(), Infallible> {
+    let mut ticks = tokio::time::interval(LOOK_EVERY);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        // Both branches are cancel safe.
+        tokio::select! {
+            () = stop.requested() => return Ok(()),
+            _ = ticks.tick() => {}
+        }
+        // One that is cut off is found again by whoever leads next.
+        tokio::select! {
+            () = stop.requested() => return Ok(()),
+            () = look(&node) => {}
+        }
+    }
+}
+
+async fn look(node: &Node) {
+    if !node.is_leader() {
+        return;
+    }
+    let Some(kind) = node.state().overdue(clock::now()) else { return };
+    let by = Principal::Server(node.name().clone());
+    match node.propose_as_leader(by, kind, PROPOSE_MAX).await {
+        Ok(_) => tracing::warn!("a version of policy was taken back: nobody confirmed it in time"),
+        Err(error) => tracing::warn!(%error, "a version of policy was not taken back yet"),
+    }
+}

@@ -1,0 +1,301 @@
+//! The loop around [`step`]: looks, changes, and tells the others what was seen.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use mesh_core::api::ServerHealth;
+use mesh_core::command::ServerRecord;
+use mesh_core::name::ServerName;
+use mesh_core::state::MeshState;
+use mesh_core::time::UnixMillis;
+use mesh_core::trust::Principal;
+use mesh_net::pack;
+use mesh_net::tasks::Stop;
+use mesh_raft::{Member, Node, listens};
+use serde::{Deserialize, Serialize};
+use tokio::time::{MissedTickBehavior, timeout};
+
+use super::rule::{Change, Health, Memory, Part, Rules, Seen, step};
+use crate::clock_skew::{self, Off};
+use crate::controllers::feature_level;
+use crate::metrics::Metrics;
+
+const EVERY: Duration = Duration::from_secs(1);
+const DIAL_MAX: Duration = Duration::from_secs(1);
+/// A change that takes longer is waited for no more: it ends by itself, or is made again.
+const CHANGE_MAX: Duration = Duration::from_secs(10);
+/// What a server is asked for at each look.
+const CALL_MAX: Duration = Duration::from_secs(1);
+
+/// Manages Raft membership while this server is the leader, and monitors the servers' health.
+pub(crate) struct Autopilot {
+    pub(crate) node: Node,
+    /// What autopilot goes by while this server leads.
+    pub(crate) rules: Rules,
+    /// The highest feature level it announces: what it speaks, or less by its settings.
+    pub(crate) level: u32,
+    /// What it saw last, while this server leads. Ephemeral.
+    pub(crate) view: View,
+    pub(crate) clock_skew: Arc<Off>,
+    pub(crate) metrics: Metrics,
+}
+
+/// What the leader saw of the servers at its last look.
+#[derive(Default)]
+pub(crate) struct View(Mutex<BTreeMap<u64, ServerHealth>>);
+
+/// The call of the leader's view.
+pub(crate) const HEALTH: &str = "health";
+/// The call of any server's newest hash.
+pub(crate) const MARK: &str = "mark";
+
+/// The answer to [`HEALTH`], by Raft id.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Healths(BTreeMap<u64, ServerHealth>);
+
+/// The answer to [`MARK`]: a server's state, in short.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Mark {
+    /// The last entry applied.
+    pub(crate) index: u64,
+    /// The state's hash after it.
+    pub(crate) hash: [u8; 32],
+    /// What its clock shows.
+    pub(crate) at: UnixMillis,
+}
+
+/// What a server told of itself.
+#[derive(Clone, Copy, Debug, Default)]
+struct Told {
+    /// Whether it has the leader's state; none while that cannot be compared.
+    same_state: Option<bool>,
+    /// How far its clock is ahead of the leader's, in milliseconds.
+    ahead_ms: Option<i64>,
+}
+
+/// Keeps the servers in order while this one leads, and tells its feature level; until `stop`.
+pub(crate) async fn run(autopilot: Arc<Autopilot>, mut stop: Stop) -> Result<(), Infallible> {
+    let mut ticks = tokio::time::interval(EVERY);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut memory, began) = (Memory::default(), Instant::now());
+    loop {
+        // Cancel safe; a change that is cut off ends by itself, or is made again.
+        tokio::select! {
+            () = stop.requested() => return Ok(()),
+            _ = ticks.tick() => {}
+        }
+        tokio::select! {
+            () = stop.requested() => return Ok(()),
+            () = turn(&autopilot, &mut memory, began) => {}
+        }
+        tokio::select! {
+            () = stop.requested() => return Ok(()),
+            () = feature_level::tell(&autopilot.node, autopilot.level) => {}
+        }
+    }
+}
+
+async fn turn(autopilot: &Autopilot, memory: &mut Memory, began: Instant) {
+    if !autopilot.node.is_leader() {
+        // who leads next has its own memory
+        *memory = Memory::default();
+        autopilot.view.own().clear();
+        autopilot.metrics.parted.set(0);
+        let known = view(autopilot).await.remove(&autopilot.node.id());
+        learn_clock(autopilot, known.and_then(|health| health.clock_off_ms));
+        return;
+    }
+    let seen = look(autopilot).await;
+    let now = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+    let change = step(memory, now, &seen, &autopilot.rules);
+    show(autopilot, memory, now, &seen).await;
+    if autopilot.node.metrics().joint {
+        return settle(autopilot).await;
+    }
+    let Some(change) = change else { return };
+    tracing::info!(?change, "autopilot changes who takes part");
+    match timeout(CHANGE_MAX, make(autopilot, &change)).await {
+        Ok(Ok(())) => tracing::info!(?change, "it is done"),
+        Ok(Err(why)) => tracing::warn!(?change, why, "it was not done"),
+        Err(_) => tracing::warn!(?change, "it is not done yet"),
+    }
+}
+
+/// Ends a change that was cut off half-way, as by the end of the server that led: the next change
+/// would, but may not come for months.
+async fn settle(autopilot: &Autopilot) {
+    match timeout(CHANGE_MAX, autopilot.node.settle()).await {
+        Ok(Ok(())) => tracing::info!("autopilot ended a change of who votes that was cut off"),
+        Ok(Err(why)) => tracing::warn!(why, "a change of who votes was cut off, and is not ended"),
+        Err(_) => tracing::warn!("a change of who votes was cut off, and is not ended yet"),
+    }
+}
+
+/// The members, and who is enrolled and no member.
+async fn look(autopilot: &Autopilot) -> Vec<Seen> {
+    let (state, members) = (autopilot.node.state(), autopilot.node.members());
+    let last = members.iter().find(|one| one.id == autopilot.node.id()).and_then(|me| me.matched);
+    let mut seen: Vec<Seen> =
+        members.iter().map(|member| of_member(&state, member, last.unwrap_or(0))).collect();
+    let outside = state.servers.values().filter(|one| members.iter().all(|m| m.id != one.id));
+    let dials = outside.map(async |record| {
+        let answers = listens(&record.raft_address, DIAL_MAX).await;
+        Seen {
+            id: record.id,
+            name: record.name.clone(),
+            part: Part::Outside,
+            on_record: true,
+            heard_ms: answers.then_some(0),
+            behind: 0,
+            speaks: record.feature_level >= state.feature_level,
+        }
+    });
+    // all at once: one that is down must not hold up the others
+    seen.extend(futures_util::future::join_all(dials).await);
+    seen
+}
+
+fn of_member(state: &MeshState, member: &Member, last: u64) -> Seen {
+    let record = state.servers.get(&member.node.name).filter(|record| record.id == member.id);
+    let heard_ms = member.heard.map(|heard| u64::try_from(heard.as_millis()).unwrap_or(u64::MAX));
+    Seen {
+        id: member.id,
+        name: member.node.name.clone(),
+        part: if member.voter { Part::Voter } else { Part::Learner },
+        on_record: record.is_some(),
+        heard_ms,
+        behind: last.saturating_sub(member.matched.unwrap_or(0)),
+        speaks: record.is_none_or(|record| record.feature_level >= state.feature_level),
+    }
+}
+
+async fn make(autopilot: &Autopilot, change: &Change) -> Result<(), String> {
+    let record = |name: &ServerName| -> Option<ServerRecord> {
+        autopilot.node.state().servers.get(name).map(|record| ServerRecord::clone(record))
+    };
+    match change {
+        Change::Expel(id) => autopilot.node.expel(*id).await,
+        Change::Remove(name) => {
+            let by = Principal::Server(autopilot.node.name().clone());
+            autopilot.node.remove_server(name.clone(), by, None).await
+        }
+        Change::Promote(id) => autopilot.node.promote(*id).await,
+        Change::Admit(name) => match record(name) {
+            Some(record) => autopilot.node.admit(record).await,
+            None => Err("it is enrolled no more".to_owned()),
+        },
+    }
+}
+
+/// Keeps what was seen for those who ask, with whether each has the leader's state.
+async fn show(autopilot: &Autopilot, memory: &Memory, now: u64, seen: &[Seen]) {
+    let healths = seen.iter().filter_map(|one| Some((one, memory.of(one.id)?)));
+    let healths = healths.map(async |(one, health)| {
+        let Health { well, since_ms, heard_at_ms } = health;
+        let asked = well && one.part != Part::Outside;
+        let told = if asked { ask(autopilot, one).await } else { Told::default() };
+        // under load a server may name an entry in the middle of a batch of ours, which acquits none
+        let before = autopilot.view.own().get(&one.id).and_then(|health| health.same_state);
+        let health = ServerHealth {
+            well,
+            for_ms: now.saturating_sub(since_ms),
+            silent_ms: now.saturating_sub(heard_at_ms),
+            behind: one.behind,
+            same_state: told.same_state.or(before.filter(|same| asked && !same)),
+            clock_off_ms: told.ahead_ms,
+        };
+        (one.id, health)
+    });
+    let mut healths: BTreeMap<_, _> =
+        futures_util::future::join_all(healths).await.into_iter().collect();
+    let ahead = healths.iter().filter_map(|(id, health)| Some((*id, health.clock_off_ms?)));
+    let ahead: BTreeMap<_, _> = ahead.collect();
+    for (id, off) in clock_skew::off(&ahead) {
+        healths.entry(id).and_modify(|health| health.clock_off_ms = Some(off));
+    }
+    // against nobody's but its own every clock is right
+    let alone = seen.iter().all(|one| one.id == autopilot.node.id() || one.part == Part::Outside);
+    if alone || ahead.len() > 1 {
+        learn_clock(
+            autopilot,
+            healths.get(&autopilot.node.id()).and_then(|health| health.clock_off_ms),
+        );
+    }
+    let parted = healths.values().filter(|health| health.same_state == Some(false)).count();
+    autopilot.metrics.parted.set(i64::try_from(parted).unwrap_or(i64::MAX));
+    *autopilot.view.own() = healths;
+}
+
+/// Asks a server for its state after some entry, and for the time.
+async fn ask(autopilot: &Autopilot, one: &Seen) -> Told {
+    if one.id == autopilot.node.id() {
+        return Told { same_state: Some(true), ahead_ms: Some(0) };
+    }
+    let asked = autopilot.node.now();
+    let answer = autopilot.node.call(&one.name, MARK, Bytes::new(), CALL_MAX).await;
+    let answered = autopilot.node.now();
+    let mark = answer.ok().and_then(|answer| pack::from_slice::<Mark>(&answer).ok());
+    let Some(Mark { index, hash, at }) = mark else { return Told::default() };
+    let same_state = autopilot.node.hash_at(index).map(|ours| ours == hash);
+    if same_state == Some(false) {
+        tracing::error!(server = %one.name, index, "its state is not this leader's after that entry");
+    }
+    Told { same_state, ahead_ms: Some(clock_skew::ahead(at, asked, answered)) }
+}
+
+/// Takes in how far this server's clock is off, if anybody knows.
+fn learn_clock(autopilot: &Autopilot, off_ms: Option<i64>) {
+    let Some(off_ms) = off_ms else { return };
+    let before = autopilot.clock_skew.too_far();
+    autopilot.clock_skew.learn(off_ms);
+    autopilot.metrics.clock_off(off_ms);
+    match (before, autopilot.clock_skew.too_far()) {
+        (None, Some(off_ms)) => {
+            tracing::error!(off_ms, "this host's clock is off: this server issues no certificates");
+        }
+        (Some(_), None) => tracing::info!(off_ms, "this host's clock is right again"),
+        (None, None) | (Some(_), Some(_)) => {}
+    }
+}
+
+/// How the servers fare, by Raft id: by the leader's last look; nothing if it does not say.
+pub(crate) async fn view(autopilot: &Autopilot) -> BTreeMap<u64, ServerHealth> {
+    if autopilot.node.is_leader() {
+        return autopilot.view.own().clone();
+    }
+    let Some(leader) = autopilot.node.leader() else { return BTreeMap::new() };
+    let answer = autopilot.node.call(&leader, HEALTH, Bytes::new(), CALL_MAX).await;
+    let healths = answer.ok().and_then(|answer| pack::from_slice::<Healths>(&answer).ok());
+    healths.map_or_else(BTreeMap::new, |Healths(all)| all)
+}
+
+impl View {
+    fn own(&self) -> MutexGuard<'_, BTreeMap<u64, ServerHealth>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// What the leader answers to [`HEALTH`].
+    ///
+    /// # Errors
+    /// For people.
+    pub(crate) fn answer(&self) -> Result<Bytes, String> {
+        let healths = Healths(self.own().clone());
+        pack::to_vec(&healths).map(Bytes::from).map_err(|error| error.to_string())
+    }
+}
+
+/// What any server answers to [`MARK`].
+///
+/// # Errors
+/// For people.
+pub(crate) fn mark(node: &Node) -> Result<Bytes, String> {
+    let in_force = node.in_force();
+    let (index, hash, at) = (in_force.index, in_force.hash, node.now());
+    let mark = Mark { index, hash, at };
+    pack::to_vec(&mark).map(Bytes::from).map_err(|error| error.to_string())
+}

@@ -1,0 +1,332 @@
+//! What autopilot changes: by table, and in worlds drawn by seed.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesh_core::name::ServerName;
+use mesh_raft::majority::majority;
+
+use super::rule::{BEHIND_MAX, Change, Memory, Part, Rules, SILENT_MS_MAX, Seen, step};
+
+const RULES: Rules = Rules { dead_after_ms: Some(60_000), stable_after_ms: 10_000, voters_min: 3 };
+
+fn name(id: u64) -> ServerName {
+    format!("ctl-{id}").parse().unwrap()
+}
+
+fn seen(id: u64, part: Part) -> Seen {
+    let (on_record, speaks, heard_ms) = (true, true, Some(0));
+    Seen { id, name: name(id), part, on_record, heard_ms, behind: 0, speaks }
+}
+
+fn voter(id: u64) -> Seen {
+    seen(id, Part::Voter)
+}
+
+fn silent(id: u64, part: Part, ms: u64) -> Seen {
+    Seen { heard_ms: Some(ms), ..seen(id, part) }
+}
+
+/// One look after another, a second apart; the changes, each with the second it was made at.
+fn looks(all: &[Seen], seconds: u64) -> Vec<(u64, Change)> {
+    let mut memory = Memory::default();
+    let mut made = Vec::new();
+    for second in 0..=seconds {
+        // who is silent stays so
+        let mut now: Vec<Seen> = all.to_vec();
+        for one in &mut now {
+            one.heard_ms = one.heard_ms.map(|ms| if ms == 0 { 0 } else { ms + second * 1000 });
+        }
+        let change = step(&mut memory, 1_000_000 + second * 1000, &now, &RULES);
+        made.extend(change.map(|change| (second, change)));
+    }
+    made
+}
+
+#[test]
+fn who_is_admitted_promoted_expelled_and_removed() {
+    use Part::{Learner, Outside, Voter};
+    let stranger = |id| Seen { on_record: false, ..voter(id) };
+    let lost = |id| Seen { on_record: false, ..silent(id, Voter, 9_000) };
+    let renamed = Seen { name: name(3), ..seen(4, Outside) };
+    let old = |part| Seen { speaks: false, ..seen(4, part) };
+    let behind = Seen { behind: BEHIND_MAX + 1, ..seen(4, Learner) };
+    let never = Seen { heard_ms: None, ..seen(4, Outside) };
+    let dead = |id| silent(id, Voter, 100_000);
+    let three = || vec![voter(1), voter(2), voter(3)];
+    let with = |more: &[Seen]| [three(), more.to_vec()].concat();
+    // what is seen for 12 seconds; the first change, and when
+    type Case = (&'static str, Vec<Seen>, Option<(u64, Change)>);
+    let cases: Vec<Case> = vec![
+        ("all is well", three(), None),
+        (
+            "a newcomer, at the second look",
+            with(&[seen(4, Outside)]),
+            Some((1, Change::Admit(name(4)))),
+        ),
+        ("one that does not answer", with(&[never]), None),
+        ("one that speaks too little", with(&[old(Outside)]), None),
+        (
+            "a follower, once it is stable",
+            with(&[seen(4, Learner)]),
+            Some((10, Change::Promote(4))),
+        ),
+        ("a follower that lags", with(&[behind]), None),
+        ("a follower of an older release", with(&[old(Learner)]), None),
+        ("a follower that is silent", with(&[silent(4, Learner, 6_000)]), None),
+        ("a member without a record", with(&[stranger(9)]), Some((0, Change::Expel(9)))),
+        (
+            "the lost one goes before its successor comes",
+            vec![voter(1), voter(2), lost(3), renamed.clone()],
+            Some((0, Change::Expel(3))),
+        ),
+        ("a namesake waits", vec![voter(1), voter(2), voter(3), renamed], None),
+        ("a dead one of four", with(&[dead(4)]), Some((0, Change::Remove(name(4))))),
+        ("a dead one of three stays", vec![voter(1), voter(2), dead(3)], None),
+        ("two dead of five", with(&[dead(4), dead(5)]), Some((0, Change::Remove(name(4))))),
+        (
+            "three dead of five: nothing can be done",
+            vec![voter(1), voter(2), dead(3), dead(4), dead(5)],
+            None,
+        ),
+        (
+            "a dead follower",
+            with(&[silent(4, Learner, 100_000)]),
+            Some((0, Change::Remove(name(4)))),
+        ),
+        ("silent, and not for long enough", with(&[silent(4, Voter, 20_000)]), None),
+        (
+            "one without a record that answers, and is needed",
+            vec![voter(1), stranger(2), silent(3, Voter, 9_000)],
+            None,
+        ),
+        ("one of two without a record stays: it is needed", vec![voter(1), lost(2)], None),
+        ("the only one", vec![voter(1)], None),
+        ("a second one", vec![voter(1), seen(2, Learner)], Some((10, Change::Promote(2)))),
+    ];
+    for (case, all, want) in cases {
+        assert_eq!(looks(&all, 12).into_iter().next(), want, "case: {case}");
+    }
+}
+
+#[test]
+fn one_that_never_came_is_forgotten_in_time() {
+    let never = Seen { heard_ms: None, ..seen(4, Part::Outside) };
+    let all = [voter(1), voter(2), voter(3), never];
+    let made = looks(&all, 61);
+    assert_eq!(made.first(), Some(&(60, Change::Remove(name(4)))), "since it was seen first");
+    let off = Rules { dead_after_ms: None, ..RULES };
+    let mut memory = Memory::default();
+    for second in 0..200 {
+        assert_eq!(step(&mut memory, second * 1000, &all, &off), None, "it was told not to");
+    }
+}
+
+#[test]
+fn who_flaps_never_votes() {
+    let mut memory = Memory::default();
+    for second in 0..300 {
+        let newcomer = match second % 16 {
+            0..9 => seen(4, Part::Learner),
+            since => silent(4, Part::Learner, (since - 8) * 1000),
+        };
+        let all = [voter(1), voter(2), voter(3), newcomer];
+        assert_eq!(step(&mut memory, second * 1000, &all, &RULES), None, "second {second}");
+    }
+}
+
+/// SplitMix64.
+struct Draw(u64);
+
+impl Draw {
+    fn below(&mut self, bound: u64) -> u64 {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut mixed = self.0;
+        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        (mixed ^ (mixed >> 31)) % bound
+    }
+}
+
+/// Servers that come, go, lose their disks and come back, and the membership that autopilot makes
+/// of them. Names are those of hosts; an id is one life of a disk.
+struct World {
+    draw: Draw,
+    now: u64,
+    /// By host: the id on record, and whether it is up.
+    hosts: BTreeMap<u64, (u64, bool)>,
+    last_id: u64,
+    /// By id: the host, whether it votes, and when it answered last.
+    members: BTreeMap<u64, (u64, bool, Option<u64>)>,
+    memory: Memory,
+    /// How often it was admitted, promoted, expelled and removed.
+    made: [usize; 4],
+}
+
+impl World {
+    fn new(seed: u64) -> Self {
+        let (hosts, members) = (BTreeMap::from([(1, (1, true))]), [(1, (1, true, Some(0)))].into());
+        let memory = Memory::default();
+        Self { draw: Draw(seed), now: 1_000_000, hosts, last_id: 1, members, memory, made: [0; 4] }
+    }
+
+    fn up(&self, id: u64) -> bool {
+        self.hosts.values().any(|(on_record, up)| *on_record == id && *up)
+    }
+
+    fn voters(&self) -> Vec<u64> {
+        self.members.iter().filter(|(_, (_, votes, _))| *votes).map(|(id, _)| *id).collect()
+    }
+
+    fn has_majority(&self) -> bool {
+        let voters = self.voters();
+        voters.iter().filter(|id| self.up(**id)).count() >= majority(voters.len())
+    }
+
+    /// Something happens to a host; never so that the majority is lost for good.
+    fn fault(&mut self) {
+        let host = 1 + self.draw.below(6);
+        match self.draw.below(8) {
+            0 | 1 => {
+                if let Some((_, up)) = self.hosts.get_mut(&host) {
+                    *up = false;
+                }
+            }
+            2..=4 => {
+                if let Some((_, up)) = self.hosts.get_mut(&host) {
+                    *up = true;
+                }
+            }
+            // enrolled, or enrolled anew after its disk was lost
+            5 if !self.hosts.get(&host).is_some_and(|(_, up)| *up) && self.has_majority() => {
+                let voters = self.voters();
+                let old = self.hosts.get(&host).map(|(id, _)| *id);
+                let alive = |id: &&u64| self.hosts.values().any(|(on, _)| on == *id);
+                let kept = voters.iter().filter(alive).filter(|id| Some(**id) != old).count();
+                if kept >= majority(voters.len()) {
+                    self.last_id += 1;
+                    self.hosts.insert(host, (self.last_id, true));
+                }
+            }
+            // another leads
+            6 => self.memory = Memory::default(),
+            _ => {}
+        }
+    }
+
+    fn look(&mut self) -> Vec<Seen> {
+        let (now, up): (u64, BTreeSet<u64>) =
+            (self.now, self.members.keys().copied().filter(|id| self.up(*id)).collect());
+        for (id, (_, _, heard)) in &mut self.members {
+            if up.contains(id) {
+                *heard = Some(now);
+            }
+        }
+        let member = |(id, (host, votes, heard)): (&u64, &(u64, bool, Option<u64>))| Seen {
+            name: name(*host),
+            on_record: self.hosts.get(host).is_some_and(|(on_record, _)| on_record == id),
+            heard_ms: heard.map(|heard| now - heard),
+            ..seen(*id, if *votes { Part::Voter } else { Part::Learner })
+        };
+        let outside = self.hosts.iter().filter(|(_, (id, _))| !self.members.contains_key(id));
+        let outside = outside.map(|(host, (id, up))| Seen {
+            name: name(*host),
+            heard_ms: up.then_some(0),
+            ..seen(*id, Part::Outside)
+        });
+        self.members.iter().map(member).chain(outside).collect()
+    }
+
+    fn turn(&mut self) {
+        self.now += 1000;
+        if !self.has_majority() {
+            self.memory = Memory::default();
+            return;
+        }
+        let seen = self.look();
+        let Some(change) = step(&mut self.memory, self.now, &seen, &RULES) else { return };
+        self.is_sound(&change, &seen);
+        if self.draw.below(5) > 0 {
+            self.make(change);
+            assert!(self.has_majority(), "a change cost the majority: {:?}", self.members);
+        }
+    }
+
+    fn is_sound(&self, change: &Change, seen: &[Seen]) {
+        match change {
+            Change::Remove(server) => {
+                let one = seen.iter().find(|one| one.on_record && one.name == *server).unwrap();
+                let health = self.memory.of(one.id).unwrap();
+                assert!(self.now - health.heard_at_ms >= 60_000, "{one:?} lived lately");
+                let left = self.voters().len() - usize::from(one.part == Part::Voter);
+                assert!(
+                    one.part != Part::Voter || left >= RULES.voters_min,
+                    "{left} would be left"
+                );
+            }
+            Change::Expel(id) => {
+                let on_record = self.hosts.values().any(|(on_record, _)| on_record == id);
+                assert!(!on_record, "{id} is on record");
+            }
+            Change::Promote(id) => {
+                let health = self.memory.of(*id).unwrap();
+                assert!(health.well && self.now - health.since_ms >= 10_000, "{health:?}");
+                assert!(self.now - health.heard_at_ms <= SILENT_MS_MAX);
+            }
+            Change::Admit(server) => {
+                let one = seen.iter().find(|one| one.on_record && one.name == *server).unwrap();
+                assert!(one.part == Part::Outside && self.up(one.id), "{one:?}");
+            }
+        }
+    }
+
+    fn make(&mut self, change: Change) {
+        let host = |server: &ServerName| (1..=6).find(|host| name(*host) == *server).unwrap();
+        self.made[match change {
+            Change::Admit(_) => 0,
+            Change::Promote(_) => 1,
+            Change::Expel(_) => 2,
+            Change::Remove(_) => 3,
+        }] += 1;
+        match change {
+            Change::Remove(server) => {
+                let (id, _) = self.hosts.remove(&host(&server)).unwrap();
+                self.members.remove(&id);
+            }
+            Change::Expel(id) => {
+                self.members.remove(&id).unwrap();
+            }
+            Change::Promote(id) => self.members.get_mut(&id).unwrap().1 = true,
+            Change::Admit(server) => {
+                let host = host(&server);
+                self.members.insert(self.hosts[&host].0, (host, false, None));
+            }
+        }
+    }
+}
+
+/// Whatever happens, no change costs the majority; and when all is quiet again, whoever is up
+/// votes, and nobody is a member whose disk is lost.
+#[test]
+fn no_change_costs_the_majority_and_peace_makes_it_whole() {
+    let mut made = [0; 4];
+    for seed in 0..500 {
+        let mut world = World::new(seed);
+        for _ in 0..400 {
+            if world.draw.below(6) == 0 {
+                world.fault();
+            }
+            world.turn();
+        }
+        world.hosts.values_mut().for_each(|(_, up)| *up = true);
+        for _ in 0..300 {
+            world.turn();
+        }
+        let want: BTreeSet<u64> = world.hosts.values().map(|(id, _)| *id).collect();
+        let voters: BTreeSet<u64> = world.voters().into_iter().collect();
+        assert_eq!(voters, want, "seed {seed}");
+        assert_eq!(world.members.len(), want.len(), "seed {seed}: {:?}", world.members);
+        made.iter_mut().zip(world.made).for_each(|(sum, made)| *sum += made);
+    }
+    assert!(made.iter().all(|made| *made > 100), "admitted, promoted, expelled, removed: {made:?}");
+}

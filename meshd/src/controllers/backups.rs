@@ -1,0 +1,457 @@
+//! Scheduled backups: each server that has a folder for them makes its own.
+//!
+//! Not the leader alone: leaders change and disks die, and a folder on each of three hosts is three
+//! copies. A backup is what `mesh snapshot save` gives: whole, the CA's keys sealed. Only one task
+//! makes them, so never two at once.
+
+use std::convert::Infallible;
+use std::fs;
+use std::io::{self, Read};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use mesh_core::api::{BackupDone, BackupInfo};
+use mesh_core::limits::RESTORE_BYTES_MAX;
+use mesh_core::name::ServerName;
+use mesh_core::revision::Revision;
+use mesh_core::state::Mesh;
+use mesh_core::time::UnixMillis;
+use mesh_net::clock;
+use mesh_net::files::{self, FileError};
+use mesh_net::tasks::Stop;
+use mesh_net::telemetry::Chain;
+use mesh_raft::{BackupError, Node, ReadError, decode_backup, peek};
+
+use crate::config::Backups as Settings;
+use crate::metrics::Metrics;
+
+const FRESH_MAX: Duration = Duration::from_secs(10);
+/// The longest sleep: by the wall clock, which may be set, a backup may be due sooner.
+const LOOK_EVERY: Duration = Duration::from_secs(60);
+/// After one that failed.
+const RETRY_AFTER: Duration = Duration::from_secs(30);
+
+/// Why a backup was not made.
+#[derive(Debug, thiserror::Error)]
+enum Failed {
+    #[error("this server has not caught up with the others")]
+    Behind(#[from] ReadError),
+    #[error(transparent)]
+    Backup(#[from] BackupError),
+    #[error(transparent)]
+    File(#[from] FileError),
+    #[error("cannot {op} {}", path.display())]
+    Folder {
+        op: &'static str,
+        path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+    #[error("what was written to {} is not what was read back: distrust that disk", .0.display())]
+    Differs(PathBuf),
+    #[error("a write to disk broke off")]
+    Thread(#[from] tokio::task::JoinError),
+}
+
+/// How the backups of this server fare.
+pub(crate) struct Backups {
+    settings: Settings,
+    said: Mutex<Said>,
+}
+
+#[derive(Default)]
+struct Said {
+    last: Option<BackupDone>,
+    error: Option<String>,
+}
+
+impl Backups {
+    pub(crate) fn new(settings: Settings) -> Self {
+        Self { settings, said: Mutex::default() }
+    }
+
+    /// What `mesh status` shows.
+    pub(crate) fn info(&self) -> BackupInfo {
+        let Settings { folder, every, keep } = &self.settings;
+        let said = self.said();
+        BackupInfo {
+            folder: folder.display().to_string(),
+            every_seconds: every.as_secs(),
+            keep: *keep as u64,
+            last: said.last.clone(),
+            error: said.error.clone(),
+        }
+    }
+
+    fn said(&self) -> MutexGuard<'_, Said> {
+        self.said.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// What to say of a state that takes up over half of what a backup bears.
+pub(crate) fn warning(checkpoint_bytes: u64) -> Option<String> {
+    let max = RESTORE_BYTES_MAX as u64;
+    (checkpoint_bytes > max / 2).then(|| {
+        format!(
+            "the last checkpoint has {} MiB: beyond {} MiB no backup can be made, and no server can \
+             join; `mesh node prune` forgets nodes that are gone",
+            checkpoint_bytes >> 20,
+            max >> 20
+        )
+    })
+}
+
+/// Makes backups when they are due; until `stop`.
+pub(crate) async fn run(
+    backups: Option<Arc<Backups>>, node: Node, metrics: Metrics, mut stop: Stop,
+) -> Result<(), Infallible> {
+    let Some(backups) = &backups else {
+        stop.requested().await;
+        return Ok(());
+    };
+    let mut retry = Duration::ZERO;
+    loop {
+        let settings = backups.settings.clone();
+        let mesh = node.state().mesh.clone();
+        let wait = wait(backups, node.name(), mesh).await.max(retry);
+        // Both are cancel safe. Long waits are cut, so that a clock that was set counts soon.
+        tokio::select! {
+            () = stop.requested() => return Ok(()),
+            () = tokio::time::sleep(wait.min(LOOK_EVERY)) => {}
+        }
+        if wait > LOOK_EVERY {
+            retry = retry.saturating_sub(LOOK_EVERY);
+            continue;
+        }
+        let made = tokio::select! {
+            // Cut off in between it leaves a file that is no backup by its name.
+            () = stop.requested() => return Ok(()),
+            made = make(&node, &settings) => made,
+        };
+        retry = match made {
+            Ok(done) => {
+                tracing::info!(file = done.file, bytes = done.bytes, "made a backup");
+                metrics.backed_up(done.at, done.bytes);
+                *backups.said() = Said { last: Some(done), error: None };
+                Duration::ZERO
+            }
+            Err(error) => {
+                let error = Chain(&error).to_string();
+                tracing::error!(error, "no backup was made");
+                metrics.backups_failed.inc();
+                backups.said().error = Some(error);
+                RETRY_AFTER
+            }
+        };
+    }
+}
+
+/// How long until the next one is due, by the newest of `mesh` that lies there.
+async fn wait(backups: &Backups, server: &ServerName, mesh: Option<Arc<Mesh>>) -> Duration {
+    let (folder, server, now) = (backups.settings.folder.clone(), server.clone(), clock::now());
+    let newest = move || newest(&folder, &server, mesh.as_deref(), now);
+    let newest = tokio::task::spawn_blocking(newest).await.ok().flatten();
+    let mut said = backups.said();
+    // What this process made counts by its own clock: the folder may go by another host's, and then
+    // the next would be due at once, and push out all that are kept.
+    let own = said.last.as_ref().map(|last| last.at).filter(|at| *at <= now);
+    let at = newest.as_ref().map(|newest| newest.at).max(own);
+    // what a process before this one made counts as well
+    said.last = said.last.take().or(newest);
+    due(now, at, backups.settings.every)
+}
+
+fn due(now: UnixMillis, newest: Option<UnixMillis>, every: Duration) -> Duration {
+    let Some(newest) = newest else { return Duration::ZERO };
+    every.saturating_sub(Duration::from_millis(now.since(newest)))
+}
+
+/// The newest backup of `server` in `folder` that was written up to `now`. One of the future is of a
+/// clock that was wrong: it tells nothing of when the next is due.
+fn newest(
+    folder: &Path, server: &ServerName, mesh: Option<&Mesh>, now: UnixMillis,
+) -> Option<BackupDone> {
+    let lying = list(folder, server, mesh).ok()?.into_iter().filter_map(|path| {
+        let meta = fs::metadata(&path).ok()?;
+        let since = meta.modified().ok()?.duration_since(std::time::UNIX_EPOCH).ok()?;
+        let at = UnixMillis(u64::try_from(since.as_millis()).ok()?);
+        let file = path.display().to_string();
+        Some(BackupDone { at, file, bytes: meta.len(), revision: None })
+    });
+    lying.filter(|done| done.at <= now).max_by_key(|done| done.at)
+}
+
+async fn make(node: &Node, settings: &Settings) -> Result<BackupDone, Failed> {
+    // It must hold every write that was acknowledged before it was due.
+    node.linearizable(FRESH_MAX).await?;
+    let (at, bytes) = (clock::now(), node.checkpoint_bytes().await?);
+    let (settings, name) = (settings.clone(), node.name().clone());
+    tokio::task::spawn_blocking(move || keep(&settings, &name, at, &bytes)).await?
+}
+
+/// Writes a backup, reads it back, and forgets those beyond the number kept. Blocks.
+fn keep(
+    settings: &Settings, server: &ServerName, at: UnixMillis, bytes: &[u8],
+) -> Result<BackupDone, Failed> {
+    let folder = &settings.folder;
+    let failed = |op, path: &Path| {
+        let path = path.to_owned();
+        move |source| Failed::Folder { op, path, source }
+    };
+    let mut made = fs::DirBuilder::new();
+    made.recursive(true).mode(0o700).create(folder).map_err(failed("make", folder))?;
+    sweep(folder, server).map_err(failed("clear", folder))?;
+    let state = decode_backup(bytes)?;
+    let path = folder.join(file_name(server, at, state.revision));
+    files::write_atomic(&path, bytes)?;
+    if files::read_bounded(&path, RESTORE_BYTES_MAX as u64)? != bytes {
+        // it must not push out those that are sound
+        fs::remove_file(&path).map_err(failed("remove", &path))?;
+        return Err(Failed::Differs(path));
+    }
+    let mut others = list(folder, server, state.mesh.as_deref()).map_err(failed("read", folder))?;
+    others.retain(|other| *other != path);
+    let spare = (others.len() + 1).saturating_sub(settings.keep);
+    for old in others.iter().take(spare) {
+        fs::remove_file(old).map_err(failed("remove", old))?;
+    }
+    let file = path.display().to_string();
+    Ok(BackupDone { at, file, bytes: bytes.len() as u64, revision: Some(state.revision) })
+}
+
+/// Such as `mesh-ctl-1-20261122T170100Z-1.42.snap`.
+fn file_name(server: &ServerName, at: UnixMillis, revision: Revision) -> String {
+    let at = at.to_string().replace(['-', ':'], "");
+    format!("{}{at}-{revision}{SUFFIX}", prefix(server))
+}
+
+fn prefix(server: &ServerName) -> String {
+    format!("mesh-{server}-")
+}
+
+/// The backups of `server` in `folder`, the oldest state first: revisions only rise, clocks do not.
+/// Other files are nobody's business here, nor are backups of another mesh than `mesh`: there
+/// revisions began anew.
+fn list(folder: &Path, server: &ServerName, mesh: Option<&Mesh>) -> io::Result<Vec<PathBuf>> {
+    let found = named(folder, |name| revision_of(name, server))?;
+    let all = found.into_iter().map(|(_, path)| path);
+    Ok(all.filter(|path| mesh.is_none_or(|mesh| is_of(path, mesh))).collect())
+}
+
+/// Whether `mesh` is that of the backup at `path`. One made before it began is not, whatever it is
+/// called. One that does not say counts, so that it goes in its turn.
+fn is_of(path: &Path, mesh: &Mesh) -> bool {
+    let mut start = Vec::new();
+    let file = fs::File::open(path);
+    let read = file.and_then(|file| file.take(START_BYTES).read_to_end(&mut start));
+    let header = read.ok().and_then(|_| peek(&start).ok());
+    header.is_none_or(|header| {
+        header.trust_domain.as_ref() == Some(&mesh.trust_domain)
+            && header.made_at >= mesh.created_at
+    })
+}
+
+/// Removes what a crash left half written.
+fn sweep(folder: &Path, server: &ServerName) -> io::Result<()> {
+    let half = |name: &str| {
+        let (name, rest) = name.strip_prefix('.')?.split_once(SUFFIX)?;
+        rest.ends_with(".tmp").then(|| revision_of(&format!("{name}{SUFFIX}"), server))?
+    };
+    named(folder, half)?.iter().try_for_each(|(_, path)| fs::remove_file(path))
+}
+
+/// The revision in the name of a backup of `server`: of `ctl-1`, and not of `ctl-1-b`.
+fn revision_of(name: &str, server: &ServerName) -> Option<Revision> {
+    let rest = name.strip_prefix(&prefix(server))?.strip_suffix(SUFFIX)?;
+    let (at, revision) = rest.split_once('-')?;
+    (at.len() == TIME_LEN && at.ends_with('Z')).then(|| revision.parse().ok())?
+}
+
+fn named(
+    folder: &Path, wanted: impl Fn(&str) -> Option<Revision>,
+) -> io::Result<Vec<(Revision, PathBuf)>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        let revision = entry.file_name().to_str().and_then(&wanted);
+        found.extend(revision.map(|revision| (revision, entry.path())));
+    }
+    found.sort();
+    Ok(found)
+}
+
+const SUFFIX: &str = ".snap";
+/// More than the header takes.
+const START_BYTES: u64 = 4 << 10;
+/// `20261122T170100Z`.
+const TIME_LEN: usize = 16;
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use std::os::unix::fs::PermissionsExt;
+
+    use mesh_core::state::MeshState;
+    use mesh_raft::encode_backup;
+
+    use super::*;
+    use crate::testing::World;
+
+    fn state(index: u64) -> MeshState {
+        MeshState { revision: Revision::new(1, index), ..MeshState::default() }
+    }
+
+    fn bytes(index: u64) -> Vec<u8> {
+        encode_backup(&state(index), UnixMillis(index)).unwrap()
+    }
+
+    #[test]
+    fn the_next_is_due_so_long_after_the_newest() {
+        let (now, hour) = (UnixMillis(1_000_000_000), Duration::from_secs(3600));
+        let ago = |seconds: u64| Some(UnixMillis(now.0 - seconds * 1000));
+        let cases = [
+            ("none yet", None, 0),
+            ("just made", ago(0), 3600),
+            ("some time ago", ago(600), 3000),
+            ("due", ago(3600), 0),
+            ("long due", ago(9999), 0),
+        ];
+        for (name, newest, want) in cases {
+            assert_eq!(due(now, newest, hour), Duration::from_secs(want), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_state_that_outgrows_backups_is_warned_of_in_time() {
+        let half = RESTORE_BYTES_MAX as u64 / 2;
+        assert_eq!(warning(half), None);
+        let said = warning(half + 1).unwrap();
+        assert!(said.starts_with("the last checkpoint has 128 MiB: beyond 256 MiB"), "{said}");
+    }
+
+    #[test]
+    fn so_many_are_kept_and_nobody_elses_are_touched() {
+        let home = tempfile::tempdir().unwrap();
+        let folder = home.path().join("deep/backups");
+        let every = Duration::from_secs(60);
+        let settings = Settings { folder: folder.clone(), every, keep: 3 };
+        let (own, other) = ("ctl-1".parse().unwrap(), "ctl-1-b".parse().unwrap());
+        for index in 1..=5 {
+            let at = UnixMillis(1_795_366_861_000 + index * 60_000);
+            keep(&settings, &other, at, &bytes(index)).unwrap();
+        }
+        fs::write(folder.join("mesh-ctl-1-notes.snap"), "by hand").unwrap();
+        fs::write(folder.join(".mesh-ctl-1-20260101T000000Z-1.1.snap.7-0.tmp"), "half").unwrap();
+        let others = folder.join(".mesh-ctl-1-b-20260101T000000Z-1.1.snap.7-0.tmp");
+        fs::write(&others, "half, and under way").unwrap();
+        for index in 1..=5 {
+            let at = UnixMillis(1_795_366_861_000 + index * 60_000);
+            let done = keep(&settings, &own, at, &bytes(index)).unwrap();
+            assert_eq!(done.revision, Some(Revision::new(1, index)));
+            let mode = fs::metadata(&done.file).unwrap().permissions().mode();
+            assert_eq!(mode & 0o777, 0o600, "others can read it");
+        }
+        assert_eq!(fs::metadata(&folder).unwrap().permissions().mode() & 0o777, 0o700);
+        let names = |server| -> Vec<String> {
+            let all = list(&folder, server, None).unwrap();
+            all.iter().map(|path| path.file_name().unwrap().to_str().unwrap().to_owned()).collect()
+        };
+        let want = [
+            "mesh-ctl-1-20261122T170401Z-1.3.snap",
+            "mesh-ctl-1-20261122T170501Z-1.4.snap",
+            "mesh-ctl-1-20261122T170601Z-1.5.snap",
+        ];
+        assert_eq!(names(&own), want);
+        assert_eq!(names(&other).len(), 3);
+        let newest = list(&folder, &own, None).unwrap().pop().unwrap();
+        assert_eq!(decode_backup(&fs::read(newest).unwrap()).unwrap(), state(5));
+        assert!(folder.join("mesh-ctl-1-notes.snap").exists(), "it is no backup of ours");
+        assert!(others.exists(), "it is another server's");
+        assert_eq!(fs::read_dir(&folder).unwrap().count(), 8, "a half one is left");
+    }
+
+    /// A mesh that was set up anew begins with low revisions, and may be called as the former one.
+    #[test]
+    fn backups_of_a_former_mesh_push_out_none_and_stay() {
+        let home = tempfile::tempdir().unwrap();
+        let (folder, server) = (home.path().to_owned(), "ctl-1".parse().unwrap());
+        let every = Duration::from_secs(60);
+        let settings = Settings { folder: folder.clone(), every, keep: 2 };
+        let made = |domain: &str, began: u64, index: u64, at: u64| {
+            let mut state = World::new().state;
+            let mesh = Arc::make_mut(state.mesh.as_mut().unwrap());
+            mesh.trust_domain = domain.parse().unwrap();
+            mesh.created_at = UnixMillis(began);
+            state.revision = Revision::new(1, index);
+            let bytes = encode_backup(&state, UnixMillis(at)).unwrap();
+            (keep(&settings, &server, UnixMillis(at), &bytes).unwrap().file, state.mesh)
+        };
+        let (renamed, _) = made("old.example", 1_000, 900, 10_000);
+        let (former, _) = made("corp.example", 1_000, 800, 20_000);
+        let damaged = folder.join("mesh-ctl-1-20260101T000000Z-1.1.snap");
+        fs::write(&damaged, "no backup").unwrap();
+        let last: Vec<_> = (1..=4)
+            .map(|index| made("corp.example", 30_000, index, 30_000 + index * 1_000))
+            .collect();
+        let (_, mesh) = &last[3];
+        let kept = list(&folder, &server, mesh.as_deref()).unwrap();
+        assert_eq!(kept, [PathBuf::from(&last[2].0), PathBuf::from(&last[3].0)]);
+        assert!(Path::new(&renamed).exists() && Path::new(&former).exists());
+        assert!(!damaged.exists(), "nobody would ever remove it");
+    }
+
+    /// A clock that was wrong once named a backup years ahead.
+    #[test]
+    fn a_backup_of_the_future_holds_up_none() {
+        let home = tempfile::tempdir().unwrap();
+        let (folder, server) = (home.path().to_owned(), "ctl-1".parse().unwrap());
+        let every = Duration::from_secs(3600);
+        let settings = Settings { folder: folder.clone(), every, keep: 1 };
+        let now = clock::now();
+        let years = Duration::from_secs(3 * 365 * 86_400);
+        let ahead =
+            keep(&settings, &server, now.plus(years.as_millis() as u64), &bytes(1)).unwrap();
+        let written = std::time::SystemTime::now() + years;
+        fs::File::open(&ahead.file).unwrap().set_modified(written).unwrap();
+        let wait = |now| due(now, newest(&folder, &server, None, now).map(|done| done.at), every);
+        assert_eq!(wait(now), Duration::ZERO, "the next is due");
+        let made = keep(&settings, &server, now, &bytes(2)).unwrap();
+        assert_eq!(list(&folder, &server, None).unwrap(), [PathBuf::from(made.file)]);
+        assert!(wait(clock::now().plus(1000)) > Duration::from_secs(3500), "and then not at once");
+    }
+
+    /// On a file server days behind, or ahead, each file seems to be long due or of the future.
+    #[tokio::test]
+    async fn a_folder_with_another_clock_gets_no_more_backups() {
+        let day = Duration::from_secs(86_400);
+        for by_folder in [std::time::SystemTime::now() - day, std::time::SystemTime::now() + day] {
+            let home = tempfile::tempdir().unwrap();
+            let every = Duration::from_secs(3600);
+            let settings = Settings { folder: home.path().to_owned(), every, keep: 7 };
+            let server = "ctl-1".parse().unwrap();
+            let made = keep(&settings, &server, clock::now(), &bytes(1)).unwrap();
+            fs::File::open(&made.file).unwrap().set_modified(by_folder).unwrap();
+            let backups = Backups::new(settings);
+            backups.said().last = Some(made);
+            let wait = wait(&backups, &server, None).await;
+            assert!(wait > Duration::from_secs(3500), "{by_folder:?}");
+        }
+    }
+
+    #[test]
+    fn a_folder_that_cannot_be_is_named() {
+        let home = tempfile::tempdir().unwrap();
+        let file = home.path().join("file");
+        fs::write(&file, "x").unwrap();
+        let every = Duration::from_secs(60);
+        let settings = Settings { folder: file.join("backups"), every, keep: 3 };
+        let server = "ctl-1".parse().unwrap();
+        let error = keep(&settings, &server, UnixMillis(0), &bytes(1)).unwrap_err();
+        assert!(error.to_string().contains("file/backups"), "{error}");
+        let bad = keep(&settings, &server, UnixMillis(0), b"no backup").unwrap_err();
+        assert!(!home.path().join("file/backups").exists(), "{bad}");
+    }
+}

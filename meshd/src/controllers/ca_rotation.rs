@@ -1,0 +1,171 @@
+//! The leader's task: takes a rotation from step to step, replaces intermediates in time, and says
+//! what ends soon.
+//!
+//! It keeps nothing of a rotation: what comes next is read off the state, so that a new leader goes
+//! on where the last one stopped.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mesh_core::command::CommandKind;
+use mesh_core::rotation::{Next, next, waiting};
+use mesh_core::state::MeshState;
+use mesh_core::trust::Principal;
+use mesh_net::tasks::Stop;
+use mesh_net::tls::describe;
+use mesh_raft::Node;
+use tokio::time::MissedTickBehavior;
+
+use crate::auth::token_expiry;
+use crate::ca::stage::{Stage, StageError};
+use crate::ca::status::{self, rules};
+use crate::credentials::Credentials;
+use crate::liveness::Agents;
+use crate::metrics::Metrics;
+
+/// How often the leader looks whether the CA is to go on.
+pub(crate) const ROTATE_EVERY: Duration = Duration::from_secs(1);
+const PROPOSE_MAX: Duration = Duration::from_secs(5);
+/// How long after a failure intermediates are made again.
+const RENEW_AGAIN: Duration = Duration::from_secs(60);
+/// How often the leader looks at what ends soon of tokens and of agents' certificates.
+const LOOK_EVERY: Duration = Duration::from_secs(30);
+/// How often a warning that stays is logged again: six hours.
+const WARN_EVERY: Duration = Duration::from_secs(6 * 3600);
+
+/// What the rotation task reads and updates.
+pub(crate) struct CaController {
+    pub(crate) node: Node,
+    pub(crate) credentials: Arc<Credentials>,
+    pub(crate) agents: Arc<Agents>,
+    /// The lifetime of agent and service certificates.
+    pub(crate) leaf_ttl: Duration,
+    pub(crate) metrics: Metrics,
+}
+
+/// Runs until `stop`.
+pub(crate) async fn run(controller: Arc<CaController>, mut stop: Stop) -> Result<(), Infallible> {
+    let mut ticks = tokio::time::interval(ROTATE_EVERY);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut spoke = Spoke::default();
+    loop {
+        // Both branches are cancel safe.
+        tokio::select! {
+            () = stop.requested() => return Ok(()),
+            _ = ticks.tick() => {}
+        }
+        // A step that is cut off is found again by whoever leads next.
+        tokio::select! {
+            () = stop.requested() => return Ok(()),
+            () = turn(&controller, &mut spoke) => {}
+        }
+    }
+}
+
+/// What was said and tried, so that it is not again at once.
+#[derive(Debug, Default)]
+struct Spoke {
+    looked: Option<Instant>,
+    warned: Option<(Instant, Vec<String>)>,
+    failed: Option<Instant>,
+}
+
+async fn turn(controller: &Arc<CaController>, spoke: &mut Spoke) {
+    let state = controller.node.state();
+    let Some(mesh) = state.mesh.as_deref() else { return };
+    measure(controller, &state);
+    let now = controller.node.now();
+    controller.metrics.admin_token_ends(token_expiry::last_admin(&state, now));
+    if !controller.node.is_leader() {
+        controller.metrics.leaves_late.set(0);
+        return;
+    }
+    if spoke.looked.is_none_or(|at| at.elapsed() >= LOOK_EVERY) {
+        spoke.looked = Some(Instant::now());
+        let late = status::late(&controller.agents.all(), controller.leaf_ttl, now);
+        controller.metrics.leaves_late.set(i64::try_from(late.count).unwrap_or(i64::MAX));
+        let all =
+            status::warnings(mesh, now).into_iter().chain(token_expiry::warnings(&state, now));
+        spoke.warn(all.chain(late.text()).collect());
+    }
+    if state.feature_level < LEVEL {
+        return;
+    }
+    let agents = state.rotation().map(|_| controller.agents.all()).unwrap_or_default();
+    // one that cannot be read is said in the warnings
+    let intermediates = status::intermediates(mesh).unwrap_or_default();
+    match next(&state, &agents, &intermediates, now, rules()) {
+        None => {}
+        Some(Next::Propose(kind)) => propose(controller, kind).await,
+        Some(Next::RenewIntermediates) => renew(controller, &state, spoke).await,
+    }
+}
+
+async fn propose(controller: &CaController, kind: CommandKind) {
+    let what = match &kind {
+        CommandKind::StepCa1(step) => format!("{} rotation {}", step.step, step.number),
+        CommandKind::StageCa1(stage) => format!("staging rotation {}", stage.number),
+        _ => "a change".to_owned(),
+    };
+    let by = Principal::Server(controller.node.name().clone());
+    // Never forwarded: what was found holds for what this leader has heard.
+    match controller.node.propose_as_leader(by, kind, PROPOSE_MAX).await {
+        Ok(_) => tracing::info!(what, "the CA is a step further"),
+        Err(error) => tracing::warn!(what, error = %describe(&error), "the CA is no step further"),
+    }
+}
+
+/// Stages new intermediates; after a failure not for a while.
+async fn renew(controller: &Arc<CaController>, state: &Arc<MeshState>, spoke: &mut Spoke) {
+    if spoke.failed.is_some_and(|at| at.elapsed() < RENEW_AGAIN) {
+        return;
+    }
+    let (of_task, state) = (Arc::clone(controller), Arc::clone(state));
+    let made = tokio::task::spawn_blocking(move || {
+        Stage::new(&state, &of_task.credentials.kek, of_task.node.now())?.intermediates()
+    });
+    let made: Result<_, StageError> = match made.await {
+        Ok(made) => made,
+        Err(error) => return tracing::error!(%error, "making intermediates broke off"),
+    };
+    match made {
+        Ok(stage) => propose(controller, CommandKind::StageCa1(Box::new(stage))).await,
+        Err(error) => {
+            spoke.failed = Some(Instant::now());
+            tracing::error!(error = %describe(&error), "the intermediates cannot be replaced");
+        }
+    }
+}
+
+/// Enters into the metrics when certificates end, and how far a rotation is.
+fn measure(controller: &CaController, state: &MeshState) {
+    let Some(mesh) = state.mesh.as_deref() else { return };
+    controller.metrics.ca_ends("own", controller.credentials.svid.current().not_after);
+    if let Ok(ends) = status::ends(mesh) {
+        ends.iter().for_each(|(what, life)| controller.metrics.ca_ends(what, life.not_after));
+    }
+    let rotation = state.rotation();
+    let phase = rotation.map(|rotation| rotation.phase.as_str());
+    let waits = rotation
+        .filter(|_| controller.node.is_leader())
+        .map_or(0, |rotation| waiting(state, rotation, &controller.agents.all(), rules()).on.len());
+    controller.metrics.ca_rotation(phase, waits);
+}
+
+impl Spoke {
+    /// Logs `warnings` when they change, and again from time to time while they stay.
+    fn warn(&mut self, warnings: Vec<String>) {
+        let known = self.warned.as_ref();
+        if known.is_some_and(|(at, known)| *known == warnings && at.elapsed() < WARN_EVERY) {
+            return;
+        }
+        for warning in &warnings {
+            tracing::warn!(warning, "something ends soon");
+        }
+        self.warned = Some((Instant::now(), warnings));
+    }
+}
+
+/// The feature level of commands about rotation.
+const LEVEL: u32 = 2;

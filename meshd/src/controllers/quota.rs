@@ -1,0 +1,213 @@
+//! Shares of limits that hold over the mesh: agents say how many calls came, the leader divides.
+//!
+//! State kind: *ephemeral*, outside the log; a new leader learns from the agents what they hold. The
+//! rule is [`mesh_core::share`].
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use mesh_core::limits::{LIMITS_PER_REPORT_MAX, SHARE_LEASE_MS};
+use mesh_core::name::NodeName;
+use mesh_core::policy::{LimitId, LimitScope};
+use mesh_core::share::Division;
+use mesh_core::state::MeshState;
+use mesh_core::stream::{Demands1, Shares1};
+use mesh_net::pack;
+use mesh_raft::Node;
+use serde::{Deserialize, Serialize};
+
+use crate::liveness::{Agents, Tick};
+
+/// Agents report twice a second.
+const CALL_MAX: Duration = Duration::from_secs(1);
+
+/// A report of an agent of another server, for the leader.
+pub(crate) const CALL: &str = "shares";
+
+/// See [`CALL`].
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Told {
+    node: NodeName,
+    demands: Demands1,
+}
+
+/// How limits are divided, as long as this server leads.
+pub(crate) struct Shares {
+    node: Node,
+    /// Provides the monotonic clock.
+    agents: Arc<Agents>,
+    table: Mutex<Table>,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    /// The term that it leads in, and since when.
+    term: u64,
+    since: Tick,
+    /// The version of policy that `limits` were last compared with.
+    policy: u64,
+    limits: BTreeMap<LimitId, Division>,
+}
+
+/// Has the leader answer a report of `node`, which is connected here.
+///
+/// # Errors
+/// Why there is no answer, for the log.
+pub(crate) async fn ask(
+    quota: &Shares, node: &NodeName, demands: Demands1,
+) -> Result<Shares1, String> {
+    if quota.node.is_leader() {
+        return Ok(answer(quota, node, &demands));
+    }
+    let leader = quota.node.leader().ok_or("no leader is known")?;
+    let told = Told { node: node.clone(), demands };
+    let body = pack::to_vec(&told).map_err(|error| error.to_string())?;
+    let answer = quota.node.call(&leader, CALL, body.into(), CALL_MAX).await;
+    let answer = answer.map_err(|error| error.to_string())?;
+    pack::from_slice(&answer).map_err(|error| error.to_string())
+}
+
+/// Answers another server, as the leader.
+///
+/// # Errors
+/// What is wrong with `body`.
+pub(crate) fn told(quota: &Shares, body: &[u8]) -> Result<Bytes, String> {
+    let Told { node, demands } = pack::from_slice(body).map_err(|error| error.to_string())?;
+    let shares = answer(quota, &node, &demands);
+    pack::to_vec(&shares).map(Bytes::from).map_err(|error| error.to_string())
+}
+
+/// Notes that this server leads. To be called now and then, also while nobody reports: a limit may
+/// be the first one after months, and then nobody holds a share that an earlier leader gave.
+pub(crate) fn lead(quota: &Shares) {
+    quota.lock().lead(quota.node.metrics().term, quota.agents.now());
+}
+
+fn answer(quota: &Shares, node: &NodeName, demands: &Demands1) -> Shares1 {
+    lead(quota);
+    let now = quota.agents.now();
+    quota.lock().answer(&quota.node.state(), node, now, demands)
+}
+
+impl Shares {
+    pub(crate) fn new(node: Node, agents: Arc<Agents>) -> Self {
+        Self { node, agents, table: Mutex::default() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Table> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Table {
+    /// In a new term all begins anew: others may have led since the last one.
+    fn lead(&mut self, term: u64, now: Tick) {
+        if self.term != term {
+            *self = Self { term, since: now, ..Self::default() };
+        }
+    }
+
+    /// Answers a report that `node` makes `now`.
+    fn answer(
+        &mut self, state: &MeshState, node: &NodeName, now: Tick, demands: &Demands1,
+    ) -> Shares1 {
+        if self.policy != state.policy.version {
+            self.policy = state.policy.version;
+            self.limits.retain(|id, _| exists(state, id));
+        }
+        let grow = now.since(self.since) >= SHARE_LEASE_MS;
+        // calls that leave the mesh are counted where they begin
+        let counts = |id: &LimitId| {
+            let service = state.services.get(&id.service);
+            let policy = state.policy.services.get(&id.service);
+            exists(state, id)
+                && (service.is_some_and(|of| of.instances.contains_key(node))
+                    || policy.is_some_and(|of| of.external.is_some()))
+        };
+        let mut shares = BTreeMap::new();
+        let limits = demands.limits.iter().take(LIMITS_PER_REPORT_MAX);
+        for (id, demand) in limits.filter(|(id, _)| counts(id)) {
+            let division = self.limits.entry(id.clone()).or_default();
+            let share = division.answer(now.0, node, (demands.number, *demand), grow);
+            shares.extend(share.map(|share| (id.clone(), share)));
+        }
+        Shares1 { number: demands.number, lease_ms: SHARE_LEASE_MS, shares }
+    }
+}
+
+/// Whether policy has the limit, over the mesh.
+fn exists(state: &MeshState, id: &LimitId) -> bool {
+    let policy = state.policy.services.get(&id.service);
+    let mut limits = policy.into_iter().flat_map(|policy| &policy.limits);
+    limits.any(|(limit, _)| limit.id == *id && matches!(limit.scope, LimitScope::Mesh(_)))
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_core::share::{Demand, WHOLE};
+
+    use super::*;
+    use crate::testing::{World, name};
+
+    #[test]
+    fn only_hosts_of_a_service_share_its_limits_and_a_new_leader_waits() {
+        let mut world = World::new();
+        for (node, with) in [("n-1", 1), ("n-2", 2), ("n-3", 3)] {
+            world.node(node, &["*"], with);
+        }
+        world.host("n-1", "orders-1", "orders", &[]);
+        let limit = |name: &str, scope: &str| {
+            format!("[[limit.orders]]\nname = \"{name}\"\nrate = \"9/s\"\nscope = \"{scope}\"\n")
+        };
+        world.policy("a.toml", &(limit("all", "mesh") + &limit("own", "host")));
+        let id = |text: &str| text.parse::<LimitId>().unwrap();
+        let (all, own) = (id("limit.orders/all"), id("limit.orders/own"));
+        let mut table = Table::default();
+        let mut ask = |world: &World, node: &str, term, at, number, share| {
+            let demand = Demand { share, calls: 5 };
+            let limits = [all.clone(), own.clone(), id("limit.orders/none")];
+            let limits = limits.into_iter().map(|id| (id, demand)).collect();
+            let node: NodeName = name(node);
+            table.lead(term, Tick(at));
+            let demands = Demands1 { number, limits };
+            let answer = table.answer(&world.state, &node, Tick(at), &demands);
+            assert!(answer.shares.keys().all(|id| *id == all), "{answer:?}");
+            assert!(table.limits.len() <= 1);
+            answer.shares.get(&all).copied()
+        };
+        let ready = SHARE_LEASE_MS;
+        assert_eq!(ask(&world, "n-1", 1, 0, 1, 0), None, "others may hold all of it");
+        assert_eq!(ask(&world, "n-1", 1, ready, 2, 0), Some(WHOLE));
+        assert_eq!(ask(&world, "n-2", 1, ready, 1, 0), None, "it hosts no orders");
+        world.host("n-2", "orders-1", "orders", &[]);
+        assert_eq!(ask(&world, "n-2", 1, ready, 2, 0), Some(0));
+        assert_eq!(ask(&world, "n-1", 2, ready + 1, 3, WHOLE), Some(WHOLE), "it keeps what it has");
+        assert_eq!(ask(&world, "n-2", 2, ready + 1, 3, 0), None);
+        let outside = "[external.orders]\nhosts = [\"a.example:443\"]\n".to_owned();
+        world.policy("a.toml", &(outside + &limit("all", "mesh")));
+        assert_eq!(ask(&world, "n-3", 2, ready * 3, 1, 0), Some(WHOLE), "whoever calls it counts");
+        world.policy("a.toml", "");
+        assert_eq!(ask(&world, "n-1", 2, ready + 2, 4, WHOLE), None, "there is no such limit");
+    }
+
+    #[test]
+    fn the_first_limit_of_a_leader_of_long_is_divided_at_once() {
+        let mut world = World::new();
+        world.node("n-1", &["*"], 1);
+        world.host("n-1", "orders-1", "orders", &[]);
+        let limit = "[[limit.orders]]\nname = \"all\"\nrate = \"9/s\"\nscope = \"mesh\"\n";
+        world.policy("a.toml", limit);
+        let (node, all): (NodeName, LimitId) = (name("n-1"), "limit.orders/all".parse().unwrap());
+        let limits = BTreeMap::from([(all.clone(), Demand::default())]);
+        let demands = Demands1 { number: 1, limits };
+        let mut table = Table::default();
+        for at in [0, SHARE_LEASE_MS] {
+            table.lead(1, Tick(at));
+        }
+        let answer = table.answer(&world.state, &node, Tick(SHARE_LEASE_MS), &demands);
+        assert_eq!(answer.shares, BTreeMap::from([(all, WHOLE)]));
+    }
+}

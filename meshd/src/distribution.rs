@@ -1,0 +1,65 @@
+//! Configuration push: each agent receives the resources that it subscribes to and may see.
+//!
+//! [`admission`] rate-limits new streams. [`notifier`] wakes the [`subscribers`] that a change
+//! affects, and [`mesh_core::batch_plan`] decides what to send. [`cache`] encodes each resource once
+//! for all streams, and [`history`] retains the base states for deltas. [`stream`] is the task of one
+//! agent, [`health`] commits its health reports, and [`wire`] frames its messages.
+
+pub(crate) mod acks;
+mod admission;
+mod cache;
+mod drains;
+mod health;
+mod history;
+mod latest;
+pub(crate) mod notifier;
+pub(crate) mod options;
+mod queue;
+mod stream;
+mod subscribers;
+#[cfg(test)]
+mod tests;
+mod wire;
+
+use std::sync::Arc;
+
+use mesh_raft::Node;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::controllers::autopilot::Autopilot;
+use crate::controllers::quota::Shares;
+use crate::flows::Flows;
+use crate::liveness::LivenessTracker;
+use crate::metrics::Metrics;
+use crate::query::Desk;
+
+pub(crate) use admission::Gate;
+pub(crate) use cache::Cache;
+pub(crate) use history::History;
+pub(crate) use stream::{Caller, open};
+pub(crate) use subscribers::Subscribers;
+
+/// The state that all agent streams share, and the subsystems that they pass agents' messages to.
+pub(crate) struct Distributor {
+    pub(crate) node: Node,
+    /// Resources as bytes, shared by all streams. Derived.
+    pub(crate) cache: Cache,
+    /// The states that streams were served from lately. Ephemeral.
+    pub(crate) history: History,
+    /// Which streams a change concerns. Ephemeral.
+    pub(crate) subscribers: Subscribers,
+    /// How fast agents are let in.
+    pub(crate) admission: Gate,
+    pub(crate) autopilot: Arc<Autopilot>,
+    pub(crate) flows: Arc<Flows>,
+    pub(crate) liveness: Arc<LivenessTracker>,
+    pub(crate) queries: Arc<Desk>,
+    /// Who may let through how much of limits over the mesh, while this server leads. Ephemeral.
+    pub(crate) quota: Arc<Shares>,
+    pub(crate) metrics: Metrics,
+    /// The agents' streams, awaited at the end.
+    pub(crate) streams: TaskTracker,
+    /// Cancelled on shutdown.
+    pub(crate) stop: CancellationToken,
+}

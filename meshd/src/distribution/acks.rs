@@ -1,0 +1,91 @@
+//! Waits until the agents of all servers have acknowledged a revision.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use mesh_core::limits::RECONNECT_MS_MAX;
+use mesh_core::name::ServerName;
+use mesh_core::revision::Revision;
+use mesh_net::pack;
+use tokio::time::timeout;
+
+use super::Distributor;
+use super::subscribers::KNOW_LOOK;
+use crate::controllers::autopilot;
+use crate::liveness::Rules;
+use crate::rpc_codec::read;
+
+/// How long agents have to acknowledge that instances take no new calls.
+const KNOW_MAX: Duration = Duration::from_secs(1);
+
+/// Whether all agents of a server have what concerns them of a revision.
+pub(crate) const KNOW: &str = "know";
+
+/// Whether every agent that is connected to any server has all that concerns it up to `revision`,
+/// within [`KNOW_MAX`].
+pub(super) async fn all_know(distributor: &Distributor, revision: Revision) -> bool {
+    let state = distributor.node.state();
+    let others = state.servers.values().filter(|record| record.name != *distributor.node.name());
+    let others = others
+        .map(async |record| (record.id, answer_of(distributor, &record.name, revision).await));
+    let (here, others, healths) = tokio::join!(
+        know(distributor, revision),
+        join_all(others),
+        autopilot::view(&distributor.autopilot)
+    );
+    here && others.into_iter().all(|(id, answer)| {
+        let silent_ms = healths.get(&id).map(|health| health.silent_ms);
+        is_known(answer, silent_ms, distributor.liveness.rules)
+    })
+}
+
+/// What another server says of its agents, if it answers.
+async fn answer_of(
+    distributor: &Distributor, name: &ServerName, revision: Revision,
+) -> Option<bool> {
+    let body = pack::to_vec(&revision).ok()?;
+    let answer = distributor.node.call(name, KNOW, body.into(), KNOW_MAX * 2).await;
+    read(&answer.ok()?).ok()
+}
+
+/// Whether all agents of a server know, by its `answer`, or else because it has none any more.
+///
+/// A server that the leader has not heard for a lease and the longest way back has lost its agents, or sent
+/// them away: they are asked where they are now. Who reaches no other server stays, and cannot be told
+/// anything; nobody is to wait for that.
+fn is_known(answer: Option<bool>, silent_ms: Option<u64>, rules: Rules) -> bool {
+    let is_left = || silent_ms.is_some_and(|silent| silent >= rules.ttl + RECONNECT_MS_MAX);
+    answer.unwrap_or_else(is_left)
+}
+
+pub(crate) async fn know(distributor: &Distributor, revision: Revision) -> bool {
+    let look = async {
+        while !distributor.subscribers.know(revision) {
+            tokio::time::sleep(KNOW_LOOK).await;
+        }
+    };
+    timeout(KNOW_MAX, look).await.is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RULES: Rules = Rules { heartbeat: 3_000, ttl: 10_000 };
+
+    #[test]
+    fn a_server_that_lost_its_agents_is_not_waited_for() {
+        let lost = RULES.ttl + RECONNECT_MS_MAX;
+        let cases = [
+            ("they know", Some(true), Some(0), true),
+            ("they do not yet", Some(false), Some(0), false),
+            ("it is there again", Some(false), Some(lost), false),
+            ("its agents may be there yet", None, Some(lost - 1), false),
+            ("they are elsewhere", None, Some(lost), true),
+            ("nobody knows how it fares", None, None, false),
+        ];
+        for (case, answer, silent_ms, want) in cases {
+            assert_eq!(is_known(answer, silent_ms, RULES), want, "case: {case}");
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! What an agent says of its instances, on its way into the log: as it changes, and for the last
+//! time when the agent stops.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use mesh_core::catalog::{CheckStatus, Health, Instance};
+use mesh_core::command::{CommandKind, HealthChange, SetHealth1};
+use mesh_core::compile;
+use mesh_core::limits::{CHECK_OUTPUT_BYTES_MAX, INSTANCES_PER_NODE_MAX, META_KEYS_MAX};
+use mesh_core::name::{InstanceId, NodeName, ServiceName};
+use mesh_core::resource::EndpointState;
+use mesh_core::revision::Revision;
+use mesh_core::state::MeshState;
+use mesh_core::stream::{HealthReport1, Left1};
+use mesh_core::trust::Principal;
+use mesh_raft::ProposeError;
+
+use super::acks;
+use super::stream::{Link, lock};
+
+const HEALTH_EVERY: Duration = Duration::from_millis(250);
+
+impl Link<'_> {
+    /// Takes in what changed; nothing any more once the agent leaves.
+    pub(super) fn take_health(&self, report: HealthReport1) -> Result<(), String> {
+        if self.leaving.is_cancelled() {
+            return Ok(());
+        }
+        let (all, mut health) = (report.changes.len(), lock(&self.health));
+        let sound = report.changes.into_iter().filter(|(_, change)| is_sound(change));
+        let taken: BTreeMap<_, _> = sound.collect();
+        if taken.len() < all {
+            let (node, dropped) = (&self.caller.node, all - taken.len());
+            tracing::warn!(%node, dropped, "health reports are over their bounds");
+        }
+        health.extend(taken);
+        if health.len() > INSTANCES_PER_NODE_MAX {
+            return Err(format!("health of over {INSTANCES_PER_NODE_MAX} instances"));
+        }
+        self.unwell.notify_one();
+        Ok(())
+    }
+
+    /// Writes what changed, together with what changes meanwhile, four times a second at most;
+    /// and at last, at once, that the instances take no new calls.
+    pub(super) async fn report_health(&self) -> Result<(), String> {
+        while !self.leaving.is_cancelled() {
+            // Cancel safe, both.
+            tokio::select! {
+                () = self.unwell.notified() => {}
+                () = self.leaving.cancelled() => break,
+            }
+            let changes = std::mem::take(&mut *lock(&self.health));
+            if changes.is_empty() {
+                continue;
+            }
+            self.write_health(changes).await;
+            let pause = tokio::time::sleep(HEALTH_EVERY);
+            let _ = self.leaving.run_until_cancelled(pause).await;
+        }
+        let known = match self.withdraw().await {
+            Ok(revision) => acks::all_know(self.distributor, revision).await,
+            Err(why) => {
+                tracing::warn!(node = %self.caller.node, %why, "a node was not taken out");
+                false
+            }
+        };
+        *lock(&self.left) = Some(Left1 { known });
+        self.subscription.wake();
+        std::future::pending().await
+    }
+
+    async fn write_health(&self, changes: BTreeMap<InstanceId, HealthChange>) {
+        let node = &self.caller.node;
+        match self.propose_health(changes.clone()).await {
+            Ok(_) => {}
+            // The same again would fare no better.
+            Err(error @ (ProposeError::Rejected(_) | ProposeError::TooLarge { .. })) => {
+                tracing::warn!(%node, %error, "the health an agent reported was refused");
+            }
+            Err(error) => {
+                tracing::warn!(%node, %error, "health was not written, trying again");
+                let mut health = lock(&self.health);
+                for (instance, change) in changes {
+                    // What came meanwhile is newer.
+                    health.entry(instance).or_insert(change);
+                }
+                self.unwell.notify_one();
+            }
+        }
+    }
+
+    /// Has the node's instances take no new calls; the revision from which on that is known. Of an
+    /// agent that returns only those that others stand in for.
+    async fn withdraw(&self) -> Result<Revision, ProposeError> {
+        let (state, node) = (self.distributor.node.state(), &self.caller.node);
+        let returns = self.returns.load(Ordering::Relaxed);
+        let mut stand_ins = BTreeMap::new();
+        let leaves = |instance: &&Arc<Instance>| {
+            let service = &instance.spec.service;
+            let look = || has_stand_in(&state, node, service);
+            !returns || *stand_ins.entry(service.clone()).or_insert_with(look)
+        };
+        let draining = state.instances_on(node).filter(leaves).map(|instance| {
+            let checks = instance.spec.checks.clone();
+            (instance.spec.id.clone(), HealthChange { health: Health::Draining, checks })
+        });
+        let draining: BTreeMap<_, _> = draining.collect();
+        if draining.is_empty() {
+            return Ok(Revision::ZERO);
+        }
+        self.propose_health(draining).await
+    }
+
+    async fn propose_health(
+        &self, changes: BTreeMap<InstanceId, HealthChange>,
+    ) -> Result<Revision, ProposeError> {
+        let node = self.caller.node.clone();
+        let kind = CommandKind::SetHealth1(SetHealth1 { node: node.clone(), changes });
+        let outcome = self.distributor.node.propose(Principal::Node(node), kind).await?;
+        outcome.revision().map_err(ProposeError::Rejected)
+    }
+}
+
+/// Whether `service` can be called on another host than `node`.
+fn has_stand_in(state: &MeshState, node: &NodeName, service: &ServiceName) -> bool {
+    let endpoints = compile::endpoints(state, service).endpoints;
+    endpoints.iter().any(|one| one.node != *node && one.state == EndpointState::Healthy)
+}
+
+/// Whether `change` keeps the bounds of an instance's checks.
+pub(super) fn is_sound(change: &HealthChange) -> bool {
+    let fits = |(name, status): (&String, &CheckStatus)| {
+        name.len().max(status.output.len()) <= CHECK_OUTPUT_BYTES_MAX
+    };
+    change.checks.len() <= META_KEYS_MAX && change.checks.iter().all(fits)
+}

@@ -1,0 +1,492 @@
+//! The task of one agent's stream: reads what it says, and sends it what changed.
+//!
+//! Sending is level-triggered: each batch is made from the newest state, so that an agent which is
+//! slow to read misses nothing but steps in between, and costs no queue.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::channel::Channel;
+use mesh_core::batch_plan::{Held, Piece, Plan, pieces, plan, services, take_up, wanted};
+use mesh_core::command::HealthChange;
+use mesh_core::flow::{FlowReport1, FlowsTaken1};
+use mesh_core::limits::SUBSCRIPTIONS_MAX;
+use mesh_core::name::{InstanceId, NodeName};
+use mesh_core::resource::{Resource, ResourceKey};
+use mesh_core::revision::Revision;
+use mesh_core::state::MeshState;
+use mesh_core::stream::{
+    AgentHello1, Batch1, Demands1, Drain1, Drained1, Goodbye1, Left1, Redirect1, ServerHello1,
+    Servers1, Shares1, ToAgent, ToServer,
+};
+use mesh_net::clock;
+use mesh_net::tls::PeerIdentity;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::Distributor;
+use super::latest::Newest;
+use super::options;
+use super::queue::Queue;
+use super::subscribers::{EMPTY_EVERY, Subscription};
+use super::wire::{CHUNKS_MAX, Incoming, Out, Reader};
+use crate::controllers::quota;
+use crate::liveness::Opened;
+use crate::query::Line;
+
+/// Reports of one agent that wait to be counted.
+const WAITING_MAX: usize = 64;
+const HELLO_MAX: Duration = Duration::from_secs(10);
+/// Batches of one agent that are timed at once.
+const UNACKED_MAX: usize = 32;
+const GOODBYE_MAX: Duration = Duration::from_secs(1);
+/// How often a stream's caller is looked at, whatever the stream does.
+const GUARD_EVERY: Duration = Duration::from_secs(1);
+
+/// Who opened the stream: authenticated.
+#[derive(Clone, Debug)]
+pub(crate) struct Caller {
+    pub(crate) node: NodeName,
+    pub(crate) peer: PeerIdentity,
+    /// The feature level that the agent states; 0 if it states none.
+    pub(crate) level: u32,
+}
+
+/// Why this server ends a stream.
+enum Ended {
+    /// For people; the agent tries another server.
+    Goodbye(String),
+    /// The agent is to go elsewhere, or to come back later.
+    Redirect(Redirect1),
+}
+
+impl From<String> for Ended {
+    fn from(reason: String) -> Self {
+        Self::Goodbye(reason)
+    }
+}
+
+/// Starts the stream's task and returns the body of the answer.
+pub(crate) fn open(
+    distributor: &Arc<Distributor>, caller: Caller, incoming: impl Incoming,
+) -> Channel<Bytes, Infallible> {
+    let (sender, body) = Channel::new(CHUNKS_MAX);
+    let of_task = Arc::clone(distributor);
+    distributor.streams.spawn(async move {
+        let distributor = of_task;
+        distributor.metrics.streams.inc();
+        let mut out = Out::new(sender);
+        let ended = run(&distributor, &caller, incoming, &mut out).await;
+        distributor.metrics.streams.dec();
+        let last = match ended {
+            Ok(()) => return,
+            Err(Ended::Goodbye(reason)) => {
+                tracing::info!(node = %caller.node, reason, "an agent's stream ended");
+                ToAgent::Goodbye(Goodbye1 { reason })
+            }
+            Err(Ended::Redirect(redirect)) => {
+                tracing::debug!(node = %caller.node, ?redirect, "an agent was sent away");
+                distributor.metrics.redirected(redirect.server.is_some());
+                ToAgent::Redirect(redirect)
+            }
+        };
+        // The agent may be gone already.
+        let _ = timeout(GOODBYE_MAX, out.message(&last)).await;
+    });
+    body
+}
+
+/// `Err` says why this server ends the stream; the agent ends it by `Ok`.
+async fn run(
+    distributor: &Arc<Distributor>, caller: &Caller, incoming: impl Incoming, out: &mut Out,
+) -> Result<(), Ended> {
+    let mut reader = Reader::new(incoming);
+    let first = timeout(HELLO_MAX, reader.next()).await;
+    let first = first.map_err(|_| format!("no hello within {HELLO_MAX:?}"))??;
+    let Some(ToServer::Hello(hello)) = first else {
+        return Err("the first message must be a hello".to_owned().into());
+    };
+    check_node(caller, &hello)?;
+    if let Err(pause) = distributor.admission.enter() {
+        distributor.liveness.agents.turned_away(&hello);
+        let reason = "too many agents come at once".to_owned();
+        let pause_ms = u64::try_from(pause.as_millis()).unwrap_or(u64::MAX);
+        return Err(Ended::Redirect(Redirect1 { reason, server: None, pause_ms }));
+    }
+    let link = Link::new(distributor, caller, &hello)?;
+    tracing::info!(node = %caller.node, generation = hello.generation, "an agent opened its stream");
+    // Cancelling a part drops what it was about to do, which the stream's end does anyway.
+    let ended = tokio::select! {
+        ended = link.read(&mut reader) => ended.map_err(Ended::from),
+        ended = link.write(out) => ended,
+        ended = link.report_health() => ended.map_err(Ended::from),
+        ended = link.share() => ended.map_err(Ended::from),
+        ended = link.keep_flows() => ended.map_err(Ended::from),
+        ended = link.answer_drains() => ended.map_err(Ended::from),
+        ended = link.guard() => ended,
+        () = distributor.stop.cancelled() => Err("this server is stopping".to_owned().into()),
+    };
+    distributor.liveness.agents.closed(&caller.node, link.opened);
+    ended
+}
+
+fn check_node(caller: &Caller, hello: &AgentHello1) -> Result<(), String> {
+    if hello.node == caller.node {
+        return Ok(());
+    }
+    let (found, expected) = (&hello.node, &caller.node);
+    Err(format!("hello is of node {found}, expected {expected} as certified"))
+}
+
+/// What the parts of one stream share.
+pub(super) struct Link<'a> {
+    pub(super) distributor: &'a Arc<Distributor>,
+    pub(super) caller: &'a Caller,
+    /// The agent's process.
+    generation: u64,
+    opened: Opened,
+    cursor: Revision,
+    held: Mutex<Held>,
+    /// Batches that are not acknowledged, each with the time since which its change was there.
+    sent: Mutex<VecDeque<(Revision, Instant)>>,
+    pub(super) subscription: Subscription,
+    pub(super) health: Mutex<BTreeMap<InstanceId, HealthChange>>,
+    pub(super) unwell: Notify,
+    /// The agent is about to stop.
+    pub(super) leaving: CancellationToken,
+    /// Another process of it is to be expected at once.
+    pub(super) returns: AtomicBool,
+    /// The answer to that, until it is sent.
+    pub(super) left: Mutex<Option<Left1>>,
+    demands: Newest<Demands1>,
+    shares: Newest<Shares1>,
+    /// What the agent counted, until it is kept.
+    flows: Queue<FlowReport1>,
+    /// Of what it is to be told that it is.
+    kept: Queue<FlowsTaken1>,
+    /// Whether the callers know who is out of service: questions and answers.
+    pub(super) drains: Newest<Drain1>,
+    pub(super) drained: Newest<Drained1>,
+}
+
+impl<'a> Link<'a> {
+    fn new(
+        distributor: &'a Arc<Distributor>, caller: &'a Caller, hello: &AgentHello1,
+    ) -> Result<Self, String> {
+        let mut held: Held = hello.subscriptions.iter().cloned().collect();
+        held.entry(ResourceKey::Bundle).or_insert(Revision::ZERO);
+        check_count(&held)?;
+        let subscription = distributor.subscribers.enter(hello.applied);
+        subscription.follow(services(&held));
+        Ok(Self {
+            distributor,
+            caller,
+            generation: hello.generation,
+            opened: distributor.liveness.agents.opened(hello)?,
+            cursor: hello.applied,
+            held: Mutex::new(held),
+            sent: Mutex::default(),
+            subscription,
+            health: Mutex::default(),
+            unwell: Notify::new(),
+            demands: Newest::default(),
+            shares: Newest::default(),
+            flows: Queue::default(),
+            kept: Queue::default(),
+            drains: Newest::default(),
+            drained: Newest::default(),
+            leaving: CancellationToken::new(),
+            returns: AtomicBool::new(false),
+            left: Mutex::default(),
+        })
+    }
+
+    async fn read<I: Incoming>(&self, reader: &mut Reader<I>) -> Result<(), String> {
+        let (agents, node) = (&self.distributor.liveness.agents, &self.caller.node);
+        while let Some(message) = reader.next().await? {
+            match message {
+                ToServer::Hello(_) => return Err("a second hello".to_owned()),
+                ToServer::Subscribe(subscribe) => {
+                    let mut held = lock(&self.held);
+                    subscribe.remove.iter().for_each(|key| {
+                        held.remove(key);
+                    });
+                    held.extend(subscribe.add.into_iter().map(|key| (key, Revision::ZERO)));
+                    check_count(&held)?;
+                    self.subscription.follow(services(&held));
+                    self.subscription.wake();
+                }
+                ToServer::Ack(ack) => {
+                    agents.acked(node, self.opened, ack.revision);
+                    self.subscription.acked(ack.revision);
+                    self.time(ack.revision);
+                }
+                ToServer::Nack(nack) => {
+                    tracing::warn!(%node, revision = %nack.revision, "an agent refused a batch");
+                    self.distributor.metrics.nacks.inc();
+                    agents.refused(node, self.opened, nack.revision, &nack.error);
+                }
+                ToServer::Leave(leave) => {
+                    self.returns.store(leave.returns, Ordering::Relaxed);
+                    self.leaving.cancel();
+                }
+                ToServer::Heartbeat(report) => agents.heard(node, self.opened, report),
+                ToServer::Demands(demands) => self.demands.put(demands),
+                ToServer::Flows(report) => {
+                    if self.flows.put([report]) > WAITING_MAX {
+                        return Err(format!("over {WAITING_MAX} reports of flows wait"));
+                    }
+                }
+                ToServer::Health(report) => self.take_health(report)?,
+                ToServer::Told(told) => self.distributor.queries.told(node, told),
+                ToServer::Drain(drain) => self.take_drain(drain)?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn write(&self, out: &mut Out) -> Result<(), Ended> {
+        let node = &self.distributor.node;
+        let mut cursor = self.cursor;
+        let mut last_batch: Option<Instant> = None;
+        let hello = self.hello(&node.state());
+        let mut told = hello.servers.clone();
+        out.message(&ToAgent::Hello(hello)).await?;
+        let mut line = self.distributor.queries.open(&self.caller.node, self.generation);
+        let elsewhere = async {
+            let redirect = self
+                .distributor
+                .liveness
+                .balance
+                .asked_to_go(self.distributor.liveness.rules)
+                .await;
+            if self.leaving.is_cancelled() {
+                // Its last calls end here: an agent that stops does not move.
+                return std::future::pending().await;
+            }
+            redirect
+        };
+        tokio::pin!(elsewhere);
+        let mut has_caught_up = false;
+        loop {
+            let state = node.state();
+            // A server that is behind the agent may not know of the options yet.
+            if !has_caught_up {
+                options::resend(&state, &mut lock(&self.held));
+                has_caught_up = state.revision >= self.cursor;
+            }
+            self.check_caller(&state)?;
+            self.distributor.history.note(&state);
+            let servers = addresses(&state);
+            if servers != told {
+                told.clone_from(&servers);
+                out.message(&ToAgent::Servers(Servers1 { servers })).await?;
+            }
+            let left = lock(&self.left).take();
+            if let Some(left) = left {
+                out.message(&ToAgent::Left(left)).await?;
+            }
+            if let Some(batch) = self.look(&state, cursor) {
+                let pieces = self.pieces(&state, &batch);
+                let idle = last_batch.is_none_or(|at| at.elapsed() >= EMPTY_EVERY);
+                let is_news = batch.revision > cursor && idle;
+                if batch.full || !pieces.is_empty() || is_news {
+                    self.send(out, &state, &batch, &pieces).await?;
+                    let now = Instant::now();
+                    self.subscription.sent(batch.revision, now);
+                    (cursor, last_batch) = (batch.revision, Some(now));
+                }
+            }
+            // It may rest for long, and must keep no state alive.
+            drop(state);
+            let rest = async {
+                // All branches are cancel safe, or pinned.
+                tokio::select! {
+                    () = self.subscription.news() => Ok(()),
+                    redirect = &mut elsewhere => Err(Ended::Redirect(redirect)),
+                }
+            };
+            self.hand_out(out, &mut line, rest).await?;
+        }
+    }
+
+    /// What brings the agent from `cursor` to `state`; notes how far it is.
+    fn look(&self, state: &MeshState, cursor: Revision) -> Option<Plan> {
+        let (node, held) = (&self.caller.node, lock(&self.held));
+        let newest = wanted(state, node, &held);
+        self.distributor.liveness.agents.wants(node, self.opened, newest);
+        self.subscription.looked(state.revision, newest);
+        plan(state, node, &held, cursor)
+    }
+
+    /// Sends shares, and answers about drains, and questions as they come, until `rest` ends.
+    async fn hand_out(
+        &self, out: &mut Out, line: &mut Line, rest: impl Future<Output = Result<(), Ended>>,
+    ) -> Result<(), Ended> {
+        tokio::pin!(rest);
+        loop {
+            // All branches are cancel safe, or pinned.
+            tokio::select! {
+                ended = &mut rest => return ended,
+                shares = self.shares.take() => out.message(&ToAgent::Shares(shares)).await?,
+                question = line.next() => out.message(&question).await?,
+                kept = self.kept.take() => {
+                    for taken in kept {
+                        out.message(&ToAgent::FlowsTaken(taken)).await?;
+                    }
+                }
+                drained = self.drained.take() => {
+                    out.message(&ToAgent::Drained(drained)).await?;
+                }
+            }
+        }
+    }
+
+    /// Has the agent's reports on limits over the mesh answered, one after another.
+    async fn share(&self) -> Result<(), String> {
+        loop {
+            let demands = self.demands.take().await;
+            match quota::ask(&self.distributor.quota, &self.caller.node, demands).await {
+                Ok(shares) => self.shares.put(shares),
+                // The agent goes on with what it has, and reports again.
+                Err(why) => tracing::debug!(node = %self.caller.node, why, "no shares"),
+            }
+        }
+    }
+
+    /// Has what the agent counted kept by all servers.
+    async fn keep_flows(&self) -> Result<(), String> {
+        let (flows, node) = (&self.distributor.flows, &self.caller.node);
+        loop {
+            let reports = self.flows.take().await;
+            let state = self.distributor.node.state();
+            self.kept.put(flows.take(&state, node, reports).await?);
+        }
+    }
+
+    async fn send(
+        &self, out: &mut Out, state: &MeshState, batch: &Plan, pieces: &[Piece],
+    ) -> Result<(), String> {
+        take_up(&mut lock(&self.held), batch.full, pieces);
+        self.begin_to_time(batch, pieces);
+        let level = self.caller.level;
+        let extra: Vec<_> =
+            pieces.iter().filter_map(|piece| options::to_send(state, &piece.key, level)).collect();
+        let resources = u32::try_from(pieces.len() + extra.len()).unwrap_or(u32::MAX);
+        let head = Batch1 { revision: batch.revision, full: batch.full, resources };
+        out.message(&ToAgent::Batch(head)).await?;
+        for piece in pieces {
+            // One at a time: an agent that reads slowly holds no others in memory.
+            let frame = self.frame(state, piece);
+            let frame = frame.ok_or_else(|| format!("{:?} is lost", piece.key))?;
+            out.bytes(frame).await?;
+        }
+        for options in extra {
+            let resource = Resource::Options(Box::new(options.clone()));
+            out.message(&ToAgent::Resource(resource)).await?;
+        }
+        self.distributor.metrics.batches.inc();
+        Ok(())
+    }
+
+    /// What is to be sent, each with what the agent holds of it. What fits in no message is left out,
+    /// and stays to be sent: the next change of it may be smaller.
+    fn pieces(&self, state: &MeshState, batch: &Plan) -> Vec<Piece> {
+        let mut pieces = pieces(&lock(&self.held), batch);
+        pieces.retain(|piece| self.frame(state, piece).is_some());
+        pieces
+    }
+
+    fn frame(&self, state: &MeshState, piece: &Piece) -> Option<Bytes> {
+        match options::denial(state, &piece.key, self.caller.level) {
+            Some(denial) => mesh_net::stream::encode(&ToAgent::Resource(denial)).ok(),
+            None => self.distributor.cache.piece(state, &self.distributor.history, piece),
+        }
+    }
+
+    /// A change is timed from its commit; what is new to the agent alone is none.
+    fn begin_to_time(&self, batch: &Plan, pieces: &[Piece]) {
+        let changes = pieces.iter().filter(|piece| piece.base != Revision::ZERO);
+        let first = changes.map(|piece| piece.modified).min();
+        let committed = first.and_then(|first| self.distributor.node.committed_at(first.index));
+        let Some(since) = committed else { return };
+        let mut sent = lock(&self.sent);
+        if sent.len() >= UNACKED_MAX {
+            sent.pop_front();
+        }
+        sent.push_back((batch.revision, since));
+    }
+
+    /// The agent has everything up to `revision` in force.
+    fn time(&self, revision: Revision) {
+        let mut sent = lock(&self.sent);
+        while let Some((_, since)) = sent.front().copied().filter(|(sent, _)| *sent <= revision) {
+            self.distributor.metrics.propagation.observe(since.elapsed().as_secs_f64());
+            sent.pop_front();
+        }
+    }
+
+    /// Ends when the caller may no longer have a stream, or is to have it elsewhere, also while the agent
+    /// reads nothing.
+    async fn guard(&self) -> Result<(), Ended> {
+        let (distributor, node, began) = (self.distributor, &self.distributor.node, Instant::now());
+        loop {
+            self.check_caller(&node.state())?;
+            let redirect =
+                distributor.liveness.balance.sent_away(distributor.liveness.rules, began.elapsed());
+            // An agent that stops does not move.
+            if let Some(redirect) = redirect.filter(|_| !self.leaving.is_cancelled()) {
+                return Err(Ended::Redirect(redirect));
+            }
+            tokio::time::sleep(GUARD_EVERY).await;
+        }
+    }
+
+    fn hello(&self, state: &MeshState) -> ServerHello1 {
+        ServerHello1 {
+            server: self.distributor.node.name().clone(),
+            revision: state.revision,
+            heartbeat_ms: self.distributor.liveness.rules.heartbeat,
+            lease_ms: self.distributor.liveness.rules.ttl,
+            servers: addresses(state),
+        }
+    }
+
+    /// Ends the stream of a node that was removed or revoked, or whose certificate ended.
+    fn check_caller(&self, state: &MeshState) -> Result<(), String> {
+        let Caller { node, peer, .. } = self.caller;
+        match state.nodes.get(node) {
+            Some(known) if known.key == peer.key => {}
+            Some(_) | None => return Err(format!("node {node} is not enrolled with this key")),
+        }
+        if self.distributor.node.trust().is_named(&peer.id, &peer.key, &peer.serial) {
+            return Err(format!("the certificate of node {node} is on the deny list"));
+        }
+        if clock::now() > peer.not_after {
+            return Err("the certificate of this stream ended: renew it and connect again".into());
+        }
+        Ok(())
+    }
+}
+
+fn check_count(held: &Held) -> Result<(), String> {
+    let found = held.len();
+    // The bundle comes on top.
+    if found <= SUBSCRIPTIONS_MAX + 1 {
+        return Ok(());
+    }
+    Err(format!("{found} subscriptions, expected at most {SUBSCRIPTIONS_MAX}"))
+}
+
+fn addresses(state: &MeshState) -> Vec<String> {
+    state.servers.values().map(|record| record.api_address.clone()).collect()
+}
+
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,215 @@
+//! [`Kept`]: all that a server knows of flows, in memory. Pure.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::{BufMut, Bytes, BytesMut};
+use mesh_core::api::NodeGap;
+use mesh_core::flow::{FlowReport1, Gap};
+use mesh_core::limits::EDGES_MS_MAX;
+use mesh_core::name::{NodeName, ServerName};
+use mesh_core::time::UnixMillis;
+use mesh_net::pack::PackError;
+
+use super::TELL_BYTES;
+use super::dedup::Seen;
+use super::records::{self, Record, Write};
+use super::ring::Ring;
+
+/// Times that are missing.
+const GAPS_MAX: usize = 1_000;
+/// What is kept for servers that do not answer.
+const UNTOLD_BYTES_MAX: usize = 32 << 20;
+
+/// See the module.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Kept {
+    pub(super) ring: Ring,
+    seen: Seen,
+    pub(super) gaps: BTreeSet<NodeGap>,
+    gaps_changed: BTreeSet<NodeGap>,
+    /// Since when flows are known; 0 until [`Self::begin`].
+    pub(super) since: UnixMillis,
+    since_changed: bool,
+    /// When the newest of what is counted was.
+    pub(super) newest: UnixMillis,
+    /// How many reports came since the server was started: the last one's ticket.
+    pub(super) ticket: u64,
+    /// What agents told this server, for the others: each with its ticket, and packed.
+    untold: VecDeque<(u64, Bytes)>,
+    untold_bytes: usize,
+    others: BTreeMap<ServerName, Other>,
+}
+
+/// What another server knows of what agents told this one.
+#[derive(Clone, Copy, Debug)]
+struct Other {
+    /// Up to this ticket.
+    told: u64,
+    /// It answered when it was told last.
+    well: bool,
+}
+
+impl Kept {
+    /// Begins with what was on disk; `None` if one of `pairs` cannot be read.
+    pub(super) fn load(pairs: &[(Vec<u8>, Vec<u8>)]) -> Option<Self> {
+        let mut kept = Self::default();
+        for (name, value) in pairs {
+            match records::read(name, value)? {
+                Record::Since(at) => kept.since = at,
+                Record::Flow(slot, key, sums) => kept.ring.restore(slot, &key, &sums),
+                Record::Seen(process, numbers) => kept.seen.restore(process, numbers),
+                Record::Gap(gap) => {
+                    kept.gaps.insert(gap);
+                }
+            }
+        }
+        Some(kept)
+    }
+
+    /// Knows of flows from `now` on, if it knew of none before.
+    pub(super) fn begin(&mut self, now: UnixMillis) {
+        if self.is_new() {
+            (self.since, self.since_changed) = (now, true);
+        }
+    }
+
+    /// Counts a report of `node`, unless it was counted before.
+    pub(super) fn take(&mut self, node: &NodeName, report: &FlowReport1, now: UnixMillis) {
+        self.ticket += 1;
+        if !self.seen.enter(&(node.clone(), report.process), report.number, now) {
+            return;
+        }
+        self.ring.add(report.at, now, &report.flows);
+        self.newest = self.newest.max(report.at.min(now));
+        for gap in &report.gaps {
+            // clocks of hosts may be ahead
+            let gap = Gap { from: gap.from.min(now), to: gap.to.min(now) };
+            let gap = NodeGap { node: node.clone(), gap };
+            if self.gaps.len() < GAPS_MAX && self.gaps.insert(gap.clone()) {
+                self.gaps_changed.insert(gap);
+            }
+        }
+    }
+
+    /// What changed since this was asked last, as the store has it.
+    pub(super) fn changes(&mut self, now: UnixMillis) -> Result<Vec<Write>, PackError> {
+        self.ring.roll(now);
+        self.seen.roll(now);
+        let old = |gap: &NodeGap| now.since(gap.gap.to) >= EDGES_MS_MAX;
+        self.gaps_changed.extend(self.gaps.iter().filter(|gap| old(gap)).cloned());
+        self.gaps.retain(|gap| !old(gap));
+        let changes = self.ring.changes();
+        let dropped = changes.dropped.into_iter().map(|slot| Ok(records::slot_dropped(slot)));
+        let put = changes.put.iter().map(|(slot, key, sums)| records::flow(*slot, key, sums));
+        let seen = self.seen.changes();
+        let seen = seen.iter().map(|(process, numbers)| records::seen(process, numbers.as_ref()));
+        let gaps = std::mem::take(&mut self.gaps_changed);
+        let gaps = gaps.iter().map(|gap| records::gap(gap, self.gaps.contains(gap)));
+        let since = std::mem::take(&mut self.since_changed).then(|| records::since(self.since));
+        dropped.chain(put).chain(seen).chain(gaps).chain(since).collect()
+    }
+
+    /// All that is known, as the store has it.
+    pub(super) fn all(&self) -> Result<Vec<Write>, PackError> {
+        let flows = self.ring.all().map(|(slot, key, sums)| records::flow(slot, key, sums));
+        let seen = self.seen.all().map(|(process, numbers)| records::seen(process, Some(numbers)));
+        let gaps = self.gaps.iter().map(|gap| records::gap(gap, true));
+        flows.chain(seen).chain(gaps).chain([records::since(self.since)]).collect()
+    }
+
+    /// Whether it knows of nothing, not even of a time in which nothing was.
+    pub(super) fn is_new(&self) -> bool {
+        self.since == UnixMillis(0)
+    }
+
+    /// Keeps `report`, which came last, for the other servers.
+    pub(super) fn tell(&mut self, report: Vec<u8>) {
+        if self.others.is_empty() {
+            return;
+        }
+        self.untold_bytes += report.len();
+        self.untold.push_back((self.ticket, report.into()));
+        while self.untold_bytes > UNTOLD_BYTES_MAX {
+            let Some((_, first)) = self.untold.pop_front() else { break };
+            self.untold_bytes -= first.len();
+        }
+    }
+
+    /// The other servers are these now.
+    pub(super) fn meet(&mut self, others: &BTreeSet<ServerName>) {
+        self.others.retain(|name, _| others.contains(name));
+        for name in others {
+            // what it has not seen of what is kept for the others does it no harm
+            self.others.entry(name.clone()).or_insert(Other { told: 0, well: true });
+        }
+        self.forget_told();
+    }
+
+    /// `name` is about to take over what another server knows: what is told from now on is kept for it,
+    /// though it may not be one of the others yet.
+    pub(super) fn expect(&mut self, name: &ServerName) {
+        // agents need not wait for it
+        self.others.entry(name.clone()).or_insert(Other { told: 0, well: false });
+    }
+
+    /// What is to be told to `other`, as much as one message may have, and the last ticket in it.
+    pub(super) fn untold_to(&self, other: &ServerName) -> Option<(u64, Bytes)> {
+        let told = self.others.get(other)?.told;
+        let (mut last, mut body) = (None, BytesMut::new());
+        for (ticket, report) in self.untold.iter().filter(|(ticket, _)| *ticket > told) {
+            if !body.is_empty() && body.len() + report.len() > TELL_BYTES {
+                break;
+            }
+            push(&mut body, report);
+            last = Some(*ticket);
+        }
+        last.map(|last| (last, body.freeze()))
+    }
+
+    /// `other` was told up to a ticket, or does not answer.
+    pub(super) fn told(&mut self, other: &ServerName, told: Option<u64>) {
+        if let Some(other) = self.others.get_mut(other) {
+            other.well = told.is_some();
+            other.told = other.told.max(told.unwrap_or(0));
+        }
+        self.forget_told();
+    }
+
+    fn forget_told(&mut self) {
+        let by_all = self.others.values().map(|other| other.told).min().unwrap_or(u64::MAX);
+        while self.untold.front().is_some_and(|(ticket, _)| *ticket <= by_all) {
+            let first = self.untold.pop_front();
+            self.untold_bytes -= first.map_or(0, |(_, report)| report.len());
+        }
+    }
+
+    /// Up to which ticket every other server that answers was told.
+    pub(super) fn told_to_all(&self) -> u64 {
+        let well = self.others.values().filter(|other| other.well);
+        let next = |other: &Other| {
+            let next = self.untold.iter().find(|(ticket, _)| *ticket > other.told);
+            next.map_or(u64::MAX, |(ticket, _)| ticket - 1)
+        };
+        well.map(next).min().unwrap_or(u64::MAX)
+    }
+}
+
+/// Puts `part` behind what `message` has.
+pub(super) fn push(message: &mut BytesMut, part: &[u8]) {
+    // a part is below the bound of a message, which is below 4 GiB
+    message.put_u32(u32::try_from(part.len()).unwrap_or(u32::MAX));
+    message.extend_from_slice(part);
+}
+
+/// What was [pushed](push) to a message; `None` where it is cut.
+pub(super) fn parts(mut message: &[u8]) -> Option<Vec<&[u8]>> {
+    let mut parts = Vec::new();
+    while !message.is_empty() {
+        let (len, rest) = message.split_first_chunk()?;
+        let len = usize::try_from(u32::from_be_bytes(*len)).ok()?;
+        let (part, rest) = rest.split_at_checked(len)?;
+        parts.push(part);
+        message = rest;
+    }
+    Some(parts)
+}

@@ -1,0 +1,145 @@
+//! A server that knows nothing, for it is new or lost its disk, takes over all that another knows.
+//!
+//! It counts nothing until it has that, or nobody gives it; what was reported meanwhile the others keep
+//! for it. So it ends up with the sums that all have.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use futures_util::future::join_all;
+use mesh_core::name::ServerName;
+use mesh_raft::Node;
+use tokio::time::{Instant, sleep};
+
+use super::Flows;
+use super::TELL_AGAIN;
+use super::TELL_BYTES;
+use super::TELL_MAX;
+use super::aggregate::{Kept, parts, push};
+use super::records::Write;
+use super::store::Pairs;
+
+/// Records taken over from another server: more than one may have.
+const COPY_MAX: usize = 1_000_000;
+/// How long others are asked for them.
+const ADOPT_MAX: Duration = Duration::from_secs(10);
+
+/// A page of all flows of a server.
+pub(crate) const CALL: &str = "flows-all";
+
+/// Who asks is about to take over all flows of one server: the others keep for it what comes meanwhile.
+pub(crate) const SOON: &str = "flows-soon";
+
+/// What is given away page by page: all as it was at one moment. The last one who asks counts.
+#[derive(Debug, Default)]
+pub(super) struct Given(Mutex<Option<(u64, Arc<Pairs>)>>);
+
+/// Asks for the page that begins with record `from` of `copy`; 0 is a new copy.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Ask {
+    copy: u64,
+    from: u64,
+}
+
+impl Ask {
+    fn write(self) -> Bytes {
+        let mut body = BytesMut::with_capacity(16);
+        body.put_u64(self.copy);
+        body.put_u64(self.from);
+        body.freeze()
+    }
+
+    fn read(mut body: &[u8]) -> Option<Self> {
+        Some(Self { copy: body.try_get_u64().ok()?, from: body.try_get_u64().ok()? })
+    }
+}
+
+impl Flows {
+    /// Answers another server: the copy's number and its records from there on, none at its end.
+    ///
+    /// # Errors
+    /// Why not, for the log of that server.
+    pub(crate) fn give(&self, body: &[u8]) -> Result<Bytes, String> {
+        let ask = Ask::read(body).ok_or("it is no request for flows")?;
+        if !*self.ready.borrow() {
+            return Err("this server knows nothing yet".to_owned());
+        }
+        let mut given = self.given.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if ask.copy == 0 {
+            // packed from a copy, for agents' reports wait for the lock
+            let kept = self.lock().clone();
+            let all = kept.all().map_err(|error| error.to_string())?;
+            let pair = |write| match write {
+                Write::Put(name, value) => Some((name, value)),
+                Write::Drop(_) => None,
+            };
+            let number = given.as_ref().map_or(0, |(number, _)| *number) + 1;
+            *given = Some((number, Arc::new(all.into_iter().filter_map(pair).collect())));
+        }
+        let copy = given.as_ref().filter(|(number, _)| ask.copy == 0 || *number == ask.copy);
+        let (number, pairs) = copy.ok_or("another server has asked since")?;
+        let mut page = BytesMut::new();
+        page.put_u64(*number);
+        let from = usize::try_from(ask.from).unwrap_or(usize::MAX);
+        for (name, value) in pairs.iter().skip(from) {
+            if page.len() > TELL_BYTES {
+                break;
+            }
+            push(&mut page, name);
+            push(&mut page, value);
+        }
+        Ok(page.freeze())
+    }
+}
+
+/// All that one of `others` knows: asked in turn, and again for [`ADOPT_MAX`], for who has just started
+/// may not reach them yet.
+pub(super) async fn adopt(node: &Node, others: &BTreeSet<ServerName>) -> Option<Kept> {
+    let end = Instant::now() + ADOPT_MAX;
+    let mut unaware = others.clone();
+    while !others.is_empty() && Instant::now() < end {
+        // first, or what is reported between the copy and their first look at this server is lost here
+        let soon = unaware.iter().map(async |other| {
+            let told = node.call(other, SOON, Bytes::new(), TELL_MAX).await;
+            told.is_ok().then(|| other.clone())
+        });
+        let aware: Vec<ServerName> = join_all(soon).await.into_iter().flatten().collect();
+        unaware.retain(|other| !aware.contains(other));
+        for other in others {
+            match copy_of(node, other).await {
+                Ok(kept) => {
+                    let flows = kept.ring.len();
+                    tracing::info!(%other, flows, "took the flows of another server");
+                    return Some(kept);
+                }
+                Err(why) => tracing::debug!(%other, why, "no flows of another server"),
+            }
+        }
+        sleep(TELL_AGAIN).await;
+    }
+    None
+}
+
+async fn copy_of(node: &Node, other: &ServerName) -> Result<Kept, String> {
+    let (mut ask, mut pairs) = (Ask::default(), Pairs::new());
+    loop {
+        let page = node.call(other, CALL, ask.write(), TELL_MAX).await;
+        let mut page = page.map_err(|error| error.to_string())?;
+        ask.copy = page.try_get_u64().map_err(|_| "the page is cut")?;
+        let records = parts(&page).ok_or("the page is cut")?;
+        if records.is_empty() {
+            return Kept::load(&pairs).ok_or_else(|| "a record cannot be read".to_owned());
+        }
+        for pair in records.chunks_exact(2) {
+            if let [name, value] = pair {
+                pairs.push((name.to_vec(), value.to_vec()));
+            }
+        }
+        if pairs.len() > COPY_MAX {
+            return Err(format!("it has over {COPY_MAX} records"));
+        }
+        ask.from = pairs.len() as u64;
+    }
+}

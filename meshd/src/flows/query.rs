@@ -1,0 +1,125 @@
+//! What people ask of flows.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use mesh_core::api::{Edge, EdgesAnswer, FlowSums, FlowsAnswer, Point, Window};
+use mesh_core::flow::{self, FlowKey, Sums, Traffic, fold};
+use mesh_core::limits::{EDGES_MS_MAX, FLOWS_MS_MAX, FLOWS_PER_ANSWER_MAX};
+use mesh_core::time::UnixMillis;
+
+use super::Flows;
+use super::aggregate::Kept;
+use super::ring::Grain;
+
+/// Agents report as often at least, in milliseconds.
+const REPORTED_MS: u64 = 10_000;
+
+/// What is asked for.
+pub(crate) struct Asked<F> {
+    /// How far back, in milliseconds.
+    pub(crate) since_ms: u64,
+    /// Which flows count.
+    pub(crate) shows: F,
+    /// Whether who calls whom is wanted step by step.
+    pub(crate) series: bool,
+}
+
+impl Flows {
+    /// What was called, in sums; an hour back at most.
+    pub(crate) fn flows(
+        &self, asked: &Asked<impl Fn(&FlowKey) -> bool>, now: UnixMillis,
+    ) -> FlowsAnswer {
+        let kept = self.lock();
+        let from = UnixMillis(now.0.saturating_sub(asked.since_ms.min(FLOWS_MS_MAX)));
+        let (grain, slots) = kept.ring.since(from, now, self.began, true);
+        let window = window(&kept, grain, from, now);
+        // agents' reports wait for it
+        drop(kept);
+        let mut all = flow::Flows::new();
+        for (key, sums) in slots.iter().flat_map(|(_, flows)| &**flows) {
+            if (asked.shows)(key) {
+                all.entry(Arc::clone(key)).or_default().add(sums);
+            }
+        }
+        // a flow without calls says how others are counted, which edges tell
+        all.retain(|_, sums| *sums != Sums::default());
+        fold(&mut all, FLOWS_PER_ANSWER_MAX);
+        let sums = |(flow, sums): (Arc<FlowKey>, Sums)| FlowSums { flow: (*flow).clone(), sums };
+        let mut flows: Vec<FlowSums> = all.into_iter().map(sums).collect();
+        flows.sort_by_key(|flow| std::cmp::Reverse(flow.sums.calls));
+        FlowsAnswer { window, flows }
+    }
+
+    /// Who calls whom; six hours back at most.
+    pub(crate) fn edges(
+        &self, asked: &Asked<impl Fn(&FlowKey) -> bool>, now: UnixMillis,
+    ) -> EdgesAnswer {
+        let kept = self.lock();
+        let from = UnixMillis(now.0.saturating_sub(asked.since_ms.min(EDGES_MS_MAX)));
+        let (grain, slots) = kept.ring.since(from, now, self.began, false);
+        let window = window(&kept, grain, from, now);
+        drop(kept);
+        let mut all: BTreeMap<(&str, &str), Edge> = BTreeMap::new();
+        for (at, flows) in &slots {
+            for (key, sums) in flows.iter().filter(|(key, _)| (asked.shows)(key)) {
+                let edge = all.entry((&key.src, &key.dst)).or_insert_with(|| Edge {
+                    src: key.src.clone(),
+                    dst: key.dst.clone(),
+                    traffic: Traffic::default(),
+                    series: Vec::new(),
+                });
+                edge.traffic.count(key, sums);
+                if !asked.series {
+                    continue;
+                }
+                if edge.series.last().is_none_or(|last| last.at != *at) {
+                    edge.series.push(Point { at: *at, traffic: Traffic::default() });
+                }
+                if let Some(last) = edge.series.last_mut() {
+                    last.traffic.count(key, sums);
+                }
+            }
+        }
+        let edges = all.into_values().collect();
+        EdgesAnswer { window, step_ms: grain.step_ms(), edges }
+    }
+}
+
+fn window(kept: &Kept, grain: Grain, from: UnixMillis, now: UnixMillis) -> Window {
+    // the slot that the time begins in counts whole
+    let from = UnixMillis(from.0 - from.0 % grain.step_ms());
+    // and its first reports hold what was called since those before, or every rate would look higher
+    let before = kept.ring.newest_before(grain, from);
+    let from = before.filter(|at| from.since(*at) < REPORTED_MS).unwrap_or(from);
+    // what is called right now is not reported yet, and would make every rate look lower
+    let to = kept.newest.clamp(UnixMillis(now.0.saturating_sub(REPORTED_MS)), now).max(from);
+    let gaps = kept.gaps.iter().filter(|gap| gap.gap.to > from).cloned().collect();
+    Window { from, to, known_since: kept.since, gaps }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_core::flow::FlowReport1;
+
+    use super::*;
+    use crate::flows::tests::{flow, sums};
+
+    #[test]
+    fn a_steady_rate_is_told_as_it_is_whenever_its_agent_reports() {
+        for phase_ms in [0, 1, 1_000, 2_500, 4_999] {
+            let (mut kept, mut at) = (Kept::default(), UnixMillis(1_800_000_000_000 + phase_ms));
+            for number in 1..=12 {
+                at.0 += 5_000;
+                let flows = vec![(flow("web", "/"), sums(500))];
+                let report = FlowReport1 { number, at, flows, ..FlowReport1::default() };
+                kept.take(&"n1".parse().unwrap(), &report, at);
+            }
+            let from = UnixMillis(at.0 - 20_000);
+            let (grain, slots) = kept.ring.since(from, at, UnixMillis(0), true);
+            let all = slots.iter().flat_map(|(_, flows)| flows.values());
+            let calls: u64 = all.map(|sums| sums.calls).sum();
+            assert_eq!(window(&kept, grain, from, at).known_ms(), calls * 10, "{phase_ms}");
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! Agent liveness: heartbeats, leases, and the liveness changes that the leader commits.
+//!
+//! Heartbeats are ephemeral and never enter the log. Each server records them in [`agents`] and
+//! reports them to the leader every second, and [`leases`] decides which changes the leader commits.
+//! [`rebalance`] spreads agents over the servers, [`leader_reachability`] redirects them when this
+//! server cannot reach the leader, and [`reaper`] removes nodes that have been down for long.
+
+mod agents;
+mod leader_reachability;
+mod leases;
+mod reaper;
+mod rebalance;
+mod rpc;
+mod task;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use mesh_raft::Node;
+
+use crate::clock_skew::Off;
+
+pub(crate) use agents::{Agents, Opened};
+pub(crate) use leases::Rules;
+pub(crate) use reaper::FORGET_BATCH;
+pub(crate) use rebalance::Balance;
+pub(crate) use rpc::{AGENTS, HEARTBEATS, all_agents, serve_agents, serve_heartbeats};
+pub(crate) use task::run;
+
+/// Tracks which agents are alive and which server each one is connected to.
+pub(crate) struct LivenessTracker {
+    pub(crate) node: Node,
+    /// What agents report. Ephemeral.
+    pub(crate) agents: Arc<Agents>,
+    /// How agents spread over the servers. Ephemeral.
+    pub(crate) balance: Balance,
+    /// What leases go by.
+    pub(crate) rules: Rules,
+    /// After how long a silence the leader forgets what a node hosts, in milliseconds; none never.
+    pub(crate) forget_after: Option<u64>,
+    pub(crate) clock_skew: Arc<Off>,
+}
+
+/// Milliseconds of this process's own steady clock.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Tick(pub(crate) u64);
+
+impl Tick {
+    /// Milliseconds from `earlier`; 0 if it is later.
+    pub(crate) fn since(self, earlier: Self) -> u64 {
+        self.0.saturating_sub(earlier.0)
+    }
+}

@@ -1,0 +1,95 @@
+//! Nodes that were silent for long: what they host is forgotten, and in the end they are.
+
+use std::collections::BTreeSet;
+
+use mesh_core::catalog::{Liveness, Node};
+use mesh_core::command::{CommandKind, ForgetNodes1};
+use mesh_core::limits::FORGET_LEAST_MS;
+use mesh_core::state::MeshState;
+use mesh_core::time::UnixMillis;
+use mesh_core::trust::Principal;
+use mesh_net::tls::OFFLINE_GRACE_MS;
+
+use super::LivenessTracker;
+use super::leases::{Leases, Time};
+use super::task::PROPOSE_MAX;
+
+/// How often the leader looks for nodes to forget, and how many it forgets in one command.
+const FORGET_EVERY_MS: u64 = 60_000;
+pub(crate) const FORGET_BATCH: usize = 1_000;
+
+/// Writes what is to be forgotten, now and then.
+pub(super) async fn forget(tracker: &LivenessTracker, leases: &mut Leases, now: Time) {
+    if !tracker.clock_skew.is_right() {
+        return; // by a clock that is ahead, everybody was silent for long
+    }
+    let waits = |at| now.tick.since(at) < FORGET_EVERY_MS;
+    if leases.looked_at.is_some_and(waits) {
+        return;
+    }
+    leases.looked_at = Some(now.tick);
+    for forget in step(&tracker.node.state(), now.wall, tracker.forget_after) {
+        let (count, enrolment) = (forget.nodes.len(), forget.enrolment);
+        tracing::info!(count, enrolment, "forgetting nodes that were silent for long");
+        let by = Principal::Server(tracker.node.name().clone());
+        let kind = CommandKind::ForgetNodes1(forget);
+        if let Err(error) = tracker.node.propose_as_leader(by, kind, PROPOSE_MAX).await {
+            tracing::warn!(%error, "nodes were not forgotten, trying again");
+        }
+    }
+}
+
+/// What to forget at `now`. What a node hosts goes after `after`, and comes back with it; the node
+/// itself once its certificate cannot be renewed any more.
+fn step(state: &MeshState, now: UnixMillis, after: Option<u64>) -> Vec<ForgetNodes1> {
+    let (Some(after), true) = (after, state.feature_level >= LEVEL) else { return Vec::new() };
+    let hosting: BTreeSet<_> =
+        state.services.values().flat_map(|entry| entry.instances.keys()).collect();
+    let old = |silent: u64, also: &dyn Fn(&Node) -> bool, enrolment: bool| {
+        let seen_until = UnixMillis(now.0.saturating_sub(silent));
+        let old = state.nodes.values().filter(|node| {
+            node.liveness == Liveness::Gone && node.last_seen <= seen_until && also(node)
+        });
+        let nodes: Vec<_> = old.map(|node| node.name.clone()).take(FORGET_BATCH).collect();
+        (!nodes.is_empty()).then_some(ForgetNodes1 { nodes, seen_until, enrolment })
+    };
+    let hosted = old(after, &|node| hosting.contains(&node.name), false);
+    let ended = old(OFFLINE_GRACE_MS + FORGET_LEAST_MS, &|_| true, true);
+    hosted.into_iter().chain(ended).collect()
+}
+
+/// From which feature level on nodes can be forgotten.
+const LEVEL: u32 = 2;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::liveness::tests::{WALL, name, state, with};
+
+    const DAY: u64 = 86_400_000;
+
+    #[test]
+    fn what_silent_nodes_host_goes_first_and_they_themselves_when_they_cannot_come_back() {
+        let mut state = with(state(3), 1, Liveness::Gone);
+        state.feature_level = LEVEL;
+        let hosts = mesh_core::state::ServiceInstances {
+            instances: [0, 1].map(|index| (name(index), imbl::OrdMap::new())).into_iter().collect(),
+            ..Default::default()
+        };
+        state.services.insert("web".parse().unwrap(), std::sync::Arc::new(hosts));
+        let at = |state: &MeshState, days: u64, after: Option<u64>| {
+            let found = step(state, UnixMillis(WALL + days * DAY), after);
+            let shown = found.into_iter().map(|forget| (forget.nodes, forget.enrolment));
+            shown.collect::<Vec<_>>()
+        };
+        assert_eq!(at(&state, 2, Some(3 * DAY)), []);
+        let one = vec![name(1)];
+        assert_eq!(at(&state, 3, Some(3 * DAY)), [(one.clone(), false)]);
+        assert_eq!(at(&state, 3, None), [], "off");
+        assert_eq!(at(&state, 92, Some(3 * DAY)), [(one.clone(), false), (one, true)]);
+        state.services.clear();
+        assert_eq!(at(&state, 3, Some(3 * DAY)), [], "it hosts nothing");
+        state.feature_level = 1;
+        assert_eq!(at(&state, 92, Some(3 * DAY)), [], "not every server can read it");
+    }
+}

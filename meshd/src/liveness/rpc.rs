@@ -1,0 +1,115 @@
+//! What servers ask each other about agents, over the Raft port.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use mesh_core::api::AgentStatus;
+use mesh_core::name::{NodeName, ServerName};
+use mesh_net::pack;
+use mesh_raft::CallError;
+use serde::{Deserialize, Serialize};
+
+use super::LivenessTracker;
+use super::agents::AgentReport;
+use crate::rpc_codec::{read, write};
+
+/// Agents in one answer, or less where reports are large.
+const CALL_AGENTS: usize = 500;
+/// Below the 4 MiB of a call. One report alone is below it, too: what it may hold is bounded.
+pub(super) const CALL_BYTES_MAX: usize = 3 << 20;
+const CALL_MAX: Duration = Duration::from_secs(5);
+
+/// A server's agents, for the leader.
+pub(crate) const HEARTBEATS: &str = "heartbeats";
+/// All agents, of the leader.
+pub(crate) const AGENTS: &str = "agents";
+
+/// See [`HEARTBEATS`].
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Heartbeats {
+    pub(super) agents: Vec<AgentReport>,
+}
+
+/// See [`AGENTS`].
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct AgentsAfter {
+    after: Option<NodeName>,
+}
+
+/// Handles [`HEARTBEATS`] on the leader, and returns the number of agents on each server.
+///
+/// # Errors
+/// The body cannot be decoded.
+pub(crate) fn serve_heartbeats(
+    tracker: &LivenessTracker, from: ServerName, body: &[u8],
+) -> Result<Bytes, String> {
+    let Heartbeats { agents } = read(body)?;
+    tracker.agents.merge(agents);
+    let now = tracker.agents.now();
+    tracker.balance.told(from, now);
+    write(&tracker.balance.spread(tracker, now))
+}
+
+/// Handles [`AGENTS`] on the leader.
+///
+/// # Errors
+/// The body cannot be decoded.
+pub(crate) fn serve_agents(tracker: &LivenessTracker, body: &[u8]) -> Result<Bytes, String> {
+    let AgentsAfter { after } = read(body)?;
+    page(tracker, after.as_ref())
+}
+
+/// All agents as the leader knows them, asked of it if that is another server.
+///
+/// # Errors
+/// Why the leader did not answer, for people.
+pub(crate) async fn all_agents(tracker: &LivenessTracker) -> Result<Vec<AgentStatus>, String> {
+    if tracker.node.is_leader() {
+        return Ok(tracker.agents.all());
+    }
+    let leader = tracker.node.leader().ok_or("no leader is known")?;
+    let mut all: Vec<AgentStatus> = Vec::new();
+    loop {
+        let after = AgentsAfter { after: all.last().map(|status| status.node.clone()) };
+        let body = pack::to_vec(&after).map_err(|error| error.to_string())?;
+        let answer = tracker.node.call(&leader, AGENTS, body.into(), CALL_MAX).await;
+        let answer = answer.map_err(|error: CallError| error.to_string())?;
+        let page: Vec<AgentStatus> = read(&answer)?;
+        if page.is_empty() || all.len() > mesh_core::limits::NODES_MAX {
+            return Ok(all);
+        }
+        all.extend(page);
+    }
+}
+
+/// The agents after `after`, as many as fit into an answer; none at the end.
+fn page(tracker: &LivenessTracker, after: Option<&NodeName>) -> Result<Bytes, String> {
+    let mut max = CALL_AGENTS;
+    loop {
+        let page = tracker.agents.page(after, max);
+        let body = pack::to_vec(&page).map_err(|error| error.to_string())?;
+        if body.len() <= CALL_BYTES_MAX || page.len() <= 1 {
+            return Ok(body.into());
+        }
+        max = page.len() / 2;
+    }
+}
+
+/// Bodies of one call each that hold all of `agents`, in order; one at least.
+pub(super) fn bodies(mut agents: Vec<AgentReport>) -> Result<Vec<Bytes>, String> {
+    let mut bodies = Vec::new();
+    loop {
+        let heartbeats = Heartbeats { agents };
+        let body = pack::to_vec(&heartbeats).map_err(|error| error.to_string())?;
+        let Heartbeats { agents: mut first } = heartbeats;
+        if body.len() <= CALL_BYTES_MAX || first.len() <= 1 {
+            bodies.push(body.into());
+            return Ok(bodies);
+        }
+        let rest = first.split_off(first.len() / 2);
+        bodies.extend(self::bodies(first)?);
+        agents = rest;
+    }
+}

@@ -1,0 +1,146 @@
+//! Every second: a follower tells the leader what it heard, a leader writes what changed.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_core::command::CommandKind;
+use mesh_core::name::ServerName;
+use mesh_core::trust::Principal;
+use mesh_net::clock;
+use mesh_net::tasks::Stop;
+use tokio::time::MissedTickBehavior;
+
+use super::agents::AgentReport;
+use super::leases::{Leases, Time, step};
+use super::rebalance::Spread;
+use super::rpc::{HEARTBEATS, bodies};
+use super::{LivenessTracker, leader_reachability, reaper};
+use crate::rpc_codec::read;
+
+const TURN_EVERY: Duration = Duration::from_secs(1);
+/// Agents in one call: well below its bound.
+const SEEN_BATCH: usize = 500;
+const SEEN_CALL_MAX: Duration = Duration::from_secs(2);
+pub(super) const PROPOSE_MAX: Duration = Duration::from_secs(3);
+/// Longer than a leader's turn takes at most.
+pub(super) const PAUSE_MAX_MS: u64 = 6_000;
+
+/// Runs until `stop`, and calls `on_lead` in each round in which this server is the leader.
+pub(crate) async fn run(
+    tracker: Arc<LivenessTracker>, on_lead: impl Fn() + Sync, mut stop: Stop,
+) -> Result<(), Infallible> {
+    let mut ticks = tokio::time::interval(TURN_EVERY);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut known_leader: Option<ServerName> = None;
+    let mut leases: Option<Leases> = None;
+    let mut last = tracker.agents.now();
+    loop {
+        // Both branches are cancel safe.
+        tokio::select! {
+            () = stop.requested() => return Ok(()),
+            _ = ticks.tick() => {}
+        }
+        let (now, before) = (tracker.agents.now(), last);
+        last = now;
+        if now.since(before) > PAUSE_MAX_MS && leases.take().is_some() {
+            // It was suspended, or starved: the silence was its own. All get a whole lease again.
+            tracing::warn!(ms = now.since(before), "this server was paused, leases begin anew");
+        }
+        prune(&tracker);
+        let leader = tracker.node.leader();
+        if leader != known_leader {
+            tracker.agents.tell_again();
+            (known_leader, leases) = (leader.clone(), None);
+        }
+        let turn = async {
+            match leader {
+                Some(leader) if leader == *tracker.node.name() => {
+                    tracker.balance.reach.heard(now);
+                    on_lead();
+                    let leases = leases.get_or_insert_with(|| begin(&tracker));
+                    lead(&tracker, leases).await;
+                }
+                Some(leader) => tell(&tracker, &leader).await,
+                None => leader_reachability::look(&tracker, None).await,
+            }
+        };
+        // A turn that is cut off writes nothing, or what the next one would write again.
+        tokio::select! {
+            () = stop.requested() => return Ok(()),
+            () = turn => {}
+        }
+    }
+}
+
+/// What a leader knows that begins now.
+fn begin(tracker: &LivenessTracker) -> Leases {
+    let now = Time { tick: tracker.agents.now(), wall: clock::now() };
+    // by a clock that is wrong, others may seem to have been silent for long
+    if tracker.clock_skew.is_right() {
+        Leases::after(now, &tracker.node.state())
+    } else {
+        Leases::new(now.tick)
+    }
+}
+
+async fn lead(tracker: &LivenessTracker, leases: &mut Leases) {
+    let (state, rules) = (tracker.node.state(), tracker.rules);
+    if state.mesh.is_none() {
+        return;
+    }
+    leases.heard = tracker.agents.heard_at();
+    let now = Time { tick: tracker.agents.now(), wall: clock::now() };
+    tracker.agents.lapse(now.tick, rules.ttl);
+    tracker.balance.spread_out(tracker, &tracker.balance.spread(tracker, now.tick));
+    reaper::forget(tracker, leases, now).await;
+    let Some(set) = step(rules, now, leases, &state) else { return };
+    for (node, liveness) in &set.nodes {
+        tracing::info!(%node, ?liveness, "the lease of a node changed");
+    }
+    let by = Principal::Server(tracker.node.name().clone());
+    let kind = CommandKind::SetLiveness1(set.clone());
+    // Never forwarded: a leader that is none any more knows nothing of leases.
+    match tracker.node.propose_as_leader(by, kind, PROPOSE_MAX).await {
+        Ok(_) => leases.committed(&set, now.tick),
+        Err(error) => tracing::warn!(%error, "liveness was not written, trying again"),
+    }
+}
+
+/// Forgets agents of nodes that were removed, on leaders and followers.
+fn prune(tracker: &LivenessTracker) {
+    let state = tracker.node.state();
+    // Before the state has arrived nobody is known.
+    if state.mesh.is_some() {
+        let keep: BTreeSet<_> = state.nodes.keys().cloned().collect();
+        tracker.agents.prune(&keep);
+    }
+}
+
+/// Also with nothing to tell: who is there can take agents over.
+async fn tell(tracker: &LivenessTracker, leader: &ServerName) {
+    loop {
+        let agents = tracker.agents.take_changes(SEEN_BATCH);
+        let last = agents.len() < SEEN_BATCH;
+        if let Err(why) = send(tracker, leader, agents).await {
+            tracing::debug!(why, %leader, "the leader did not take the heartbeats");
+            tracker.agents.tell_again();
+            return leader_reachability::look(tracker, Some(leader)).await;
+        }
+        if last {
+            return tracker.balance.reach.heard(tracker.agents.now());
+        }
+    }
+}
+
+async fn send(
+    tracker: &LivenessTracker, leader: &ServerName, agents: Vec<AgentReport>,
+) -> Result<(), String> {
+    for body in bodies(agents)? {
+        let sent = tracker.node.call(leader, HEARTBEATS, body, SEEN_CALL_MAX).await;
+        let spread: Spread = read(&sent.map_err(|error| error.to_string())?)?;
+        tracker.balance.spread_out(tracker, &spread);
+    }
+    Ok(())
+}

@@ -1,0 +1,109 @@
+//! Diagnostic queries to agents. Queries and responses use the agent's stream, so a server never
+//! connects to an agent.
+//!
+//! [`dispatcher`] tracks this server's streams and the pending queries. [`forward`] relays a query to
+//! the server that holds the stream. [`tap`] and [`slow`](mod@slow) merge the responses of many hosts.
+
+mod dispatcher;
+mod forward;
+mod slow;
+mod tap;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use mesh_core::ask::{Part, Question};
+use mesh_core::limits::ANSWER_BYTES_MAX;
+use mesh_core::name::{NodeName, ServerName};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+pub(crate) use dispatcher::{Answer, Desk, Line, Turn};
+pub(crate) use forward::{Held, answer};
+pub(crate) use slow::slow;
+pub(crate) use tap::{Tap, look};
+
+use mesh_raft::Node;
+
+/// For an answer that has an end: less than a client waits.
+const DOCUMENT_MAX: Duration = Duration::from_secs(8);
+
+/// Routes each query to the agent's stream, on this server or on another one.
+pub(crate) struct QueryRouter {
+    pub(crate) node: Node,
+    /// Questions to agents, and who waits for the answers. Ephemeral.
+    pub(crate) dispatcher: Arc<Desk>,
+    /// Answers that other servers fetch. Ephemeral.
+    pub(crate) forwarded: Held,
+    /// The tasks of running queries, awaited on shutdown.
+    pub(crate) tasks: TaskTracker,
+    /// Cancelled on shutdown.
+    pub(crate) stop: CancellationToken,
+}
+
+/// Why a question has no answer.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum NoAnswer {
+    /// No server that answers has a stream of that agent.
+    #[error("its agent is away: no server has a stream of it{}", unheard(.0))]
+    Away(Vec<ServerName>),
+    /// Too much is asked already.
+    #[error("{0}")]
+    Crowded(String),
+    /// The agent says no, or went away before it had said all.
+    #[error("its agent gave no answer: {0}")]
+    Failed(String),
+    /// It took too long.
+    #[error("its agent gave no answer within {0:?}")]
+    Late(Duration),
+}
+
+/// Who could not say whether it has one.
+fn unheard(servers: &[ServerName]) -> String {
+    if servers.is_empty() {
+        return String::new();
+    }
+    let names: Vec<&str> = servers.iter().map(ServerName::as_str).collect();
+    format!(" ({} did not answer)", names.join(", "))
+}
+
+/// Asks the agent of `node`, wherever its stream is. Whoever drops the answer waits no more.
+///
+/// # Errors
+/// [`NoAnswer::Away`] and [`NoAnswer::Crowded`]: what the agent says itself comes as parts.
+pub(crate) async fn ask(
+    router: &Arc<QueryRouter>, node: &NodeName, question: Question, time: Duration,
+) -> Result<Answer, NoAnswer> {
+    match router.dispatcher.ask(node, &question, time)? {
+        Some(answer) => Ok(answer),
+        None => forward::ask(router, node, question, time).await,
+    }
+}
+
+/// The whole answer to a question that has an end.
+///
+/// # Errors
+/// [`NoAnswer`].
+pub(crate) async fn document(
+    router: &Arc<QueryRouter>, node: &NodeName, question: Question,
+) -> Result<Bytes, NoAnswer> {
+    let whole = async {
+        let mut answer = ask(router, node, question, DOCUMENT_MAX).await?;
+        let mut bytes = BytesMut::new();
+        loop {
+            match answer.next().await {
+                Part::Piece(piece) if bytes.len() + piece.len() <= ANSWER_BYTES_MAX => {
+                    bytes.extend_from_slice(&piece);
+                }
+                Part::Piece(_) | Part::Calls(_) => {
+                    return Err(NoAnswer::Failed("it said what it was not asked".to_owned()));
+                }
+                Part::End => return Ok(bytes.freeze()),
+                Part::Failed(why) => return Err(NoAnswer::Failed(why)),
+            }
+        }
+    };
+    timeout(DOCUMENT_MAX, whole).await.unwrap_or(Err(NoAnswer::Late(DOCUMENT_MAX)))
+}
