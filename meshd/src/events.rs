@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use mesh_core::api::{Event, EventsAnswer};
 use mesh_core::name::ServerName;
@@ -15,12 +16,23 @@ use mesh_core::time::UnixMillis;
 use mesh_core::trust::Principal;
 use mesh_net::clock;
 use mesh_net::tasks::Stop;
+use mesh_raft::Node;
 
-use crate::limits::events::{
-    EVENTS_MAX, LEADER_LOOK, REFUSED_EVERY_MS, REFUSED_MAX, TAP_DENIAL_EVERY_MS, TAP_DENIALS_MAX,
-    TEXT_BYTES_MAX,
-};
-use crate::server::{Server, next_change};
+use crate::state_changes::next_change;
+
+/// Events that are kept.
+const EVENTS_MAX: usize = 10_000;
+/// Bytes of one text of them.
+const TEXT_BYTES_MAX: usize = 1024;
+/// Certificates that were refused of which is told, within this time: ten minutes.
+const REFUSED_MAX: usize = 20;
+const REFUSED_EVERY_MS: u64 = 600_000;
+/// Of how many people the audit log says within `TAP_DENIAL_EVERY_MS`, by each server, that they may not
+/// look at calls: once of each.
+const TAP_DENIALS_MAX: usize = 32;
+const TAP_DENIAL_EVERY_MS: u64 = 3_600_000;
+/// How often it is looked who leads.
+const LEADER_LOOK: Duration = Duration::from_millis(500);
 
 /// The last events.
 #[derive(Debug)]
@@ -167,21 +179,21 @@ impl Kept {
 }
 
 /// Notes what happens, until `stop`.
-pub(crate) async fn run(server: Arc<Server>, mut stop: Stop) -> Result<(), Infallible> {
-    let mut changed = server.node.changed();
+pub(crate) async fn run(log: Arc<Events>, node: Node, mut stop: Stop) -> Result<(), Infallible> {
+    let mut changed = node.changed();
     let (mut known, mut led) = (Arc::new(MeshState::default()), None);
     loop {
         changed.borrow_and_update();
-        let state = server.node.state();
+        let state = node.state();
         let events = state.events_since(&known);
         known = state;
-        let leader = server.node.leader();
+        let leader = node.leader();
         {
-            let mut kept = server.events.lock();
+            let mut kept = log.lock();
             events.into_iter().for_each(|event| kept.push(event));
         }
         if led.as_ref() != Some(&leader) {
-            server.events.led(leader.as_ref(), server.node.metrics().term);
+            log.led(leader.as_ref(), node.metrics().term);
             led = Some(leader);
         }
         // All branches are cancel safe.

@@ -1,19 +1,19 @@
-//! Flows: what agents counted of their calls, kept for some hours by every server.
+//! Flows: traffic statistics from agents, which every server retains for some hours.
 //!
-//! An agent tells the server that it is connected to; that one tells the others, and the agent may
-//! forget its report once it is on disk here and known to every server that answers. Each server
-//! counts a report once, whatever way it comes, so all have the same sums and any one answers for
-//! all. Nothing of it is in the log, and a server is not worse for losing it.
+//! An agent reports to the server that it is connected to, and that server replicates the report to
+//! the others. The agent may discard the report once it is on disk here and every reachable server
+//! has it. Each server counts a report once, however it arrives, so all servers have the same totals
+//! and any of them can serve a query. Flows are not in the Raft log, and losing them is harmless.
 //!
-//! [`ring`] has the sums by time, [`seen`] what was counted, [`kept`] both, [`store`] the disk,
-//! [`adopt`] what others know for who knows nothing, and [`answer`] what people ask.
+//! [`ring`] holds the totals by time, [`dedup`] tracks counted reports, [`aggregate`] combines both,
+//! and [`store`] persists them. [`bootstrap`] copies them from a peer, and [`query`] serves queries.
 
-mod adopt;
-mod answer;
-mod kept;
+mod aggregate;
+mod bootstrap;
+mod dedup;
+mod query;
 mod records;
 mod ring;
-mod seen;
 mod store;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -22,6 +22,7 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use mesh_core::flow::{FlowKey, FlowReport1, FlowsTaken1};
@@ -32,18 +33,28 @@ use mesh_net::pack::PackError;
 use mesh_net::tasks::Stop;
 use mesh_net::telemetry::Chain;
 use mesh_net::{clock, pack};
+use mesh_raft::Node;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
-use crate::limits::flows::{JOINED_MAX, SAVE_EVERY, SAVED_MAX, TELL_AGAIN, TELL_BYTES, TELL_MAX};
-use crate::server::Server;
-pub(crate) use answer::Asked;
-use kept::Kept;
+use crate::metrics::Metrics;
+use aggregate::Kept;
+pub(crate) use query::Asked;
 use records::Write;
 use store::{Store, StoreError};
 
-pub(crate) use adopt::{CALL as ALL, SOON};
+pub(crate) use bootstrap::{CALL as ALL, SOON};
+
+const SAVE_EVERY: Duration = Duration::from_secs(1);
+/// Of one message to another server, which has one report at least.
+const TELL_BYTES: usize = 3 << 20;
+const TELL_MAX: Duration = Duration::from_secs(5);
+const TELL_AGAIN: Duration = Duration::from_secs(1);
+/// How long the other server waits for its disk: less than that.
+const SAVED_MAX: Duration = Duration::from_secs(4);
+/// How long a server that is new waits to know the others.
+const JOINED_MAX: Duration = Duration::from_secs(10);
 
 /// Reports of agents that are connected to another server, in a call of that one.
 pub(crate) const CALL: &str = "flows";
@@ -52,7 +63,7 @@ pub(crate) const CALL: &str = "flows";
 #[derive(Debug)]
 pub(crate) struct Flows {
     kept: Mutex<Kept>,
-    given: adopt::Given,
+    given: bootstrap::Given,
     /// When this process began.
     began: UnixMillis,
     /// What was on disk is read: nothing can be counted twice any more.
@@ -70,7 +81,7 @@ impl Flows {
     pub(crate) fn new() -> Self {
         Self {
             kept: Mutex::default(),
-            given: adopt::Given::default(),
+            given: bootstrap::Given::default(),
             began: clock::now(),
             ready: watch::Sender::new(false),
             taken: watch::Sender::new(0),
@@ -120,7 +131,7 @@ impl Flows {
         let told = async {
             reach(&self.ready, |ready| *ready).await;
             let now = clock::now();
-            for report in kept::parts(body).ok_or("the message is cut")? {
+            for report in aggregate::parts(body).ok_or("the message is cut")? {
                 let report = pack::from_slice(report).map_err(|error| Chain(&error).to_string())?;
                 let (node, report): (NodeName, FlowReport1) = report;
                 if report.is_sound() {
@@ -177,17 +188,16 @@ fn is_own(state: &MeshState, node: &NodeName, key: &FlowKey) -> bool {
 
 /// Keeps what is known on disk, and tells the other servers; until `stop`.
 pub(crate) async fn run(
-    server: Arc<Server>, dir: PathBuf, mut stop: Stop,
+    flows: Arc<Flows>, node: Node, metrics: Metrics, dir: PathBuf, mut stop: Stop,
 ) -> Result<(), Infallible> {
-    let flows = &server.flows;
     // what is begun is of no use to who stops
     let mut store = tokio::select! {
-        store = begin(&server, &dir) => store,
+        store = begin(&flows, &node, &dir) => store,
         () = stop.requested() => return Ok(()),
     };
     let mut telling = Telling::default();
     // first, or what comes now would not be kept for the others
-    telling.meet(&server);
+    telling.meet(&flows, &node);
     flows.ready.send_replace(true);
     let mut ticks = interval(SAVE_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -197,13 +207,13 @@ pub(crate) async fn run(
             _ = ticks.tick() => false,
             () = stop.requested() => true,
         };
-        save(flows, &mut store, &dir).await;
+        save(&flows, &mut store, &dir).await;
         let known = flows.lock().ring.len();
-        server.metrics.flows.set(i64::try_from(known).unwrap_or(i64::MAX));
+        metrics.flows.set(i64::try_from(known).unwrap_or(i64::MAX));
         if stops {
             break;
         }
-        telling.meet(&server);
+        telling.meet(&flows, &node);
     }
     drop(telling);
     if let Some(store) = store {
@@ -214,20 +224,20 @@ pub(crate) async fn run(
 
 /// Begins with what is on disk, or else with what another server knows. `None` if there is no disk to
 /// write to.
-async fn begin(server: &Server, dir: &Path) -> Option<Store> {
+async fn begin(flows: &Flows, node: &Node, dir: &Path) -> Option<Store> {
     let (mut store, mut kept) = load(dir).await;
     if kept.is_new() {
         // one that has just joined does not know yet who the others are
-        let mut changed = server.node.changed();
-        let joined = changed.wait_for(|_| server.node.state().mesh.is_some());
+        let mut changed = node.changed();
+        let joined = changed.wait_for(|_| node.state().mesh.is_some());
         let _: Result<_, _> = timeout(JOINED_MAX, joined).await;
-        if let Some(known) = adopt::adopt(server, &others(server)).await {
+        if let Some(known) = bootstrap::adopt(node, &others(node)).await {
             kept = known;
             write_all(kept.all(), &mut store).await;
         }
     }
     kept.begin(clock::now());
-    *server.flows.lock() = kept;
+    *flows.lock() = kept;
     store
 }
 
@@ -305,9 +315,9 @@ async fn write_all(all: Result<Vec<Write>, PackError>, store: &mut Option<Store>
 }
 
 /// The other servers.
-fn others(server: &Server) -> BTreeSet<ServerName> {
-    let state = server.node.state();
-    state.servers.keys().filter(|name| **name != server.name).cloned().collect()
+fn others(node: &Node) -> BTreeSet<ServerName> {
+    let state = node.state();
+    state.servers.keys().filter(|name| **name != *node.name()).cloned().collect()
 }
 
 /// A task for each other server, which tells it what agents told this one.
@@ -319,12 +329,12 @@ struct Telling {
 
 impl Telling {
     /// Follows who the other servers are.
-    fn meet(&mut self, server: &Arc<Server>) {
-        let names = others(server);
+    fn meet(&mut self, flows: &Arc<Flows>, node: &Node) {
+        let names = others(node);
         if self.others.len() == names.len() && self.others.iter().all(|(n, _)| names.contains(n)) {
             return;
         }
-        server.flows.lock().meet(&names);
+        flows.lock().meet(&names);
         self.others.retain(|(name, task)| {
             let stays = names.contains(name);
             if !stays {
@@ -334,7 +344,7 @@ impl Telling {
         });
         for name in names {
             if !self.others.iter().any(|(known, _)| *known == name) {
-                let task = self.tasks.spawn(tell(Arc::clone(server), name.clone()));
+                let task = self.tasks.spawn(tell(Arc::clone(flows), node.clone(), name.clone()));
                 self.others.push((name, task));
             }
         }
@@ -343,8 +353,7 @@ impl Telling {
 }
 
 /// Tells `other` what it does not know yet, for good.
-async fn tell(server: Arc<Server>, other: ServerName) {
-    let flows = &server.flows;
+async fn tell(flows: Arc<Flows>, node: Node, other: ServerName) {
     let mut taken = flows.taken.subscribe();
     loop {
         taken.borrow_and_update();
@@ -355,7 +364,7 @@ async fn tell(server: Arc<Server>, other: ServerName) {
             }
             continue;
         };
-        let told = server.node.call(&other, CALL, body, TELL_MAX).await;
+        let told = node.call(&other, CALL, body, TELL_MAX).await;
         flows.lock().told(&other, told.is_ok().then_some(ticket));
         flows.settle();
         if let Err(why) = told {

@@ -66,6 +66,8 @@ pub mod flow;
 
 pub mod compile;
 
+pub mod batch_plan;
+
 pub mod snapshot;
 
 pub mod why;

@@ -171,3 +171,15 @@ pub async fn collect<B: Body>(mut body: B) -> Result<Whole, B::Error> {
 
 /// For connections in tests.
 pub(crate) static PLACES: crate::http1::Places = crate::http1::Places::new();
+
+impl<'a> FromIterator<(&'a str, &'a str)> for crate::message::Fields {
+    fn from_iter<I: IntoIterator<Item = (&'a str, &'a str)>>(fields: I) -> Self {
+        let mut all = Self::new();
+        for (name, value) in fields {
+            all.append(name.as_bytes(), value.as_bytes()).unwrap();
+        }
+        all
+    }
+}
+
+

@@ -1,6 +1,7 @@
 //! The CA: how it stands, rotating it, and anchors that somebody else signs.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use mesh_core::api::{
     CaStepAsked, CaStepRequest, CaWritten, CsrAnswer, ImportRequest, RotateRequest,
@@ -11,25 +12,26 @@ use mesh_core::rotation::{Missing, Phase, Rotation, Scope, waiting};
 use mesh_core::state::MeshState;
 use mesh_core::trust::{Revocation, Revoked};
 use mesh_net::clock;
+use mesh_raft::ProposeError;
 
 use super::Answer;
 use super::error::{Failure, Kind};
 use super::read;
 use super::request::Call;
-use crate::ca::report::{self, rules};
+use crate::ca::status::{self, rules};
 use crate::ca::{Stage, StageError};
-use crate::lease;
-use crate::limits::api::CA_FRESH_MAX;
-use crate::raft::ProposeError;
+use crate::liveness;
+
+const CA_FRESH_MAX: Duration = Duration::from_secs(5);
 
 pub(super) async fn status(call: &Call) -> Result<Answer, Failure> {
     let agents = match call.query.stale {
-        true => call.server.agents.all(),
+        true => call.server.liveness.agents.all(),
         false => known_agents(call).await?,
     };
     let state = call.server.node.state();
     let life = call.server.leaf_ttl;
-    let status = report::status(&state, read::mesh(&state)?, &agents, life, clock::now());
+    let status = status::status(&state, read::mesh(&state)?, &agents, life, clock::now());
     let malformed = |why| {
         tracing::error!(why, "a certificate of the CA cannot be read");
         Failure::new(Kind::Internal, "internal", "a certificate of the CA cannot be read")
@@ -180,13 +182,13 @@ async fn make<T: Send + 'static>(
     call.server.node.linearizable(CA_FRESH_MAX).await?;
     let (server, state) = (Arc::clone(&call.server), call.server.node.state());
     let made = tokio::task::spawn_blocking(move || {
-        Stage::new(&state, &server.kek, clock::now()).and_then(make)
+        Stage::new(&state, &server.credentials.kek, clock::now()).and_then(make)
     });
     Ok(made.await??)
 }
 
 async fn known_agents(call: &Call) -> Result<Vec<mesh_core::api::AgentStatus>, Failure> {
-    let agents = lease::all_agents(&call.server).await;
+    let agents = liveness::all_agents(&call.server.liveness).await;
     agents.map_err(|why| Failure::new(Kind::Unavailable, "no_leader", why))
 }
 

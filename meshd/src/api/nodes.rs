@@ -15,7 +15,12 @@ use mesh_net::{clock, pack};
 use super::Answer;
 use super::error::{Failure, Kind};
 use super::request::Call;
-use crate::limits::api::{NODE_BYTES_MAX, REASON_BYTES_MAX, SERIAL_CHARS_MAX};
+
+pub(super) const REASON_BYTES_MAX: usize = 256;
+/// Bytes of all instances of one node: 4 KiB for each, where it has the most that it may.
+const NODE_BYTES_MAX: usize = 4 << 20;
+/// 21 bytes, for a zero in front is common, as pairs with colons between.
+const SERIAL_CHARS_MAX: usize = 62;
 
 /// Writes `kind` on behalf of the caller.
 pub(super) async fn write(call: &Call, kind: CommandKind) -> Result<Answer, Failure> {
@@ -54,7 +59,7 @@ pub(super) async fn sync(call: &Call) -> Result<Answer, Failure> {
         check_room(&state, &sync)?;
         new_names(&state, &sync.upsert)
     };
-    let rates = &call.server.rates;
+    let rates = &call.server.rate_limits;
     rates.take_names(&node, names)?;
     let written = write(call, CommandKind::SyncInstances1(sync)).await;
     if written.is_err() {
@@ -184,7 +189,7 @@ mod tests {
     use mesh_core::limits::{META_BYTES_MAX, META_KEYS_MAX};
 
     use super::*;
-    use crate::raft::testing::{World, name, spec};
+    use crate::testing::{World, name, spec};
 
     #[test]
     fn a_node_takes_up_so_much_of_the_state_and_no_more() {

@@ -1,12 +1,12 @@
 //! Putting policy in force: text is parsed and checked here, and what it says is written.
 
 mod diff;
-mod fit;
 mod history;
+mod size_check;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use mesh_core::api::{ApplyAnswer, ApplyRequest, DeleteRequest};
 use mesh_core::command::{ApplyPolicy1, CommandKind, Outcome};
@@ -25,9 +25,12 @@ use super::enrol::catch_up;
 use super::error::{Failure, Kind};
 use super::nodes::check_text;
 use super::request::Call;
-use crate::limits::api::{DIFF_WARNINGS_MAX, MESSAGE_BYTES_MAX, POLICY_FRESH_MAX};
+use diff::DIFF_WARNINGS_MAX;
 use diff::{Diff, diff};
 pub(super) use history::{confirm, page, rollback, texts};
+
+const MESSAGE_BYTES_MAX: usize = 1024;
+const POLICY_FRESH_MAX: Duration = Duration::from_secs(5);
 
 /// What to put in force and what to remove.
 struct Change {
@@ -85,7 +88,7 @@ async fn put(
     let make = move || {
         let change = change(&of_task)?;
         let diff = check(&of_task, &change, &by)?;
-        fit::check(&of_task, &change, &by)?;
+        size_check::check(&of_task, &change, &by)?;
         Ok::<_, Failure>((change, diff))
     };
     let (change, diff) = tokio::task::spawn_blocking(make).await??;

@@ -20,14 +20,17 @@ use mesh_core::name::{RequestId, ServiceName};
 use mesh_core::revision::Revision;
 use mesh_core::trust::Principal;
 use mesh_net::body::whole;
+use mesh_raft::ProposeError;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use super::Peer;
+use super::Server;
 use super::error::{Failure, Kind};
-use crate::limits::api::{BODY_WAIT, JOIN_BYTES_MAX, RESTORE_WAIT};
-use crate::raft::ProposeError;
-use crate::server::Server;
+
+const JOIN_BYTES_MAX: usize = 64 << 10;
+const BODY_WAIT: Duration = Duration::from_secs(30);
+const RESTORE_WAIT: Duration = Duration::from_secs(120);
 
 /// One request of somebody who may make it.
 pub(super) struct Call {
@@ -86,8 +89,8 @@ pub(super) struct Query {
 impl Call {
     /// Reads all of a request but the body of a stream, which is handed back unread.
     pub(super) async fn read(
-        server: &Arc<Server>, spec: &'static RouteSpec, (by, id): (Principal, RequestId),
-        head: &Parts, body: Body,
+        server: &Arc<Server>, spec: &'static RouteSpec, by: Principal, id: RequestId, head: &Parts,
+        body: Body,
     ) -> Result<(Self, Option<Body>), Failure> {
         let query = Query::read(spec, &head.uri)?;
         let (body, stream) = match spec.request {
@@ -125,7 +128,7 @@ impl Call {
     /// Writes `kind` on behalf of the caller.
     ///
     /// # Errors
-    /// As [`Node::propose`](crate::raft::Node::propose).
+    /// As [`Node::propose`](mesh_raft::Node::propose).
     pub(super) async fn propose(&self, kind: CommandKind) -> Result<Outcome, ProposeError> {
         self.propose_by(self.by.clone(), kind).await
     }
@@ -133,7 +136,7 @@ impl Call {
     /// Writes `kind` on behalf of `by`, with this request's id where every server reads that.
     ///
     /// # Errors
-    /// As [`Node::propose`](crate::raft::Node::propose).
+    /// As [`Node::propose`](mesh_raft::Node::propose).
     pub(super) async fn propose_by(
         &self, by: Principal, kind: CommandKind,
     ) -> Result<Outcome, ProposeError> {

@@ -11,9 +11,9 @@ use mesh_net::tls::{PeerIdentity, Svid, SvidSource};
 use mesh_net::{clock, csr};
 
 use super::world::{World, config};
+use crate::api::attempt_limit::ISSUES_MAX;
 use crate::api::auth::by_certificate;
 use crate::ca::CsrKey;
-use crate::limits::api::ISSUES_MAX;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_token_enrols_once() {
@@ -132,7 +132,7 @@ async fn an_expired_certificate_renews_and_nothing_else() {
     let (server, key) = (&world.server, CsrKey::from_pem(&csr_pem).unwrap());
     let past = UnixMillis(clock::now().0 - 240_000);
     let id = &node.svid.current().id;
-    let issuer = server.issuer(&server.node.state()).unwrap();
+    let issuer = server.credentials.issuer(&server.node.state()).unwrap();
     let ended = issuer.issue(id, &key, Duration::from_secs(1), past).unwrap();
     let svid = Svid::from_pem(&ended.pem(), &node.key).unwrap();
     assert!(svid.not_after < clock::now());

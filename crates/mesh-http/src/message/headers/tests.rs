@@ -3,15 +3,6 @@ use proptest::prelude::*;
 
 use super::*;
 
-impl<'a> FromIterator<(&'a str, &'a str)> for Fields {
-    fn from_iter<I: IntoIterator<Item = (&'a str, &'a str)>>(fields: I) -> Self {
-        let mut all = Self::new();
-        for (name, value) in fields {
-            all.append(name.as_bytes(), value.as_bytes()).unwrap();
-        }
-        all
-    }
-}
 
 fn pairs(fields: &Fields) -> Vec<(String, String)> {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();

@@ -1,0 +1,161 @@
+//! What is to be said of the API's tokens before they end. Pure.
+//!
+//! A token for an hour ends as it was meant to; one that was made to last is missed when it is gone.
+
+use mesh_core::state::MeshState;
+use mesh_core::time::UnixMillis;
+use mesh_core::trust::{Role, Token, TokenGrant};
+use mesh_net::tls::OFFLINE_GRACE_MS;
+
+/// Tokens of a shorter life end as they were meant to: a week.
+const LASTING_MS: u64 = 7 * 86_400_000;
+/// Permille of a token's life that are left when its end is warned of.
+const WARN_PERMILLE: u64 = 100;
+/// Tokens named in one answer.
+const WARNINGS_MAX: usize = 8;
+
+/// When the last of the admins' tokens ends; none if none is left at `now`.
+pub(crate) fn last_admin(state: &MeshState, now: UnixMillis) -> Option<UnixMillis> {
+    let admins = state.tokens.values().filter(|token| role(token) == Some(&Role::Admin));
+    admins.map(|token| token.expires_at).filter(|end| *end > now).max()
+}
+
+/// What ends soon, and what to do about it.
+pub(crate) fn warnings(state: &MeshState, now: UnixMillis) -> Vec<String> {
+    let mut soon = state.tokens.values().filter_map(|token| warning(state, token, now));
+    let mut said: Vec<String> = soon.by_ref().take(WARNINGS_MAX).collect();
+    let more = soon.count();
+    if more > 0 {
+        said.push(format!("{more} more tokens end soon: `mesh token list`"));
+    }
+    if state.mesh.is_some() && last_admin(state, now).is_none() {
+        said.push(
+            "no admin token is left: root on a server's host makes one by `mesh token rescue`"
+                .to_owned(),
+        );
+    }
+    said
+}
+
+fn ends_soon(token: &Token, now: UnixMillis) -> bool {
+    let (life, left) = (token.expires_at.since(token.made_at), token.expires_at.since(now));
+    role(token).is_some() && life >= LASTING_MS && left > 0 && left <= life / 1000 * WARN_PERMILLE
+}
+
+/// Until when servers show the former anchor that `token` names, if it is to last longer than that.
+///
+/// Goes by when the anchor was retired: a token that was made while the next one signed already names
+/// that. Which one it names is not on record, so that the warning says "may".
+fn loses_anchor(state: &MeshState, token: &Token, now: UnixMillis) -> Option<UnixMillis> {
+    let former = state.former_anchors().iter().find(|former| token.made_at < former.retired_at)?;
+    let until = former.retired_at.plus(OFFLINE_GRACE_MS);
+    (role(token).is_some() && token.expires_at > until.max(now)).then_some(until)
+}
+
+fn warning(state: &MeshState, token: &Token, now: UnixMillis) -> Option<String> {
+    let Token { id, note, expires_at, .. } = token;
+    let what = match loses_anchor(state, token, now) {
+        Some(until) => format!("may name a former anchor, and then is good until {until}"),
+        None if ends_soon(token, now) => format!("ends on {expires_at}"),
+        None => return None,
+    };
+    let note = if note.is_empty() { String::new() } else { format!(" ({note})") };
+    let todo = match role(token) {
+        Some(Role::Admin) => "whoever has it gets the next one by `mesh token renew`",
+        _ => "make another by `mesh token create`",
+    };
+    Some(format!("the token {id}{note} {what}: {todo}"))
+}
+
+fn role(token: &Token) -> Option<&Role> {
+    match &token.grant {
+        TokenGrant::Api { role } => Some(role),
+        TokenGrant::JoinNode { .. } | TokenGrant::JoinServer { .. } => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use std::sync::Arc;
+
+    use mesh_core::catalog::KeyHash;
+    use mesh_core::rotation::{CaLife, Former};
+    use mesh_core::trust::{CertDer, SealedKey};
+
+    use super::*;
+
+    const DAY: u64 = 86_400_000;
+    const MADE: UnixMillis = UnixMillis(1_800_000_000_000);
+
+    fn token(id: &str, grant: TokenGrant, days: u64) -> Token {
+        Token {
+            id: id.parse().unwrap(),
+            secret: KeyHash([1; 32]),
+            grant,
+            made_at: MADE,
+            expires_at: MADE.plus(days * DAY),
+            used: None,
+            note: "for pay".to_owned(),
+        }
+    }
+
+    fn state(tokens: impl IntoIterator<Item = Token>) -> MeshState {
+        let tokens = tokens.into_iter().map(|token| (token.id.clone(), Arc::new(token))).collect();
+        MeshState { tokens, ..MeshState::default() }
+    }
+
+    #[test]
+    fn what_was_made_to_last_is_warned_of_before_it_ends() {
+        let api = |role| TokenGrant::Api { role };
+        let state = state([
+            token("admin", api(Role::Admin), 90),
+            token("short", api(Role::Viewer), 6),
+            token("view", api(Role::Viewer), 365),
+            token("join", TokenGrant::JoinServer { server: None }, 90),
+        ]);
+        let said = |days: u64| warnings(&state, MADE.plus(days * DAY)).join("\n");
+        assert_eq!((said(0), said(80)), (String::new(), String::new()));
+        let soon = "the token admin (for pay) ends on 2027-04-15T08:00:00Z: whoever has it gets the \
+                    next one by `mesh token renew`";
+        assert_eq!(said(81), soon);
+        assert_eq!(said(90), "", "it has ended, and is known by its error");
+        assert!(said(330).starts_with("the token view (for pay) ends on"), "{}", said(330));
+        assert_eq!(last_admin(&state, MADE), Some(MADE.plus(90 * DAY)));
+        assert_eq!(last_admin(&state, MADE.plus(90 * DAY)), None);
+    }
+
+    #[test]
+    fn what_outlasts_the_anchor_that_it_names_is_warned_of() {
+        let api = || TokenGrant::Api { role: Role::Viewer };
+        let mut late = token("late", api(), 365);
+        late.made_at = MADE.plus(3 * DAY);
+        let join = TokenGrant::JoinServer { server: None };
+        let mut state = state([
+            token("long", api(), 365),
+            token("short", api(), 92),
+            late,
+            token("j", join, 365),
+        ]);
+        let now = MADE.plus(4 * DAY);
+        assert_eq!(warnings(&state, now), [""; 0]);
+        let cert = || CertDer(Vec::new());
+        let (number, retired_at) = (1, MADE.plus(2 * DAY));
+        let root_key = SealedKey(Vec::new());
+        let former = vec![Former { root: cert(), root_key, cross: cert(), number, retired_at }];
+        state.ca = Some(Arc::new(CaLife { former, ..CaLife::default() }));
+        let want = "the token long (for pay) may name a former anchor, and then is good until \
+                    2027-04-17T08:00:00Z: make another by `mesh token create`";
+        assert_eq!(warnings(&state, now), [want]);
+    }
+
+    #[test]
+    fn there_is_an_end_to_what_is_said() {
+        let grant = || TokenGrant::Api { role: Role::Viewer };
+        let many = (0..WARNINGS_MAX + 3).map(|number| token(&format!("t{number}"), grant(), 10));
+        let said = warnings(&state(many), MADE.plus(10 * DAY - 1));
+        assert_eq!(said.len(), WARNINGS_MAX + 1);
+        assert_eq!(said[WARNINGS_MAX], "3 more tokens end soon: `mesh token list`");
+    }
+}

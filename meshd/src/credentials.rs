@@ -1,0 +1,232 @@
+//! [`Credentials`]: this server's own certificate and CA access, and the tasks that keep the
+//! certificate and the trust bundle current.
+
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use mesh_core::identity::SpiffeId;
+use mesh_core::rotation::{CaLife, Scope};
+use mesh_core::state::{Mesh, MeshState};
+use mesh_core::trust::CertDer;
+use mesh_net::clock;
+use mesh_net::csr;
+use mesh_net::tasks::Stop;
+use mesh_net::tls::{Svid, SvidSource};
+use mesh_raft::Node;
+use tokio::sync::watch::error::RecvError;
+
+use crate::ca::{CaError, CsrKey, Issuer, Kek, LEAF_LIFETIME, pem};
+use crate::clock_skew::Off;
+use crate::disk::Disk;
+use crate::state_changes::next_change;
+
+/// How often this server looks at its certificate's age.
+const LOOK_EVERY: Duration = Duration::from_secs(30);
+
+/// The certificate that this server presents, and the keys with which it signs others.
+pub(crate) struct Credentials {
+    pub(crate) node: Node,
+    pub(crate) kek: Kek,
+    /// Its own certificate.
+    pub(crate) svid: Arc<SvidSource>,
+    pub(crate) disk: Disk,
+    pub(crate) clock_skew: Arc<Off>,
+    pub(crate) issuer: IssuerCell,
+}
+
+/// The CA, opened anew when it changes.
+#[derive(Default)]
+pub(crate) struct IssuerCell(Mutex<Option<Opened>>);
+
+struct Opened {
+    of: CaMark,
+    issuer: Arc<Issuer>,
+}
+
+/// Which CA a state has, to notice another.
+struct CaMark {
+    mesh: Option<Arc<Mesh>>,
+    life: Option<Arc<CaLife>>,
+}
+
+impl CaMark {
+    fn of(state: &MeshState) -> Self {
+        Self { mesh: state.mesh.clone(), life: state.ca.clone() }
+    }
+
+    fn is_of(&self, state: &MeshState) -> bool {
+        fn same<T>(one: Option<&Arc<T>>, other: Option<&Arc<T>>) -> bool {
+            one.map(Arc::as_ptr) == other.map(Arc::as_ptr)
+        }
+        same(self.mesh.as_ref(), state.mesh.as_ref()) && same(self.life.as_ref(), state.ca.as_ref())
+    }
+}
+
+/// Why this server cannot sign.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NoIssuer {
+    /// There is no mesh yet.
+    #[error("the mesh is not initialised")]
+    NotInitialised,
+    /// The key-encryption key is another one, most likely.
+    #[error(transparent)]
+    Ca(#[from] CaError),
+}
+
+impl Credentials {
+    /// The CA of `state`, ready to sign.
+    ///
+    /// # Errors
+    /// [`NoIssuer`].
+    pub(crate) fn issuer(&self, state: &MeshState) -> Result<Arc<Issuer>, NoIssuer> {
+        let mesh = state.mesh.as_ref().ok_or(NoIssuer::NotInitialised)?;
+        let mut cell = self.issuer.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(opened) = cell.as_ref().filter(|opened| opened.of.is_of(state)) {
+            return Ok(Arc::clone(&opened.issuer));
+        }
+        let issuer = Arc::new(Issuer::of_mesh(mesh, state, &self.kek)?);
+        *cell = Some(Opened { of: CaMark::of(state), issuer: Arc::clone(&issuer) });
+        Ok(issuer)
+    }
+}
+
+/// The bundle's roots as PEM; empty before there is a mesh.
+pub(crate) fn roots_pem(state: &MeshState) -> String {
+    let bundle = state.bundle();
+    bundle.map_or_else(String::new, |bundle| pem::certificates(&bundle.roots))
+}
+
+/// The anchors that vouch for those on record and for nobody else. While a rotation is active, that
+/// before is one of them: its issuers may be denied already.
+pub(crate) fn former_roots(state: &MeshState) -> Vec<CertDer> {
+    let active = state.rotation().filter(|rotation| rotation.is_active());
+    let before = active.filter(|rotation| rotation.scope == Scope::Root);
+    let before = before.map(|rotation| &rotation.other().root);
+    let former = state.former_anchors().iter().map(|former| &former.root);
+    before.into_iter().chain(former).cloned().collect()
+}
+
+/// Puts each new bundle and deny list in force here, and keeps the roots on disk; until `stop`.
+pub(crate) async fn follow_trust(node: Node, disk: Disk, mut stop: Stop) -> Result<(), Infallible> {
+    let (mut changed, mut urgent) = (node.changed(), node.trust_changed());
+    let mut known = None;
+    loop {
+        changed.borrow_and_update();
+        urgent.borrow_and_update();
+        let state = node.state();
+        let former = former_roots(&state);
+        let servers: Vec<_> = state.servers.values().map(|record| record.key).collect();
+        let now = Some((state.trust_modified, former.len(), servers.clone()));
+        if known != now
+            && let Some(bundle) = state.bundle()
+        {
+            known = now;
+            if let Err(error) = node.trust().update_with(&bundle, &former, &servers) {
+                let error = mesh_net::telemetry::Chain(&error);
+                tracing::error!(%error, "the bundle cannot be put in force");
+            }
+            let (disk, roots) = (disk.clone(), pem::certificates(&bundle.roots));
+            write(move || disk.write_roots(&roots)).await;
+        }
+        // All branches are cancel safe.
+        tokio::select! {
+            () = stop.requested() => return Ok(()),
+            // who is revoked is refused at once
+            Ok(()) = urgent.changed() => {}
+            changed = next_change(&mut changed) => if changed.is_err() {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// Renews this server's own certificate at half its life, and as soon as another CA signs, by a
+/// rotation or a restore. Until `stop`.
+pub(crate) async fn renew_own(
+    credentials: Arc<Credentials>, mut stop: Stop,
+) -> Result<(), Infallible> {
+    let mut changed = credentials.node.changed();
+    loop {
+        let state = credentials.node.state();
+        let current = credentials.svid.current();
+        if credentials.clock_skew.mend(clock::now()) >= current.half_life()
+            || !is_of_now(&current, &state)
+        {
+            renew(&credentials).await;
+        }
+        // Where it failed, the same CA would fail again at once.
+        let known = CaMark::of(&state);
+        let ca_changed = async {
+            while known.is_of(&credentials.node.state()) {
+                next_change(&mut changed).await?;
+            }
+            Ok::<_, RecvError>(())
+        };
+        // All branches are cancel safe.
+        tokio::select! {
+            () = stop.requested() => return Ok(()),
+            () = tokio::time::sleep(LOOK_EVERY) => {}
+            changed = ca_changed => if changed.is_err() {
+                return Ok(());
+            },
+        }
+    }
+}
+
+/// Whether `svid` was issued below the root of `state`, which stands in its chain, with all that
+/// hosts which were off verify it by.
+fn is_of_now(svid: &Svid, state: &MeshState) -> bool {
+    let Some(mesh) = &state.mesh else { return true };
+    let shows = |want: &CertDer| svid.chain.iter().any(|cert| cert.as_ref() == want.0.as_slice());
+    shows(&mesh.ca.root) && state.crosses_of_servers().iter().all(shows)
+}
+
+/// Renews once, if the state has a CA; what is wrong is logged, and tried again later.
+pub(crate) async fn renew(credentials: &Credentials) {
+    let Credentials { svid, disk, .. } = credentials;
+    let key = match disk.key() {
+        Ok(key) => key,
+        Err(error) => return tracing::error!(%error, "cannot read this server's key"),
+    };
+    match issue_own(credentials, &svid.current().id, &key) {
+        Ok((renewed, chain)) => {
+            tracing::info!(until = %renewed.not_after, "renewed this server's certificate");
+            svid.swap(renewed);
+            let disk = disk.clone();
+            write(move || disk.write_chain(&chain)).await;
+        }
+        Err(why) => tracing::error!(why, "cannot renew this server's certificate"),
+    }
+}
+
+fn issue_own(
+    credentials: &Credentials, id: &SpiffeId, key: &[u8],
+) -> Result<(Svid, String), String> {
+    let issuer =
+        credentials.issuer(&credentials.node.state()).map_err(|e| mesh_net::tls::describe(&e))?;
+    let request = csr::csr_for(key).map_err(|e| e.to_string())?;
+    let request = CsrKey::from_pem(&request).map_err(|e| e.to_string())?;
+    // by the others' time: they are to believe it
+    let now = credentials.clock_skew.mend(clock::now());
+    let leaf = issuer.issue(id, &request, LEAF_LIFETIME, now);
+    let leaf = leaf.map_err(|e| mesh_net::tls::describe(&e))?;
+    let chain = issuer.pem_with_root(&leaf);
+    let svid = Svid::from_pem(&chain, key).map_err(|e| mesh_net::tls::describe(&e))?;
+    Ok((svid, chain))
+}
+
+/// Runs a write to disk on a thread for blocking work; what is wrong is logged.
+async fn write<E>(write: impl FnOnce() -> Result<(), E> + Send + 'static)
+where
+    E: std::error::Error + Send + Sync + 'static,
+{
+    match tokio::task::spawn_blocking(write).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => {
+            let error = mesh_net::telemetry::Chain(&error);
+            tracing::error!(%error, "cannot write to the data directory");
+        }
+        Err(error) => tracing::error!(%error, "a write to disk broke off"),
+    }
+}

@@ -1,0 +1,55 @@
+//! The one task that follows the state for all streams, and wakes those that a change concerns.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_core::compile::{self, Touched};
+use mesh_core::state::MeshState;
+use mesh_net::tasks::Stop;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use super::Distributor;
+
+/// ... and how many are, in what time: 500 a second.
+const REMINDED_MAX: usize = 25;
+const REMIND_EVERY: Duration = Duration::from_millis(50);
+
+/// Runs until `stop`.
+pub(crate) async fn run(distributor: Arc<Distributor>, mut stop: Stop) -> Result<(), Infallible> {
+    let mut changed = distributor.node.changed();
+    let mut known = Arc::new(MeshState::default());
+    let mut ticks = interval(REMIND_EVERY);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    changed.mark_changed();
+    loop {
+        // All branches are cancel safe.
+        tokio::select! {
+            () = stop.requested() => return Ok(()),
+            _ = ticks.tick() => distributor.subscribers.remind(REMINDED_MAX, Instant::now()),
+            changed = changed.changed() => match changed {
+                Ok(()) => known = announce(&distributor, &known),
+                Err(_) => return Ok(()),
+            },
+        }
+    }
+}
+
+/// Announces what happened since `known`; gives the state up to which it did.
+fn announce(distributor: &Distributor, known: &MeshState) -> Arc<MeshState> {
+    let state = distributor.node.state();
+    // Without streams there is nothing to find out. One that came just now is woken.
+    let touched = if distributor.subscribers.is_empty() {
+        Touched::All
+    } else {
+        distributor.history.note(&state);
+        concerned(known, &state)
+    };
+    distributor.subscribers.announce(state.revision, &touched);
+    state
+}
+
+/// Besides its resources, every agent is told who the servers are.
+fn concerned(before: &MeshState, after: &MeshState) -> Touched {
+    if before.servers == after.servers { compile::touched(before, after) } else { Touched::All }
+}
