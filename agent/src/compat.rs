@@ -1,10 +1,12 @@
 //! Public paths of earlier releases. New code imports these items from where they are defined.
 
+pub use mesh_http as edge;
 pub use mesh_http::message;
+pub use mesh_link as link;
+pub use mesh_proxy as proxy;
 pub use mesh_proxy::attest as callers;
 pub use mesh_proxy::state::config_store as live;
 pub use mesh_telemetry::access_log;
-pub use {mesh_http as edge, mesh_link as link, mesh_proxy as proxy};
 
 pub use crate::hot_restart as handover;
 

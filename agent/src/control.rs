@@ -13,9 +13,9 @@ pub mod session;
 pub(crate) mod stream;
 pub mod subscriptions;
 
-#[doc(hidden)]
-pub use crate::compat::control::*;
 pub(crate) use drains::Drains;
 pub(crate) use queries::Answers;
 
 pub(crate) use crate::api_clients::Clients;
+#[doc(hidden)]
+pub use crate::compat::control::*;

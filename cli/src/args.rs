@@ -13,9 +13,8 @@ use std::path::PathBuf;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use crate::util::parse::parse_version;
-
 pub use crate::compat::args::*;
+use crate::util::parse::parse_version;
 
 /// Operate a service mesh of virtual and physical machines
 #[derive(Debug, Parser)]

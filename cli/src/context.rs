@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use args::GlobalArgs;
+use login::Login;
 use mesh_core::name::TokenId;
 use mesh_net::client::{Client, ClientBuilder, Consistency, ReadOptions, Trust};
 use mesh_net::clock;
@@ -18,8 +20,6 @@ use serde::Deserialize;
 use crate::error::{CliError, TOKEN_HINT};
 use crate::output::Output;
 use crate::util::input::{is_stdin, read_stdin, read_text};
-use args::GlobalArgs;
-use login::Login;
 
 /// Where settings are read from unless `--settings` says otherwise.
 pub const SETTINGS_FILE: &str = "/etc/mesh/cli.toml";

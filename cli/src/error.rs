@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use mesh_agent::callers::SocketsError;
 use mesh_core::policy::text::Diagnostic;
 use mesh_net::client::{ClientError, ErrorKind};
 use mesh_net::telemetry::Chain;
+use mesh_proxy::attest::SocketsError;
 
 /// The exit codes: 0 is done or yes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -18,6 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::Path;
 
+use agent::AgentFacts;
+use args::Places;
 use mesh_core::hostfile::{self, InstanceFile};
 use mesh_core::intercept::{self, AGENT_USER, Door, Ports, Settings, Table};
 use mesh_core::limits::POLICY_FILE_BYTES_MAX;
@@ -25,8 +27,6 @@ use mesh_core::name::ServiceName;
 
 use crate::error::CliError;
 use crate::util::subprocess;
-use agent::AgentFacts;
-use args::Places;
 
 /// What the files of this host ask for.
 #[derive(Clone, Debug)]

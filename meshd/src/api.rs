@@ -37,10 +37,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+pub(crate) use attempt_limit::Budgets;
 use axum::Router;
 use axum::body::Body;
 use axum::http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use axum::routing::{MethodFilter, MethodRouter};
+use error::{Failure, Kind};
+pub(crate) use listen::{Listener, serve};
 use mesh_core::api::{
     ApiError, LEADER_HEADER, REQUEST_ID_HEADER, REVISION_HEADER, ROUTES, RouteId, RouteSpec,
 };
@@ -48,13 +51,9 @@ use mesh_core::name::RequestId;
 use mesh_core::revision::Revision;
 use mesh_core::trust::{Permission, Principal, permits};
 use mesh_net::tls::PeerIdentity;
-use serde::Serialize;
-
-pub(crate) use attempt_limit::Budgets;
-use error::{Failure, Kind};
-pub(crate) use listen::{Listener, serve};
 pub(crate) use rate_limit::Rates;
 use request::Call;
+use serde::Serialize;
 pub(crate) use state::Server;
 
 /// Who stands at the other end of a connection, as far as TLS knows.

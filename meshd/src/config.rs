@@ -9,16 +9,15 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub(crate) use kek::{load_kek, load_passphrase};
 use mesh_core::command::FEATURE_LEVEL;
 use mesh_core::name::ServerName;
 use mesh_net::settings::{Key, Kind, Table};
+pub use mesh_net::settings::{Settings, SettingsError as ConfigError, Wrong};
 use mesh_net::telemetry::LogFormat;
 use mesh_raft::Timing;
 
 use crate::ca::LEAF_LIFETIME;
-pub(crate) use kek::{load_kek, load_passphrase};
-
-pub use mesh_net::settings::{Settings, SettingsError as ConfigError, Wrong};
 
 /// What a server goes by, fixed for the life of the process.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,10 +9,9 @@ use mesh_core::identity::SpiffeId;
 use mesh_core::rotation::{CaLife, Scope};
 use mesh_core::state::{Mesh, MeshState};
 use mesh_core::trust::CertDer;
-use mesh_net::clock;
-use mesh_net::csr;
 use mesh_net::tasks::Stop;
 use mesh_net::tls::{Svid, SvidSource};
+use mesh_net::{clock, csr};
 use mesh_raft::Node;
 use tokio::sync::watch::error::RecvError;
 

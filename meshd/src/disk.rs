@@ -9,10 +9,9 @@
 //! flows/        what was called lately; made anew where it is missing
 //! ```
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 
 use mesh_core::trust::Bundle;
 use mesh_net::files::{self, FileError};

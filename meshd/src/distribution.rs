@@ -23,7 +23,12 @@ mod wire;
 
 use std::sync::Arc;
 
+pub(crate) use admission::Gate;
+pub(crate) use cache::Cache;
+pub(crate) use history::History;
 use mesh_raft::Node;
+pub(crate) use stream::{Caller, open};
+pub(crate) use subscribers::Subscribers;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -33,12 +38,6 @@ use crate::flows::Flows;
 use crate::liveness::LivenessTracker;
 use crate::metrics::Metrics;
 use crate::query::Desk;
-
-pub(crate) use admission::Gate;
-pub(crate) use cache::Cache;
-pub(crate) use history::History;
-pub(crate) use stream::{Caller, open};
-pub(crate) use subscribers::Subscribers;
 
 /// The state that all agent streams share, and the subsystems that they pass agents' messages to.
 pub(crate) struct Distributor {

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use mesh_net::tasks::TaskError;
+use mesh_raft::{NodeFailed, OpenError};
 
 pub use crate::bind::ListenError;
 use crate::ca::KekError;
 pub use crate::disk::DiskError;
-use mesh_raft::{NodeFailed, OpenError};
 
 /// Why a server does not start, or ended. Its text, its causes and [`RunError::remedy`] say what to
 /// do.

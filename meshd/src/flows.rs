@@ -24,27 +24,26 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use aggregate::Kept;
+pub(crate) use bootstrap::{CALL as ALL, SOON};
 use bytes::Bytes;
 use mesh_core::flow::{FlowKey, FlowReport1, FlowsTaken1};
 use mesh_core::name::{NodeName, ServerName, ServiceName};
 use mesh_core::state::MeshState;
 use mesh_core::time::UnixMillis;
-use mesh_net::pack::PackError;
+use mesh_net::msgpack::PackError;
 use mesh_net::tasks::Stop;
 use mesh_net::telemetry::Chain;
-use mesh_net::{clock, pack};
+use mesh_net::{clock, msgpack};
 use mesh_raft::Node;
+pub(crate) use query::Asked;
+use records::Write;
+use store::{Store, StoreError};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use crate::metrics::Metrics;
-use aggregate::Kept;
-pub(crate) use query::Asked;
-use records::Write;
-use store::{Store, StoreError};
-
-pub(crate) use bootstrap::{CALL as ALL, SOON};
 
 const SAVE_EVERY: Duration = Duration::from_secs(1);
 /// Of one message to another server, which has one report at least.
@@ -106,7 +105,7 @@ impl Flows {
                 return Err("a report of flows is beyond its bounds".to_owned());
             }
             report.flows.retain(|(key, _)| is_own(state, node, key));
-            let packed = pack::to_vec(&(node, &report)).map_err(|error| error.to_string())?;
+            let packed = msgpack::to_vec(&(node, &report)).map_err(|error| error.to_string())?;
             if packed.len() > TELL_BYTES {
                 return Err("a report of flows is too large to be passed on".to_owned());
             }
@@ -132,7 +131,8 @@ impl Flows {
             reach(&self.ready, |ready| *ready).await;
             let now = clock::now();
             for report in aggregate::parts(body).ok_or("the message is cut")? {
-                let report = pack::from_slice(report).map_err(|error| Chain(&error).to_string())?;
+                let report =
+                    msgpack::from_slice(report).map_err(|error| Chain(&error).to_string())?;
                 let (node, report): (NodeName, FlowReport1) = report;
                 if report.is_sound() {
                     self.lock().take(&node, &report, now);

@@ -39,11 +39,10 @@ mod rpc;
 mod rpc_codec;
 mod state_changes;
 
-#[cfg(test)]
-use mesh_core::testing;
-
 #[doc(hidden)]
 pub use compat::*;
 pub use config::Config;
 pub use error::RunError;
+#[cfg(test)]
+use mesh_core::testing;
 pub use run::{Deps, Running, run, start};

@@ -17,16 +17,15 @@ mod tests;
 
 use std::sync::Arc;
 
-use mesh_raft::Node;
-
-use crate::clock_skew::Off;
-
 pub(crate) use agents::{Agents, Opened};
 pub(crate) use leases::Rules;
+use mesh_raft::Node;
 pub(crate) use reaper::FORGET_BATCH;
 pub(crate) use rebalance::Balance;
 pub(crate) use rpc::{AGENTS, HEARTBEATS, all_agents, serve_agents, serve_heartbeats};
 pub(crate) use task::run;
+
+use crate::clock_skew::Off;
 
 /// Tracks which agents are alive and which server each one is connected to.
 pub(crate) struct LivenessTracker {

@@ -13,19 +13,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use mesh_core::ask::{Part, Question};
+pub(crate) use dispatcher::{Answer, Desk, Line, Turn};
+pub(crate) use forward::{Held, answer};
 use mesh_core::limits::ANSWER_BYTES_MAX;
 use mesh_core::name::{NodeName, ServerName};
+use mesh_core::query::{Part, Question};
+use mesh_raft::Node;
+pub(crate) use slow::slow;
+pub(crate) use tap::{Tap, look};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-
-pub(crate) use dispatcher::{Answer, Desk, Line, Turn};
-pub(crate) use forward::{Held, answer};
-pub(crate) use slow::slow;
-pub(crate) use tap::{Tap, look};
-
-use mesh_raft::Node;
 
 /// For an answer that has an end: less than a client waits.
 const DOCUMENT_MAX: Duration = Duration::from_secs(8);

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use mesh_core::revision::Revision;
-use tokio::sync::watch::{self, error::RecvError};
+use tokio::sync::watch::error::RecvError;
+use tokio::sync::watch::{self};
 
 /// While writes follow each other closely, what is not urgent looks at the state this often.
 const CHANGES_APART: Duration = Duration::from_millis(10);

@@ -10,13 +10,12 @@ use std::time::Duration;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::http;
 use crate::net::{Host, Net};
 use crate::notify::Notify;
 use crate::operator::Operator;
 use crate::process::{Process, Ran, binary, output};
 use crate::systemd_unit::Unit;
-use crate::{eventually, within};
+use crate::{eventually, http, within};
 
 /// A mesh; all of it ends when this is dropped.
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 use std::fs;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use mesh_net::testing::linear::{Ask, Record, Told, Value, Wrong};
+use mesh_net::testing::linearizability::{Ask, Record, Told, Value, Wrong};
 use serde_json::Value as Json;
 use tempfile::TempDir;
 

@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use mesh_net::open_files;
+use phases::Phases;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -24,7 +25,6 @@ use crate::cluster::Mesh;
 use crate::net::Net;
 use crate::process::binary;
 use crate::{Needs, has};
-use phases::Phases;
 
 /// How many, and how long.
 #[derive(Clone, Debug)]

@@ -9,11 +9,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
+use super::world::{CACHE, ORDERS};
 use crate::backends::local;
 use crate::http::Connection;
 use crate::net::Host;
-
-use super::world::{CACHE, ORDERS};
 
 /// A request that was not answered well.
 #[derive(Clone, Debug)]

@@ -12,6 +12,9 @@ mod registration;
 
 use std::time::Duration;
 
+use etcd::Etcd;
+use load::{Figures, Taken};
+use registration::Ours;
 use serde_json::{Value, json};
 
 use super::Outcome;
@@ -19,9 +22,6 @@ use super::args::Args;
 use crate::Needs;
 use crate::cluster::Mesh;
 use crate::net::{Host, Net};
-use etcd::Etcd;
-use load::{Figures, Taken};
-use registration::Ours;
 
 /// What [`run`] needs.
 pub const NEEDS: &[Needs] = &[

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mesh_core::snapshot::{HostIdentity, ProxySnapshot};
 use mesh_net::telemetry::Chain;
-use mesh_net::{files, pack};
+use mesh_net::{files, msgpack};
 use mesh_proxy::state::config_store::{Live, Options};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -99,7 +99,8 @@ impl Cache {
             .map_err(|why| format!("cannot make {}: {why}", self.dir.display()))?;
         let mut buffer = Vec::with_capacity(MAPPED_BYTES);
         let kept = KeptRef { sequence: self.next, snapshot, options: &self.options };
-        let bytes = pack::to_buffer(&mut buffer, &kept).map_err(|why| Chain(&why).to_string())?;
+        let bytes =
+            msgpack::to_buffer(&mut buffer, &kept).map_err(|why| Chain(&why).to_string())?;
         files::write_checked(&slot_path(&self.dir, self.next % 2), bytes)
             .map_err(|why| Chain(&why).to_string())?;
         self.next += 1;
@@ -206,7 +207,7 @@ impl Written {
 }
 
 fn decode<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> Result<T, String> {
-    pack::from_slice(bytes).map_err(|why| format!("{}: {}", path.display(), Chain(&why)))
+    msgpack::from_slice(bytes).map_err(|why| format!("{}: {}", path.display(), Chain(&why)))
 }
 
 fn note(snapshot: Option<&ProxySnapshot>, bad: &[String]) -> String {

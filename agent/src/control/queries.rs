@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::api::HostSockets;
-use mesh_core::ask::{Ask1, Part, Question, TapFilter, Told1};
 use mesh_core::limits::{
     ANSWER_BYTES_MAX, ANSWER_PIECE_BYTES_MAX, QUESTIONS_PER_NODE_MAX, TAP_SECONDS_MAX,
 };
+use mesh_core::query::{Ask1, Part, Question, TapFilter, Told1};
 use mesh_net::report::Files;
 use mesh_net::telemetry::Chain;
 use mesh_proxy::Viewer;

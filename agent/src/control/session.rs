@@ -1,9 +1,9 @@
 //! The messages of one stream, in order: what a server may send when, and what it amounts to.
 //! Pure.
 
-use mesh_core::ask::Ask1;
 use mesh_core::flow::FlowsTaken1;
 use mesh_core::limits::SUBSCRIPTIONS_MAX;
+use mesh_core::query::Ask1;
 use mesh_core::stream::{Batch1, Drained1, Left1, Redirect1, ServerHello1, Shares1, ToAgent};
 use mesh_proxy::state::config_store::MeshBatch;
 

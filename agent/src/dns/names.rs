@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use mesh_core::name::ServiceName;
 use mesh_net::telemetry::Chain;
-use mesh_net::{files, pack};
+use mesh_net::{files, msgpack};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -127,7 +127,7 @@ impl Names {
 
     /// Keeps it on disk. Blocks on that, for one small file.
     fn save(&self, kept: &Kept) {
-        let bytes = pack::to_vec(kept).map_err(|why| Chain(&why).to_string());
+        let bytes = msgpack::to_vec(kept).map_err(|why| Chain(&why).to_string());
         let saved = bytes.and_then(|bytes| {
             files::write_checked(&self.path, &bytes).map_err(|why| Chain(&why).to_string())
         });
@@ -140,7 +140,7 @@ impl Names {
 /// What is on disk; nothing if that is damaged.
 fn read(path: &Path) -> Kept {
     let kept = match files::read_checked(path, FILE_BYTES_MAX) {
-        Ok(bytes) => pack::from_slice(&bytes).map_err(|why| Chain(&why).to_string()),
+        Ok(bytes) => msgpack::from_slice(&bytes).map_err(|why| Chain(&why).to_string()),
         Err(why) if why.is_not_found() => Ok(Kept::default()),
         Err(why) => Err(Chain(&why).to_string()),
     };

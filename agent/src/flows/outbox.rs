@@ -17,7 +17,7 @@ use std::{fs, io};
 use mesh_core::flow::{FlowKey, FlowReport1, Flows, FlowsTaken1, Gap, Sums, fold};
 use mesh_core::limits::{FLOW_GAPS_MAX, FLOWS_PER_REPORT_MAX};
 use mesh_core::time::UnixMillis;
-use mesh_net::{files, pack};
+use mesh_net::{files, msgpack};
 use tokio::sync::Notify;
 use watermark::{Fate, Mark};
 
@@ -169,7 +169,7 @@ impl Outbox {
 
     /// Replaces the report's file, without a sync: it is to outlive the process, not the power.
     fn write(&self, report: &FlowReport1) -> io::Result<()> {
-        let bytes = pack::to_vec(report).map_err(io::Error::other)?;
+        let bytes = msgpack::to_vec(report).map_err(io::Error::other)?;
         let beside = beside(&self.dir, report.process);
         fs::write(&beside, bytes)?;
         fs::rename(beside, self.file(report.process, report.number))
@@ -264,7 +264,7 @@ fn left_by(process: u64, dir: &Path) -> Vec<FlowReport1> {
     let files = entries.filter(|entry| is_its(&entry.file_name().to_string_lossy()));
     let read = |path: PathBuf| {
         let report = files::read_bounded(&path, REPORT_BYTES_MAX).ok();
-        let report = report.and_then(|bytes| pack::from_slice::<FlowReport1>(&bytes).ok());
+        let report = report.and_then(|bytes| msgpack::from_slice::<FlowReport1>(&bytes).ok());
         let report = report.filter(FlowReport1::is_sound);
         if report.is_none() {
             tracing::warn!(path = %path.display(), "a report of flows cannot be read");

@@ -7,7 +7,7 @@ use mesh_core::catalog::CheckStatus;
 use mesh_core::name::InstanceId;
 use mesh_core::time::UnixMillis;
 use mesh_net::telemetry::Chain;
-use mesh_net::{files, pack};
+use mesh_net::{files, msgpack};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -71,13 +71,13 @@ fn read<T: DeserializeOwned + Default>(path: &Path) -> T {
             return T::default();
         }
     };
-    pack::from_slice(&bytes)
+    msgpack::from_slice(&bytes)
         .inspect_err(|why| tracing::warn!("kept health is not used: {}", Chain(why)))
         .unwrap_or_default()
 }
 
 fn write(path: &Path, kept: &impl Serialize) {
-    let saved = pack::to_vec(kept).map_err(|why| Chain(&why).to_string()).and_then(|bytes| {
+    let saved = msgpack::to_vec(kept).map_err(|why| Chain(&why).to_string()).and_then(|bytes| {
         files::write_checked(path, &bytes).map_err(|why| Chain(&why).to_string())
     });
     if let Err(why) = saved {

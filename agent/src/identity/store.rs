@@ -6,7 +6,8 @@ use std::{fs, io};
 use mesh_core::name::ServiceName;
 use mesh_core::snapshot::HostIdentity;
 use mesh_net::files::{self, FileError};
-use mesh_net::pack::{self, PackError};
+use mesh_net::msgpack;
+use mesh_net::msgpack::PackError;
 use serde::{Deserialize, Serialize};
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -126,12 +127,12 @@ impl IdentityStore {
             return Ok(None);
         };
         let content = |source| StoreError::Content { path: path.to_owned(), source };
-        pack::from_slice(&bytes).map(Some).map_err(content)
+        msgpack::from_slice(&bytes).map(Some).map_err(content)
     }
 
     fn put<T: Serialize>(&self, path: &Path, value: &T) -> Result<(), StoreError> {
         let content = |source| StoreError::Content { path: path.to_owned(), source };
-        let bytes = pack::to_vec(value).map_err(content)?;
+        let bytes = msgpack::to_vec(value).map_err(content)?;
         Ok(files::write_checked(path, &bytes)?)
     }
 

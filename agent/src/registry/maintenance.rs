@@ -14,7 +14,7 @@ use mesh_core::limits::OUT_REASON_BYTES_MAX;
 use mesh_core::name::InstanceId;
 use mesh_core::unit::UnitPath;
 use mesh_net::telemetry::Chain;
-use mesh_net::{files, pack};
+use mesh_net::{files, msgpack};
 use serde::{Deserialize, Serialize};
 
 use super::HostState;
@@ -60,7 +60,7 @@ impl OutStore {
         let unusable =
             |why: String| tracing::error!("it is forgotten who is out of service: {why}");
         let held = match read {
-            Ok(bytes) => pack::from_slice(&bytes)
+            Ok(bytes) => msgpack::from_slice(&bytes)
                 .inspect_err(|why| unusable(Chain(why).to_string()))
                 .unwrap_or_default(),
             Err(why) if why.is_not_found() => BTreeMap::new(),
@@ -121,7 +121,7 @@ impl OutStore {
         }
         next.retain(|_, held| !held.out.is_none());
         if next != self.held {
-            let bytes = pack::to_vec(&next).map_err(|why| Chain(&why).to_string())?;
+            let bytes = msgpack::to_vec(&next).map_err(|why| Chain(&why).to_string())?;
             files::write_checked(&self.path, &bytes).map_err(|why| Chain(&why).to_string())?;
             self.held = next;
         }

@@ -8,7 +8,7 @@ use mesh_core::command::FEATURE_LEVEL;
 use mesh_core::identity::TrustDomain;
 use mesh_core::name::Datacenter;
 use mesh_core::policy::AccessMode;
-use meshd::init::InitOptions;
+use meshd::bootstrap::init::InitOptions;
 
 use super::access::Access;
 use super::server::args::ServerSettings;
@@ -64,7 +64,7 @@ pub(crate) async fn run(context: &Context, args: InitArgs) -> Result<(), CliErro
         level: FEATURE_LEVEL,
     };
     make_parents(&planned.config, &[&args.token_out, &args.server.config])?;
-    let made = meshd::init::init(options).await.map_err(|why| refused(&why))?;
+    let made = meshd::bootstrap::init::init(options).await.map_err(|why| refused(&why))?;
     planned.write()?;
     let settings = write_cli_settings(&args.token_out, &api_address)?;
     let value = serde_json::json!({

@@ -17,8 +17,10 @@ pub(crate) fn run(dir: &Path, root: clap::Command) -> Result<(), CliError> {
 }
 
 fn daemons(dir: &Path) -> std::io::Result<()> {
-    use mesh_agent::{args as agent, config::Config as Agent};
-    use meshd::{args as server, config::Config as Server};
+    use mesh_agent::args as agent;
+    use mesh_agent::config::Config as Agent;
+    use meshd::args as server;
+    use meshd::config::Config as Server;
 
     let all = [
         (server::command(), server::CONFIG_FILE, Server::sample()),

@@ -4,19 +4,18 @@
 //! HTTP rule on a connection whose requests are not seen) counts against the caller: such an
 //! allow grants nothing, such a deny refuses.
 
-mod cover;
+mod path_variants;
 
+use path_variants::PathCover;
 use serde::{Deserialize, Serialize};
 
-use self::cover::PathCover;
 use crate::identity::{SpiffeId, TrustDomain};
+#[doc(hidden)]
+pub use crate::policy::HttpRequest;
 use crate::policy::{
     AccessMode, HeaderMatch, HttpMatch, Mode, Origin, RuleId, RuleKind, Source, ValueMatch,
 };
 use crate::resource::{CompiledLimit, CompiledRule, ServiceAccess};
-
-#[doc(hidden)]
-pub use crate::policy::HttpRequest;
 
 /// What is asked, as the callee's agent received it.
 #[derive(Clone, Copy, Debug)]

@@ -2,13 +2,14 @@
 //!
 //! State kind: *replicated*. Heartbeats are *ephemeral*: only changes of [`Liveness`] reach the log.
 
-mod out;
+mod maintenance;
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
+pub use maintenance::{DRAINED, MAINTENANCE, Out};
 use serde::{Deserialize, Serialize};
 
 use crate::limits;
@@ -16,8 +17,6 @@ use crate::name::{InstanceId, NodeName, ServiceName, ZoneName};
 use crate::policy::Meta;
 use crate::revision::Revision;
 use crate::time::UnixMillis;
-
-pub use out::{DRAINED, MAINTENANCE, Out};
 
 /// A host with an agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,21 +8,20 @@ mod outcome;
 
 use std::collections::BTreeMap;
 
+pub use outcome::{Outcome, Rejected};
 use serde::{Deserialize, Serialize};
 
-use crate::ask::TapFilter;
+#[doc(hidden)]
+pub use crate::catalog::HealthChange;
 use crate::catalog::{InstanceSpec, KeyHash, Liveness, NodePolicy};
 use crate::identity::TrustDomain;
 use crate::name::{Datacenter, InstanceId, NodeName, RequestId, ServerName, TokenId, ZoneName};
 use crate::policy::{AccessMode, PolicyFile, ProxyOptions};
+use crate::query::TapFilter;
+pub use crate::replicated::ServerRecord;
 use crate::rotation::{Cross, Missing, Scope};
 use crate::time::UnixMillis;
 use crate::trust::{self, CertAuthority, Login, Principal, Revocation, SealedKey, Token};
-
-#[doc(hidden)]
-pub use crate::catalog::HealthChange;
-pub use crate::replicated::ServerRecord;
-pub use outcome::{Outcome, Rejected};
 
 /// The feature level this version of the mesh speaks.
 pub const FEATURE_LEVEL: u32 = 4;

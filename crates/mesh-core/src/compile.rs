@@ -3,9 +3,11 @@
 //! A resource depends on one service's policy and instances only, so a change is compiled once
 //! per service it touches and the bytes are shared by every agent that wants them.
 
-mod touched;
+mod affected;
 
 use std::net::SocketAddr;
+
+pub use affected::{Touched, touched};
 
 use crate::catalog::{Health, Instance, Liveness};
 use crate::name::{ServiceName, SubsetName};
@@ -16,8 +18,6 @@ use crate::resource::{
 };
 use crate::revision::Revision;
 use crate::state::{MeshState, PolicyOfService};
-
-pub use touched::{Touched, touched};
 
 /// Longest time for one request where policy says nothing, in milliseconds.
 pub const TIMEOUT_MS_DEFAULT: u64 = 15_000;

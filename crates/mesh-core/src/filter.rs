@@ -7,11 +7,10 @@ mod parse;
 use std::fmt;
 use std::str::FromStr;
 
+pub use parse::FilterError;
 use serde::{Deserialize, Serialize};
 
 use crate::attribute::{Attribute, Call, Kind, Value};
-
-pub use parse::FilterError;
 
 /// Which calls somebody wants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,14 +12,13 @@ mod traffic;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
-use crate::limits::{FLOW_NAME_BYTES_MAX, FLOW_PATH_BYTES_MAX};
-
 pub use latency::Latency;
 pub use report::{FlowReport1, FlowsTaken1, Gap};
+use serde::{Deserialize, Serialize};
 pub use template::template;
 pub use traffic::Traffic;
+
+use crate::limits::{FLOW_NAME_BYTES_MAX, FLOW_PATH_BYTES_MAX};
 
 /// Stands for whatever was too rare to be told apart.
 pub const OTHER: &str = "other";

@@ -17,7 +17,6 @@ pub fn sha256(bytes: &[u8]) -> [u8; 32] {
     Sha256::digest(bytes).into()
 }
 
-
 /// The next number of the SplitMix64 sequence of `state` (Steele, Lea, Flood 2014).
 pub fn split_mix(state: u64) -> u64 {
     let mut z = state.wrapping_add(GOLDEN);
@@ -28,7 +27,6 @@ pub fn split_mix(state: u64) -> u64 {
 
 /// 2^64 by the golden ratio.
 pub const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
-
 
 #[cfg(test)]
 mod tests {

@@ -9,15 +9,14 @@ mod print;
 
 use std::net::{IpAddr, SocketAddr};
 
+pub use print::print;
 use serde::{Deserialize, Serialize};
 
 use crate::intercept::Plaintext;
 use crate::name::{InstanceId, ServiceName};
 use crate::policy::{Meta, Origin};
-use crate::tomltext::{Keys, Table, Walk, from_bytes};
-
 pub use crate::tomltext::Diagnostic;
-pub use print::print;
+use crate::tomltext::{Keys, Table, Walk, from_bytes};
 
 /// `[instance.NAME]`: one copy of a service on this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

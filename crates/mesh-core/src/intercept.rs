@@ -4,20 +4,20 @@
 //! [`Settings`] is `intercept.toml` as written; [`Table`] has all names resolved, and says both what
 //! nftables is told ([`Table::script`]) and what becomes of one connection ([`Table::taken`]).
 
-mod place;
+mod cidr;
+mod nftables;
 mod rules;
-mod script;
 mod text;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use cidr::{InvalidNet, InvalidPorts, Net, Ports};
+pub use nftables::{TABLE, join, unit_set, units_of};
+pub use rules::{Caller, Verdict};
+pub use text::parse;
+
 use crate::name::ServiceName;
 use crate::unit::UnitPath;
-
-pub use place::{InvalidNet, InvalidPorts, Net, Ports};
-pub use rules::{Caller, Verdict};
-pub use script::{TABLE, join, unit_set, units_of};
-pub use text::parse;
 
 /// The user whom `mesh-agent.service` runs as.
 pub const AGENT_USER: &str = "mesh-agent";

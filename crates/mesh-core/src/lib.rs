@@ -60,7 +60,7 @@ pub mod route;
 
 pub mod inspect;
 
-pub mod share;
+pub mod quota;
 
 pub mod flow;
 
@@ -76,7 +76,7 @@ pub mod stream;
 
 pub mod api;
 
-pub mod ask;
+pub mod query;
 
 pub mod attribute;
 
@@ -86,3 +86,7 @@ pub mod redact;
 
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+
+mod compat;
+#[doc(hidden)]
+pub use compat::*;

@@ -27,10 +27,9 @@ use std::borrow::Cow;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU16;
 
-use serde::{Deserialize, Serialize};
-
 pub use escapes::Escapes;
 pub(crate) use escapes::{has_dot_or_empty_segment, interpretations};
+use serde::{Deserialize, Serialize};
 
 /// The longest path, before and after, in bytes.
 pub const PATH_LEN_MAX: usize = 8 << 10;

@@ -7,15 +7,13 @@ mod delta;
 
 use std::net::{Ipv4Addr, SocketAddr};
 
+pub use delta::EndpointsDelta;
 use serde::{Deserialize, Serialize};
 
 use crate::identity::SpiffeId;
 use crate::name::{InstanceId, NodeName, ServiceName, SubsetName, ZoneName};
 use crate::path::Spellings;
 use crate::policy::{AccessMode, HttpMatch, Mode, Origin, Rate, RouteMatch, RuleId, Source};
-use crate::revision::Revision;
-use crate::trust::Bundle;
-
 pub use crate::policy::{
     Balance, Balancer, Bandwidth, Circuit, Cors, Fallback, Fault, FieldChanges, HashKey, Hedge,
     LimitId, LimitKey, LimitScope, Locality, Mirror, OnLoss, Outlier, OutsideHost, OutsideTls,
@@ -23,7 +21,8 @@ pub use crate::policy::{
     Rewrite, RuleKind, ServiceOptions, Steering, is_forwarding_header, is_http_upgrade,
     is_upgrade_protocol, preflight,
 };
-pub use delta::EndpointsDelta;
+use crate::revision::Revision;
+use crate::trust::Bundle;
 
 /// Names one resource.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -17,13 +17,12 @@
 
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use crate::compat::rotation::*;
 use crate::name::NodeName;
 use crate::revision::Revision;
 use crate::time::UnixMillis;
 use crate::trust::{CertAuthority, CertDer, SealedKey};
-
-#[doc(hidden)]
-pub use crate::rotation_plan::{Lives, Next, Rules, Waiting, Why, due, next, waiting};
 
 /// What became of the CA since `mesh init`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

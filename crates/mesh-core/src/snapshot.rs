@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+pub use crate::catalog::Health;
 use crate::identity::{SpiffeId, TrustDomain};
 use crate::name::{Datacenter, InstanceId, NodeName, ServiceName};
 use crate::resource::{
@@ -16,8 +17,6 @@ use crate::resource::{
 };
 use crate::revision::Revision;
 use crate::trust::Bundle;
-
-pub use crate::catalog::Health;
 
 /// The config in force of one proxy. A request loads it once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

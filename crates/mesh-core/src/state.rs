@@ -4,37 +4,36 @@ mod access;
 mod addresses;
 mod apply;
 mod audit;
+mod audit_format;
 mod ca;
-mod changes;
+mod diff;
 mod events;
-mod fleet;
 mod history;
 mod logins;
+mod node_lifecycle;
 mod nodes;
+mod pending_confirm;
 mod policy;
 mod recover;
 mod register;
-mod say;
-mod trial;
 mod trust;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+pub use diff::Changes;
+pub use events::Happened;
+pub use history::{Texts, undo};
 use imbl::OrdMap;
 
 use crate::catalog::{Instance, ServiceGlob};
 use crate::identity::SpiffeId;
 use crate::name::{InstanceId, NodeName, ServiceName};
-use crate::trust::Bundle;
-
 pub use crate::replicated::{
     Addresses, FileInForce, Mesh, MeshState, Policy, PolicyOfService, PolicyVersion, Replaced,
     ServiceInstances, Trial,
 };
-pub use changes::Changes;
-pub use events::Happened;
-pub use history::{Texts, undo};
+use crate::trust::Bundle;
 
 /// The instances of one service on one node.
 type Hosted = OrdMap<InstanceId, Arc<Instance>>;

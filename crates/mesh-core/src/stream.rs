@@ -9,15 +9,15 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ask::{Ask1, Told1, Unask1};
 use crate::catalog::HealthChange;
 use crate::flow::{FlowReport1, FlowsTaken1};
 use crate::limits::STREAM_MESSAGE_BYTES_MAX;
 use crate::name::{InstanceId, NodeName, ServerName};
 use crate::policy::LimitId;
+use crate::query::{Ask1, Told1, Unask1};
+use crate::quota::Demand;
 use crate::resource::{EndpointsDelta, Resource, ResourceKey};
 use crate::revision::Revision;
-use crate::share::Demand;
 use crate::time::UnixMillis;
 
 /// The request header in which an agent states its feature level when it opens the stream. An agent

@@ -3,14 +3,16 @@
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod ca;
-mod draw;
+mod generate;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 
-use crate::ask::TapFilter;
+pub use ca::*;
+pub use generate::*;
+
 use crate::catalog::{
     CheckStatus, Health, HealthChange, InstanceSpec, KeyHash, Liveness, NodePolicy,
 };
@@ -23,15 +25,13 @@ use crate::identity::CaRole;
 use crate::limits::TOKEN_SECONDS_MAX;
 use crate::name::ServiceName;
 use crate::policy::{AccessMode, PolicyFile, text};
+use crate::query::TapFilter;
 use crate::state::MeshState;
 use crate::time::UnixMillis;
 use crate::trust::{
     CertAuthority, CertDer, Intermediate, Login, Principal, Revocation, Revoked, Role, SealedKey,
     Token, TokenGrant,
 };
-
-pub use ca::*;
-pub use draw::*;
 
 /// When the sample mesh begins.
 pub const START: UnixMillis = UnixMillis(1_795_366_861_000);

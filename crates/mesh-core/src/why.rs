@@ -1,8 +1,9 @@
 //! `why`: what would happen to a call, and every reason, from the same code that the proxy runs.
 
-mod asked;
-mod steps;
+mod normalize;
+mod route_actions;
 
+use normalize::Canonical;
 use serde::{Deserialize, Serialize};
 
 use crate::access::{self, AccessRequest, Decision, RuleRef, counts, decide};
@@ -20,7 +21,6 @@ use crate::revision::Revision;
 use crate::route::{Found, RouteRef, RouteRequest, find};
 use crate::state::MeshState;
 use crate::trust::Revoked;
-use asked::Canonical;
 
 /// The call asked about.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -233,7 +233,8 @@ pub fn why(state: &MeshState, query: &WhyQuery) -> Result<WhyAnswer, WhyError> {
         query: asked.query,
     });
     let found = find(&routes, request.as_ref());
-    let steered = request.map(|request| steps::steered(&found, &routes, &request)).transpose()?;
+    let steered =
+        request.map(|request| route_actions::steered(&found, &routes, &request)).transpose()?;
     let headers = steered.as_ref().map(|steered| pairs(&steered.headers)).unwrap_or_default();
     let http = asked.as_ref().zip(steered.as_ref()).map(|(asked, steered)| HttpRequest {
         method: asked.method,
@@ -280,9 +281,10 @@ pub fn why(state: &MeshState, query: &WhyQuery) -> Result<WhyAnswer, WhyError> {
     };
     let goes_on = found.steering().filter(|_| !backends.is_empty());
     let mirror = goes_on.and_then(|steering| steering.mirror.as_ref());
-    let copied = mirror.and_then(|mirror| steps::copied(state, &query.to, mirror, &asking));
-    let fault =
-        || found.fault(&routes, &caller).map(|fault| steps::failing(fault, routes.protocol));
+    let copied = mirror.and_then(|mirror| route_actions::copied(state, &query.to, mirror, &asking));
+    let fault = || {
+        found.fault(&routes, &caller).map(|fault| route_actions::failing(fault, routes.protocol))
+    };
     let (path_after, mut steps) = match steered {
         Some(steered) => (Some(steered.path), steered.steps),
         None => (None, fault().into_iter().collect()),

@@ -20,8 +20,7 @@ pub use raw::Raw;
 pub(crate) use server::Kept;
 pub use server::{Config, Outcome, Places, Served, serve};
 
-pub use crate::message::upgrade::Upgrade;
-pub use crate::message::upgrade::{offered_protocols, protocols};
+pub use crate::message::upgrade::{Upgrade, offered_protocols, protocols};
 
 #[cfg(test)]
 mod tests;

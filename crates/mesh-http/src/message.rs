@@ -14,9 +14,9 @@ use bytes::Bytes;
 pub use fifo::Fifo;
 pub(crate) use header_case::Style;
 pub use headers::{
-    FieldError, Fields, Iter, hyphenated, is_authority, is_name, is_path, is_value, name,
+    FieldError, Fields, Iter, alias_of, hyphenated, is_authority, is_hop_by_hop, is_name, is_path,
+    is_target, is_value, name, split,
 };
-pub use headers::{alias_of, is_hop_by_hop, is_target, split};
 use http::{Method, StatusCode, Version};
 
 use crate::http1::Upgrade;

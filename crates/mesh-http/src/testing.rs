@@ -181,5 +181,3 @@ impl<'a> FromIterator<(&'a str, &'a str)> for crate::message::Fields {
         all
     }
 }
-
-

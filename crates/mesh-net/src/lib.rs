@@ -16,7 +16,7 @@ pub mod client;
 
 pub mod token;
 
-pub mod pack;
+pub mod msgpack;
 
 pub mod body;
 
@@ -28,7 +28,7 @@ pub mod telemetry;
 
 mod journal;
 
-pub mod recent;
+pub mod log_buffer;
 
 pub mod otlp;
 
@@ -56,3 +56,7 @@ pub mod clock;
 pub mod testing;
 
 pub use tls::provider;
+
+mod compat;
+#[doc(hidden)]
+pub use compat::*;

@@ -8,8 +8,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
-use crate::limits::notify::{AGAIN_SOON, ONCE};
 use sd_notify::NotifyState;
+
+use crate::limits::notify::{AGAIN_SOON, ONCE};
 
 /// Tells that the daemon serves.
 pub fn ready() {

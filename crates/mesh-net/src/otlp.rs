@@ -13,6 +13,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use response::PartialSuccess;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
@@ -26,7 +27,6 @@ use crate::limits::otlp::{
     LOOK_EVERY, PAUSE, PAUSE_MAX, TRIES, WARN_EVERY,
 };
 use crate::telemetry::Chain;
-use response::PartialSuccess;
 
 /// Where spans go, below a collector's URL.
 pub const TRACES: &str = "/v1/traces";

@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::limits::report::FILE_BYTES_MAX;
-use crate::recent;
+use crate::log_buffer;
 
 /// The files of a [`Report`].
 #[derive(Clone, Debug, Default)]
@@ -19,8 +19,8 @@ impl Files {
     pub fn new(version: &str) -> Self {
         let mut files = Self::default();
         files.text("version.txt", &format!("{version}\n"));
-        files.text("log.txt", &recent::log());
-        files.text("access.txt", &recent::access_log());
+        files.text("log.txt", &log_buffer::log());
+        files.text("access.txt", &log_buffer::access_log());
         files
     }
 

@@ -5,7 +5,7 @@ use std::marker::PhantomData;
 use bytes::{BufMut, Bytes, BytesMut};
 use mesh_core::stream::{FrameError, HEADER_BYTES, Kind, ToAgent, ToServer, header, parse_header};
 
-use crate::pack::MessagePack;
+use crate::msgpack::MessagePack;
 
 /// A message of one direction of the stream.
 pub trait Message: Sized + sealed::Sealed {
@@ -139,7 +139,7 @@ mod tests {
     use mesh_core::trust::Bundle;
 
     use super::*;
-    use crate::pack;
+    use crate::msgpack;
 
     fn bundle() -> Resource {
         let trust_domain = "td".parse().unwrap();
@@ -174,7 +174,7 @@ mod tests {
     #[test]
     fn a_resource_serialised_before_is_the_same_frame() {
         let resource = bundle();
-        let shared = encode_resource_frame(&pack::to_vec(&resource).unwrap()).unwrap();
+        let shared = encode_resource_frame(&msgpack::to_vec(&resource).unwrap()).unwrap();
         assert_eq!(shared, encode(&ToAgent::Resource(resource)).unwrap());
     }
 

@@ -17,7 +17,7 @@ use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::journal::{Journal, Stderr, priority};
-use crate::recent::Keep;
+use crate::log_buffer::Keep;
 
 /// The environment variable that overrides the level, such as `debug` or `mesh_net=trace,info`.
 pub const LEVEL_VARIABLE: &str = "MESH_LOG";
@@ -152,7 +152,6 @@ impl fmt::Debug for Chain<'_> {
     }
 }
 
-
 /// The library crates whose log targets a daemon's name stands for in a filter.
 const DAEMON_CRATES: [(&str, &[&str]); 2] = [
     ("mesh_agent", &["mesh_proxy", "mesh_http", "mesh_link", "mesh_telemetry", "mesh_traffic"]),
@@ -182,7 +181,8 @@ const MOVED_TARGETS: &[(&str, &str)] = &[
 fn expand_targets(filter: &str) -> String {
     let mut expanded = String::new();
     for directive in filter.split(',') {
-        let (target, rest) = directive.split_at(directive.find(['=', '[']).unwrap_or(directive.len()));
+        let (target, rest) =
+            directive.split_at(directive.find(['=', '[']).unwrap_or(directive.len()));
         let crates = DAEMON_CRATES.iter().filter(|(daemon, _)| *daemon == target);
         let moved = MOVED_TARGETS.iter().filter(|(old, _)| *old == target).map(|(_, new)| new);
         for target in crates.flat_map(|(_, crates)| *crates).chain(moved) {

@@ -4,7 +4,7 @@
 //! deployable.
 #![expect(clippy::expect_used, reason = "tests fail by panicking")]
 
-pub mod linear;
+pub mod linearizability;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

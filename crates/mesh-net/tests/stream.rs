@@ -7,16 +7,16 @@
 
 use std::path::PathBuf;
 
-use mesh_core::ask::{Ask1, Part, Question, TapFilter, TappedCall, TappedCalls, Told1, Unask1};
 use mesh_core::catalog::{Health, Liveness};
 use mesh_core::compile;
 use mesh_core::flow::{
     Class, FlowKey, FlowReport1, FlowsTaken1, Gap, Latency, Sums, Verdict, Wire,
 };
 use mesh_core::policy::LimitId;
+use mesh_core::query::{Ask1, Part, Question, TapFilter, TappedCall, TappedCalls, Told1, Unask1};
+use mesh_core::quota::Demand;
 use mesh_core::resource::{EndpointsDelta, ResourceKey};
 use mesh_core::revision::Revision;
-use mesh_core::share::Demand;
 use mesh_core::stream::{
     Ack1, AgentHello1, Batch1, Demands1, Drain1, Drained1, ExposedPort, Goodbye1, HealthReport1,
     Heartbeat1, Kind, Leave1, Left1, Nack1, Redirect1, ServerHello1, Servers1, Shares1, Subscribe1,

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mesh_core::api::{ProxyView, RetriesLeft, SeenEndpoint, SeenName};
-use mesh_core::ask::{SlowCall, SlowFilter, slowest};
 use mesh_core::flow::Flows;
 use mesh_core::limits::SLOW_CALLS_MAX;
 use mesh_core::name::ServiceName;
+use mesh_core::query::{SlowCall, SlowFilter, slowest};
 use mesh_core::resource::{Balance, Endpoint, ServiceRoutes};
 use mesh_traffic::retry_budget::SAVED_RETRIES_MAX;
 use tokio::sync::watch;

@@ -14,13 +14,13 @@ use std::sync::Arc;
 
 use mesh_core::revision::Revision;
 use mesh_core::state::MeshState;
+use segments::JoinError;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, CodecError};
 use crate::identity::LOG;
 use crate::types::{LogId, Membership, SnapshotMeta};
 use crate::wal::{Vfs, Wal};
-use segments::JoinError;
 
 pub(crate) const CHECKPOINTS_KEPT: usize = 2;
 const MANIFEST_BYTES_MAX: u64 = 1 << 20;

@@ -308,7 +308,8 @@ impl fmt::Debug for Cluster {
 
 /// Refuses a command that the log would not take.
 pub(crate) fn check_size(kind: &CommandKind) -> Result<(), ProposeError> {
-    let found = mesh_net::pack::len(kind).map_err(|e| ProposeError::Unavailable(e.to_string()))?;
+    let found =
+        mesh_net::msgpack::len(kind).map_err(|e| ProposeError::Unavailable(e.to_string()))?;
     let max = wire::COMMAND_BYTES_MAX - SLACK;
     if found <= max { Ok(()) } else { Err(ProposeError::TooLarge { found, max }) }
 }

@@ -2,9 +2,8 @@
 
 #[cfg(test)]
 use mesh_core::state::MeshState;
-
-pub use mesh_net::pack::PackError as CodecError;
-pub(crate) use mesh_net::pack::{from_slice as decode, to_vec as encode};
+pub use mesh_net::msgpack::PackError as CodecError;
+pub(crate) use mesh_net::msgpack::{from_slice as decode, to_vec as encode};
 
 /// SHA-256 over several parts, as if they were one.
 pub(crate) fn sha256(parts: &[&[u8]]) -> [u8; 32] {

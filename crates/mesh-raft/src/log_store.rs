@@ -11,7 +11,9 @@ use std::io;
 use std::ops::RangeBounds;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use arena::Chunks;
 use bytes::Bytes;
+use entry_cache::Recent;
 use openraft::OptionalSend;
 use openraft::alias::{EntryOf, LogIdOf, VoteOf};
 use openraft::entry::RaftEntry;
@@ -24,8 +26,6 @@ use tokio::time::Instant;
 use crate::TypeConfig;
 use crate::commit_times::Commits;
 use crate::wal::{Mark, Wal, WalError};
-use arena::Chunks;
-use entry_cache::Recent;
 
 /// Entries for one replication message stop at this many bytes; one entry always goes.
 const REPLICATE_BYTES: usize = 1 << 20;
@@ -152,7 +152,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         let mut buffer = Vec::with_capacity(ENTRY_SIZE);
         let entries = entries.into_iter().map(|entry| {
-            let body = mesh_net::pack::to_buffer(&mut buffer, &entry).map_err(io::Error::other)?;
+            let body =
+                mesh_net::msgpack::to_buffer(&mut buffer, &entry).map_err(io::Error::other)?;
             let (index, body) = (entry.index(), self.chunks.keep(body));
             // the leader applies the entry as it is, and its followers what they decode
             debug_assert!(decode_entry(index, &body).is_ok_and(|decoded| decoded == entry));
@@ -189,7 +190,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 const ENTRY_SIZE: usize = 1 << 10;
 
 fn encode(value: &impl Serialize) -> io::Result<Bytes> {
-    mesh_net::pack::to_vec(value).map(Bytes::from).map_err(io::Error::other)
+    mesh_net::msgpack::to_vec(value).map(Bytes::from).map_err(io::Error::other)
 }
 
 fn encode_mark(log_id: &LogIdOf<TypeConfig>) -> io::Result<Mark> {

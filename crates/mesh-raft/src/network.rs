@@ -170,7 +170,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         let committed = committed.and_then(|index| self.commits.at(index));
         let commit_us = committed.and_then(|at| at.elapsed().as_micros().try_into().ok());
         let mut body = Vec::with_capacity((rpc.entries.len() + 1) * ENTRY_SIZE);
-        mesh_net::pack::to_buffer(&mut body, &Append { quorum_ms, commit_us, rpc: &rpc })
+        mesh_net::msgpack::to_buffer(&mut body, &Append { quorum_ms, commit_us, rpc: &rpc })
             .map_err(|e| Unreachable::new(&e))?;
         let end = Instant::now() + limit;
         if let Some(lane) = &mut self.lane

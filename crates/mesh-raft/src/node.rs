@@ -22,23 +22,20 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::backup::{BackupError, encode_backup};
-use crate::checkpoint;
 use crate::cluster::{Cluster, ProposeError, ReadError, check_size};
-use crate::compaction;
 use crate::identity::{IdentityError, LOG, ServerIdentity};
 use crate::leader_lease::Quorum;
 use crate::log_store::LogStore;
-use crate::membership;
 use crate::network::Factory;
 use crate::options::Options;
 use crate::parts::{Member, Metrics, NodeFailed, OpenError, Parts, Role, Start};
 use crate::peers::{CallError, Me, Peers, describe};
-use crate::server;
 use crate::service::{AppHandler, Service};
 use crate::state_machine::{InForce, LevelUnknown, Machine};
 use crate::types::ServerNode;
 use crate::wal::{Vfs, Wal, WalError, WalState};
 use crate::wire::{Change, ChangeReply, ProposeReply, Removal};
+use crate::{checkpoint, compaction, membership, server};
 
 const PROPOSE_MAX: Duration = Duration::from_secs(10);
 const TRANSFER_MAX: Duration = Duration::from_secs(20);

@@ -84,7 +84,7 @@ impl Changes for Folding<'_> {
 
 #[expect(clippy::expect_used, reason = "what commands bring into the state was serialised there")]
 fn encoded<'a>(buffer: &'a mut Vec<u8>, value: &impl Serialize) -> &'a [u8] {
-    mesh_net::pack::to_buffer(buffer, value).expect("a state serialises")
+    mesh_net::msgpack::to_buffer(buffer, value).expect("a state serialises")
 }
 
 /// The hashes of the states that were in force last, to compare with those of servers that are a little

@@ -3,11 +3,10 @@
 //! State kind: *replicated*. In memory; on disk as checkpoints, from which a restart folds the log
 //! on. Beside each state that is published its hash, which tells whether servers hold the same.
 
-use std::fmt;
-use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{fmt, io};
 
 use arc_swap::ArcSwap;
 use futures_util::{Stream, TryStreamExt};

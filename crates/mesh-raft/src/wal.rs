@@ -42,15 +42,13 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::watch;
-
+use disk::Disk;
 pub use error::WalError;
 pub use record::Mark;
+use record::Record;
+use tokio::sync::watch;
 pub use vfs::{RealVfs, Vfs, VfsFile};
 pub use writer::Done;
-
-use disk::Disk;
-use record::Record;
 use writer::{Op, Shared, State};
 
 /// Sizes and waits of one log.

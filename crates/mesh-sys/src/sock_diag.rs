@@ -12,14 +12,13 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
+pub use list::{SOCKETS_MAX, Socket};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::net::netlink::{SOCK_DIAG, SocketAddrNetlink};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recvfrom, sendto, socket_with,
 };
-
-pub use list::{SOCKETS_MAX, Socket};
 use wire::{ANSWER_LEN_MAX, Reply, parse, request};
 
 /// The longest wait for an answer. The kernel answers within the send, so this is never near.

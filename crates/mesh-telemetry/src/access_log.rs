@@ -19,16 +19,14 @@ use std::sync::Arc;
 
 use entry::Keeps;
 pub use entry::{Ended, Sizes, Tell};
-pub use format::put_short;
-pub use format::{Format, Part};
+pub use format::{Format, Part, put_short};
 use mesh_core::filter::Filter;
 use mesh_core::name::NodeName;
 use mesh_net::clock;
 pub use metrics::AccessMetrics;
 use metrics::Counts;
 use queue::Queue;
-pub use settings::{KEYS, read};
-pub use settings::{Sink, Target};
+pub use settings::{KEYS, Sink, Target, read};
 pub use writer::{Writer, run};
 
 use crate::per_second_limit::Rate;

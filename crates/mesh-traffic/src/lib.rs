@@ -1,9 +1,9 @@
 //! Decisions about traffic. Pure: clock and randomness are arguments.
 
-pub mod idle_trim;
 pub mod balance;
 pub mod breaker;
 pub mod concurrency;
+pub mod idle_trim;
 pub mod low_discrepancy;
 pub mod outlier;
 pub mod overload;

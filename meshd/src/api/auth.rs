@@ -10,10 +10,9 @@ use mesh_net::clock;
 use mesh_net::tls::{OFFLINE_GRACE_MS, PeerIdentity};
 use mesh_net::token::{JoinToken, TokenKind};
 
-use super::Peer;
-use super::Server;
 use super::error::{Failure, Kind};
 use super::request::Call;
+use super::{Peer, Server};
 use crate::auth::tokens;
 
 /// The principal of a request with this `authorization`. A token, where one is shown, is what

@@ -8,10 +8,9 @@ use mesh_core::command::{CommandKind, Rejected, Restore1};
 use mesh_core::state::MeshState;
 use mesh_raft::{ProposeError, decode_backup};
 
-use super::Server;
 use super::error::{Failure, Kind};
 use super::request::Call;
-use super::{Answer, BINARY};
+use super::{Answer, BINARY, Server};
 use crate::bootstrap::restore;
 use crate::liveness;
 

@@ -14,10 +14,9 @@ use mesh_core::trust::{Revocation, Revoked};
 use mesh_net::clock;
 use mesh_raft::ProposeError;
 
-use super::Answer;
 use super::error::{Failure, Kind};
-use super::read;
 use super::request::Call;
+use super::{Answer, read};
 use crate::ca::status::{self, rules};
 use crate::ca::{Stage, StageError};
 use crate::liveness;

@@ -5,25 +5,23 @@ use std::time::Duration;
 
 use axum::body::Body;
 use mesh_core::api::TapRequest;
-use mesh_core::ask::{Question, SlowCall, SlowFilter, TapFilter, TappedCall};
 use mesh_core::attribute::Attribute;
 use mesh_core::catalog::Liveness;
 use mesh_core::command::{Asked1, CommandKind, Tap1, TapDenied1};
 use mesh_core::limits::{SLOW_NODES_MAX, TAP_NODES_MAX, TAP_SECONDS_MAX, TAP_TEXT_BYTES_MAX};
 use mesh_core::name::{NodeName, RequestId};
+use mesh_core::query::{Question, SlowCall, SlowFilter, TapFilter, TappedCall};
 use mesh_core::state::MeshState;
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::{Principal, may_write};
 use mesh_net::clock;
 use mesh_net::report::Files;
 
-use super::Server;
 use super::dispatch::metrics_page;
 use super::error::{Failure, Kind};
 use super::nodes::check_text;
 use super::request::{ASKED_LEVEL, Call};
-use super::{Answer, JSON, LINES};
-use super::{flows, read};
+use super::{Answer, JSON, LINES, Server, flows, read};
 use crate::query::{self, NoAnswer, Tap};
 
 /// How far back slow calls are told of, unless asked otherwise.

@@ -3,15 +3,14 @@
 use axum::body::Body;
 use axum::http::Version;
 use mesh_core::api::RouteId;
-use mesh_core::ask::Question;
+use mesh_core::query::Question;
 use mesh_net::metrics::Page;
 
 use super::error::{Failure, Kind};
 use super::request::Call;
-use super::{Answer, BINARY, JSON};
 use super::{
-    access, backup, ca, diagnostics, enrol, flows, logins, node_lifecycle, nodes, openapi, policy,
-    read, scrape, servers, tokens,
+    Answer, BINARY, JSON, access, backup, ca, diagnostics, enrol, flows, logins, node_lifecycle,
+    nodes, openapi, policy, read, scrape, servers, tokens,
 };
 use crate::distribution::{self, Caller};
 

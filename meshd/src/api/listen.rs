@@ -28,8 +28,7 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
-use super::Server;
-use super::{Peer, router};
+use super::{Peer, Server, router};
 use crate::bind::ListenError;
 
 const HANDSHAKE_MAX: Duration = Duration::from_secs(5);

@@ -10,7 +10,7 @@ use mesh_core::limits::INSTANCES_PER_NODE_MAX;
 use mesh_core::name::{InstanceId, NodeName, ServiceName};
 use mesh_core::state::MeshState;
 use mesh_core::trust::{Principal, Revocation, Revoked, serial_prefix};
-use mesh_net::{clock, pack};
+use mesh_net::{clock, msgpack};
 
 use super::Answer;
 use super::error::{Failure, Kind};
@@ -107,7 +107,7 @@ fn check_room(state: &MeshState, sync: &SyncInstances1) -> Result<(), Failure> {
 
 /// What `specs` take up of the state.
 fn bytes<'a>(specs: impl IntoIterator<Item = &'a InstanceSpec>) -> Result<usize, Failure> {
-    let each = specs.into_iter().map(pack::len);
+    let each = specs.into_iter().map(msgpack::len);
     each.sum::<Result<_, _>>().map_err(|error| Failure::internal(&error))
 }
 

@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use diff::{DIFF_WARNINGS_MAX, Diff, diff};
+pub(super) use history::{confirm, page, rollback, texts};
 use mesh_core::api::{ApplyAnswer, ApplyRequest, DeleteRequest};
 use mesh_core::command::{ApplyPolicy1, CommandKind, Outcome};
 use mesh_core::limits::{
@@ -25,9 +27,6 @@ use super::enrol::catch_up;
 use super::error::{Failure, Kind};
 use super::nodes::check_text;
 use super::request::Call;
-use diff::DIFF_WARNINGS_MAX;
-use diff::{Diff, diff};
-pub(super) use history::{confirm, page, rollback, texts};
 
 const MESSAGE_BYTES_MAX: usize = 1024;
 const POLICY_FRESH_MAX: Duration = Duration::from_secs(5);

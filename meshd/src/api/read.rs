@@ -22,16 +22,10 @@ use mesh_net::{clock, hash};
 use mesh_raft::Role;
 use tokio::time::{Instant, timeout_at};
 
-use super::Answer;
-use super::audit;
-use super::auth;
 use super::error::{Failure, Kind};
-use super::logins;
-use super::nodes;
-use super::policy as policies;
 use super::rate_limit::WATCH_RETRY_SECONDS;
 use super::request::Call;
-use super::tokens;
+use super::{Answer, audit, auth, logins, nodes, policy as policies, tokens};
 use crate::controllers::autopilot;
 use crate::controllers::backups::{self, Backups};
 use crate::liveness;

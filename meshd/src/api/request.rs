@@ -24,9 +24,8 @@ use mesh_raft::ProposeError;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
-use super::Peer;
-use super::Server;
 use super::error::{Failure, Kind};
+use super::{Peer, Server};
 
 const JOIN_BYTES_MAX: usize = 64 << 10;
 const BODY_WAIT: Duration = Duration::from_secs(30);

@@ -7,6 +7,7 @@ use mesh_core::catalog::KeyHash;
 use mesh_core::command::{CommandKind, EnrolServer1, Outcome, ReplaceServer1};
 use mesh_core::identity::SpiffeId;
 use mesh_core::name::ServerName;
+use mesh_net::settings::is_host_port;
 
 use super::Answer;
 use super::enrol::{catch_up, check_clock, check_token, sign, use_token};
@@ -17,7 +18,6 @@ use crate::ca::CsrKey;
 use crate::controllers::autopilot;
 use crate::controllers::autopilot::rule::SILENT_MS_MAX;
 use crate::credentials::roots_pem;
-use mesh_net::settings::is_host_port;
 
 pub(super) async fn join(call: &Call) -> Result<Answer, Failure> {
     let request: JoinServerRequest = call.json()?;

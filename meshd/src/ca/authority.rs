@@ -20,10 +20,9 @@ use time::OffsetDateTime;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 
-use super::Kek;
 use super::key::{CaKey, Curve};
 use super::seal::{KeyName, SealError};
-use super::subject;
+use super::{Kek, subject};
 
 /// Life of a root: ten years, in milliseconds.
 const ROOT_LIFE_MS: u64 = 10 * 365 * DAY_MS;

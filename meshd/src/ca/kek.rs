@@ -12,12 +12,10 @@ use std::io;
 use std::path::PathBuf;
 
 use aws_lc_rs::rand;
-use zeroize::Zeroizing;
-
 use passphrase::PASSPHRASE_BYTES_MAX;
-
 pub use passphrase::Passphrase;
 pub use wrap::{WrapError, WrapKey};
+use zeroize::Zeroizing;
 
 /// The key-encryption key: 32 random bytes, wiped when dropped.
 ///

@@ -11,10 +11,10 @@ use bytes::Bytes;
 use mesh_core::limits::{LIMITS_PER_REPORT_MAX, SHARE_LEASE_MS};
 use mesh_core::name::NodeName;
 use mesh_core::policy::{LimitId, LimitScope};
-use mesh_core::share::Division;
+use mesh_core::quota::Division;
 use mesh_core::state::MeshState;
 use mesh_core::stream::{Demands1, Shares1};
-use mesh_net::pack;
+use mesh_net::msgpack;
 use mesh_raft::Node;
 use serde::{Deserialize, Serialize};
 
@@ -64,10 +64,10 @@ pub(crate) async fn ask(
     }
     let leader = quota.node.leader().ok_or("no leader is known")?;
     let told = Told { node: node.clone(), demands };
-    let body = pack::to_vec(&told).map_err(|error| error.to_string())?;
+    let body = msgpack::to_vec(&told).map_err(|error| error.to_string())?;
     let answer = quota.node.call(&leader, CALL, body.into(), CALL_MAX).await;
     let answer = answer.map_err(|error| error.to_string())?;
-    pack::from_slice(&answer).map_err(|error| error.to_string())
+    msgpack::from_slice(&answer).map_err(|error| error.to_string())
 }
 
 /// Answers another server, as the leader.
@@ -75,9 +75,9 @@ pub(crate) async fn ask(
 /// # Errors
 /// What is wrong with `body`.
 pub(crate) fn told(quota: &Shares, body: &[u8]) -> Result<Bytes, String> {
-    let Told { node, demands } = pack::from_slice(body).map_err(|error| error.to_string())?;
+    let Told { node, demands } = msgpack::from_slice(body).map_err(|error| error.to_string())?;
     let shares = answer(quota, &node, &demands);
-    pack::to_vec(&shares).map(Bytes::from).map_err(|error| error.to_string())
+    msgpack::to_vec(&shares).map(Bytes::from).map_err(|error| error.to_string())
 }
 
 /// Notes that this server leads. To be called now and then, also while nobody reports: a limit may
@@ -147,7 +147,7 @@ fn exists(state: &MeshState, id: &LimitId) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use mesh_core::share::{Demand, WHOLE};
+    use mesh_core::quota::{Demand, WHOLE};
 
     use super::*;
     use crate::testing::{World, name};

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use mesh_core::limits::RECONNECT_MS_MAX;
 use mesh_core::name::ServerName;
 use mesh_core::revision::Revision;
-use mesh_net::pack;
+use mesh_net::msgpack;
 use tokio::time::timeout;
 
 use super::Distributor;
@@ -43,7 +43,7 @@ pub(super) async fn all_know(distributor: &Distributor, revision: Revision) -> b
 async fn answer_of(
     distributor: &Distributor, name: &ServerName, revision: Revision,
 ) -> Option<bool> {
-    let body = pack::to_vec(&revision).ok()?;
+    let body = msgpack::to_vec(&revision).ok()?;
     let answer = distributor.node.call(name, KNOW, body.into(), KNOW_MAX * 2).await;
     read(&answer.ok()?).ok()
 }

@@ -10,7 +10,7 @@ use mesh_core::resource::{EndpointsDelta, ResourceKey};
 use mesh_core::revision::Revision;
 use mesh_core::state::MeshState;
 use mesh_core::stream::ToAgent;
-use mesh_net::{pack, stream};
+use mesh_net::{msgpack, stream};
 
 use super::history::History;
 
@@ -103,7 +103,7 @@ impl Cache {
 
 fn make(state: &MeshState, key: &ResourceKey) -> Option<Bytes> {
     let resource = compile::resource(state, key)?;
-    let frame = pack::to_vec(&resource)
+    let frame = msgpack::to_vec(&resource)
         .map_err(|error| error.to_string())
         .and_then(|body| stream::encode_resource_frame(&body).map_err(|error| error.to_string()));
     frame.map_err(|why| tracing::error!(?key, why, "a resource cannot be sent to agents")).ok()

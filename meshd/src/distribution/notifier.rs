@@ -51,5 +51,5 @@ fn announce(distributor: &Distributor, known: &MeshState) -> Arc<MeshState> {
 
 /// Besides its resources, every agent is told who the servers are.
 fn concerned(before: &MeshState, after: &MeshState) -> Touched {
-    if before.servers == after.servers { compile::touched(before, after) } else { Touched::All }
+    if before.servers == after.servers { compile::affected(before, after) } else { Touched::All }
 }

@@ -29,12 +29,11 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::Distributor;
 use super::latest::Newest;
-use super::options;
 use super::queue::Queue;
 use super::subscribers::{EMPTY_EVERY, Subscription};
 use super::wire::{CHUNKS_MAX, Incoming, Out, Reader};
+use super::{Distributor, options};
 use crate::controllers::quota;
 use crate::liveness::Opened;
 use crate::query::Line;

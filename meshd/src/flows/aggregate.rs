@@ -8,7 +8,7 @@ use mesh_core::flow::{FlowReport1, Gap};
 use mesh_core::limits::EDGES_MS_MAX;
 use mesh_core::name::{NodeName, ServerName};
 use mesh_core::time::UnixMillis;
-use mesh_net::pack::PackError;
+use mesh_net::msgpack::PackError;
 
 use super::TELL_BYTES;
 use super::dedup::Seen;

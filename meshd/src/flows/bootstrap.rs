@@ -13,13 +13,10 @@ use mesh_core::name::ServerName;
 use mesh_raft::Node;
 use tokio::time::{Instant, sleep};
 
-use super::Flows;
-use super::TELL_AGAIN;
-use super::TELL_BYTES;
-use super::TELL_MAX;
 use super::aggregate::{Kept, parts, push};
 use super::records::Write;
 use super::store::Pairs;
+use super::{Flows, TELL_AGAIN, TELL_BYTES, TELL_MAX};
 
 /// Records taken over from another server: more than one may have.
 const COPY_MAX: usize = 1_000_000;

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use mesh_core::api::NodeGap;
 use mesh_core::flow::{FlowKey, Sums};
 use mesh_core::time::UnixMillis;
-use mesh_net::pack::{self, PackError};
+use mesh_net::msgpack;
+use mesh_net::msgpack::PackError;
 use serde::Serialize;
 
 use super::dedup::{Numbers, Process};
@@ -39,13 +40,13 @@ const SEEN: u8 = 2;
 const GAP: u8 = 3;
 
 pub(super) fn since(at: UnixMillis) -> Result<Write, PackError> {
-    Ok(Write::Put(vec![SINCE], pack::to_vec(&at)?))
+    Ok(Write::Put(vec![SINCE], msgpack::to_vec(&at)?))
 }
 
 pub(super) fn flow(slot: Slot, key: &Arc<FlowKey>, sums: &Sums) -> Result<Write, PackError> {
     let mut name = of_slot(slot);
-    name.extend(pack::to_vec(&**key)?);
-    Ok(Write::Put(name, pack::to_vec(sums)?))
+    name.extend(msgpack::to_vec(&**key)?);
+    Ok(Write::Put(name, msgpack::to_vec(sums)?))
 }
 
 pub(super) fn slot_dropped(slot: Slot) -> Write {
@@ -55,7 +56,7 @@ pub(super) fn slot_dropped(slot: Slot) -> Write {
 pub(super) fn seen(process: &Process, numbers: Option<&Numbers>) -> Result<Write, PackError> {
     let name = named(SEEN, process)?;
     Ok(match numbers {
-        Some(numbers) => Write::Put(name, pack::to_vec(numbers)?),
+        Some(numbers) => Write::Put(name, msgpack::to_vec(numbers)?),
         None => Write::Drop(name),
     })
 }
@@ -68,7 +69,7 @@ pub(super) fn gap(gap: &NodeGap, is_kept: bool) -> Result<Write, PackError> {
 /// No MessagePack value begins another, so that a name stands for itself alone.
 fn named(kind: u8, value: &impl Serialize) -> Result<Vec<u8>, PackError> {
     let mut name = vec![kind];
-    name.extend(pack::to_vec(value)?);
+    name.extend(msgpack::to_vec(value)?);
     Ok(name)
 }
 
@@ -82,16 +83,18 @@ fn of_slot((grain, slot): Slot) -> Vec<u8> {
 pub(super) fn read(name: &[u8], value: &[u8]) -> Option<Record> {
     let (kind, rest) = name.split_first()?;
     match *kind {
-        SINCE => pack::from_slice(value).ok().map(Record::Since),
+        SINCE => msgpack::from_slice(value).ok().map(Record::Since),
         FLOW => {
             let (grain, rest) = rest.split_first()?;
             let grain = Grain::ALL.into_iter().find(|known| *known as u8 == *grain)?;
             let (slot, key) = rest.split_first_chunk()?;
-            let (key, sums) = (pack::from_slice(key).ok()?, pack::from_slice(value).ok()?);
+            let (key, sums) = (msgpack::from_slice(key).ok()?, msgpack::from_slice(value).ok()?);
             Some(Record::Flow((grain, u64::from_be_bytes(*slot)), key, sums))
         }
-        SEEN => Some(Record::Seen(pack::from_slice(rest).ok()?, pack::from_slice(value).ok()?)),
-        GAP => pack::from_slice(rest).ok().map(Record::Gap),
+        SEEN => {
+            Some(Record::Seen(msgpack::from_slice(rest).ok()?, msgpack::from_slice(value).ok()?))
+        }
+        GAP => msgpack::from_slice(rest).ok().map(Record::Gap),
         _ => None,
     }
 }

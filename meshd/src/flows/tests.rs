@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use mesh_core::flow::{Class, FlowKey, FlowReport1, Latency, Sums, Verdict, Wire};
 use mesh_core::name::{NodeName, ServerName};
 use mesh_core::time::UnixMillis;
-use mesh_net::pack;
+use mesh_net::msgpack;
 
 use super::TELL_BYTES;
 use super::aggregate::{self, Kept};
@@ -126,7 +126,7 @@ impl World {
         let which = self.draw(self.agent.len() as u64);
         let (server, unsettled) = (&mut self.servers[at], &mut self.agent[which]);
         server.kept.take(&node, &unsettled.report, NOW);
-        server.kept.tell(pack::to_vec(&(&node, &unsettled.report)).unwrap());
+        server.kept.tell(msgpack::to_vec(&(&node, &unsettled.report)).unwrap());
         unsettled.sent = Some((at, server.life, server.kept.ticket));
     }
 
@@ -137,7 +137,7 @@ impl World {
         let arrives = self.servers[to].is_up && !(loses && self.draw(4) == 0);
         if arrives {
             for report in aggregate::parts(&body).unwrap() {
-                let (node, report): (NodeName, FlowReport1) = pack::from_slice(report).unwrap();
+                let (node, report): (NodeName, FlowReport1) = msgpack::from_slice(report).unwrap();
                 self.servers[to].kept.take(&node, &report, NOW);
             }
             self.servers[to].save();
@@ -294,7 +294,7 @@ fn a_server_that_has_just_joined_misses_nothing() {
     let flows = vec![(flow("web", "/a"), sums(3))];
     let report = FlowReport1 { process: 1, number: 1, at: NOW, flows, gaps: Vec::new() };
     second.take(&node, &report, NOW);
-    second.tell(pack::to_vec(&(&node, &report)).unwrap());
+    second.tell(msgpack::to_vec(&(&node, &report)).unwrap());
     let (ticket, _) = second.untold_to(a).unwrap();
     second.told(a, Some(ticket));
     assert_eq!(second.told_to_all(), u64::MAX, "the agent waits for one that may not answer yet");
@@ -302,7 +302,7 @@ fn a_server_that_has_just_joined_misses_nothing() {
     second.meet(&[a.clone(), c.clone()].into());
     let (_, body) = second.untold_to(c).expect("what was reported meanwhile is kept for it");
     for report in aggregate::parts(&body).unwrap() {
-        let (node, report): (NodeName, FlowReport1) = pack::from_slice(report).unwrap();
+        let (node, report): (NodeName, FlowReport1) = msgpack::from_slice(report).unwrap();
         third.take(&node, &report, NOW);
     }
     let (_, slots) = third.ring.since(UnixMillis(NOW.0 - 60_000), NOW, NOW, true);

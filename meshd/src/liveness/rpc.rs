@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mesh_core::api::AgentStatus;
 use mesh_core::name::{NodeName, ServerName};
-use mesh_net::pack;
+use mesh_net::msgpack;
 use mesh_raft::CallError;
 use serde::{Deserialize, Serialize};
 
@@ -73,7 +73,7 @@ pub(crate) async fn all_agents(tracker: &LivenessTracker) -> Result<Vec<AgentSta
     let mut all: Vec<AgentStatus> = Vec::new();
     loop {
         let after = AgentsAfter { after: all.last().map(|status| status.node.clone()) };
-        let body = pack::to_vec(&after).map_err(|error| error.to_string())?;
+        let body = msgpack::to_vec(&after).map_err(|error| error.to_string())?;
         let answer = tracker.node.call(&leader, AGENTS, body.into(), CALL_MAX).await;
         let answer = answer.map_err(|error: CallError| error.to_string())?;
         let page: Vec<AgentStatus> = read(&answer)?;
@@ -89,7 +89,7 @@ fn page(tracker: &LivenessTracker, after: Option<&NodeName>) -> Result<Bytes, St
     let mut max = CALL_AGENTS;
     loop {
         let page = tracker.agents.page(after, max);
-        let body = pack::to_vec(&page).map_err(|error| error.to_string())?;
+        let body = msgpack::to_vec(&page).map_err(|error| error.to_string())?;
         if body.len() <= CALL_BYTES_MAX || page.len() <= 1 {
             return Ok(body.into());
         }
@@ -102,7 +102,7 @@ pub(super) fn bodies(mut agents: Vec<AgentReport>) -> Result<Vec<Bytes>, String>
     let mut bodies = Vec::new();
     loop {
         let heartbeats = Heartbeats { agents };
-        let body = pack::to_vec(&heartbeats).map_err(|error| error.to_string())?;
+        let body = msgpack::to_vec(&heartbeats).map_err(|error| error.to_string())?;
         let Heartbeats { agents: mut first } = heartbeats;
         if body.len() <= CALL_BYTES_MAX || first.len() <= 1 {
             bodies.push(body.into());

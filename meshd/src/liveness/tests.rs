@@ -293,7 +293,7 @@ fn one_agents_large_report_keeps_no_other_from_the_leader() {
     assert!(bodies.len() > 1 && bodies.iter().all(|body| body.len() <= CALL_BYTES_MAX));
     let leader = Agents::new("ctl-2".parse().unwrap());
     for body in bodies {
-        leader.merge(mesh_net::pack::from_slice::<Heartbeats>(&body).unwrap().agents);
+        leader.merge(mesh_net::msgpack::from_slice::<Heartbeats>(&body).unwrap().agents);
     }
     assert_eq!(leader.page(None, 500).len(), 40);
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mesh_core::ask::{Ask1, Part, Question, Told1, Unask1};
 use mesh_core::limits::{ANSWER_BYTES_MAX, ANSWER_PIECE_BYTES_MAX, QUESTIONS_PER_NODE_MAX};
 use mesh_core::name::NodeName;
+use mesh_core::query::{Ask1, Part, Question, Told1, Unask1};
 use mesh_core::stream::ToAgent;
 use mesh_core::trust::Principal;
 use tokio::sync::mpsc;

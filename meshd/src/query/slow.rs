@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use mesh_core::api::SlowAnswer;
-use mesh_core::ask::{Question, SlowCall, SlowFilter, slowest};
 use mesh_core::limits::SLOW_CALLS_MAX;
 use mesh_core::name::NodeName;
+use mesh_core::query::{Question, SlowCall, SlowFilter, slowest};
 use tokio::time::timeout;
 
 use super::{QueryRouter, document};

@@ -29,10 +29,9 @@ use mesh_net::csr;
 use mesh_net::telemetry::Chain;
 use mesh_net::tls::{Svid, SvidSource, TrustStore, roots_from_pem};
 use mesh_net::token::JoinToken;
+pub(super) use phase_hooks::Awaited;
 use tokio::sync::watch;
 use tokio::time::timeout;
-
-pub(super) use phase_hooks::Awaited;
 
 /// What an agent is to be.
 #[derive(Clone, Debug)]

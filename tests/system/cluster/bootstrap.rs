@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use mesh_tests::eventually;
-use mesh_tests::http;
 use mesh_tests::load::Load;
 use mesh_tests::process::output;
+use mesh_tests::{eventually, http};
 use serde_json::Value;
 
 use crate::turn;

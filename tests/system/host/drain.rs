@@ -9,6 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
+use app::App;
+use clients::{Seen, http1, http2, tcp, websocket};
 use mesh_tests::cluster::Mesh;
 use mesh_tests::net::{Host, Net};
 use mesh_tests::process::{Process, output};
@@ -16,8 +18,6 @@ use mesh_tests::{Needs, eventually, has, python};
 
 use crate::traffic::clients::grpc;
 use crate::turn;
-use app::App;
-use clients::{Seen, http1, http2, tcp, websocket};
 
 const ORDERS: u16 = 9001;
 const CACHE: u16 = 9002;

@@ -7,10 +7,9 @@ use std::fs;
 use std::path::Path;
 
 use mesh_core::identity::{CaRole, SpiffeId, server_name};
-use mesh_net::csr;
 use mesh_net::files::read_checked;
-use mesh_net::pack;
 use mesh_net::testing::TestCa;
+use mesh_net::{csr, msgpack};
 use mesh_tests::cluster::path;
 use mesh_tests::tls::{Dial, Outcome, RealCa, Shown};
 use rcgen::{
@@ -179,7 +178,7 @@ fn at_the_raft_port(world: &World, ca: &RealCa, names: &Names) {
 fn of_the_agent(dir: &Path) -> (Vec<u8>, Shown) {
     let key = read_checked(&dir.join("data/keys/node.key"), 1 << 20).unwrap();
     let kept = read_checked(&dir.join("data/identity/node"), 1 << 20).unwrap();
-    let kept: serde_json::Value = pack::from_slice(&kept).unwrap();
+    let kept: serde_json::Value = msgpack::from_slice(&kept).unwrap();
     let chain = kept["chain_pem"].as_str().expect("a chain");
     (key.clone(), Shown::new(chain, key))
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use mesh_core::trust;
 use mesh_net::files::read_checked;
-use mesh_net::{hash, pack};
+use mesh_net::{hash, msgpack};
 use mesh_tests::cluster::path;
 use rcgen::{KeyPair, PublicKeyData};
 use serde::Deserialize;
@@ -79,7 +79,7 @@ fn keys_of(dir: &Path) -> Vec<Key> {
         let bytes = read_checked(&file, 1 << 20).unwrap();
         let der = match file.extension().and_then(|name| name.to_str()) {
             Some("key") => bytes,
-            Some("svid") => pack::from_slice::<Kept>(&bytes).unwrap().key_der,
+            Some("svid") => msgpack::from_slice::<Kept>(&bytes).unwrap().key_der,
             other => panic!("{}: a key of kind {other:?}", file.display()),
         };
         Key { file, der }
@@ -97,7 +97,7 @@ fn every_form_is_found(key: &Key, dir: &Path) {
         ("PEM", pem.clone().into_bytes()),
         ("PEM in JSON", serde_json::json!({ "key": pem }).to_string().into_bytes()),
         ("JSON", serde_json::to_vec(&serde_json::json!({ "key": scalar })).unwrap()),
-        ("MessagePack", pack::to_vec(&scalar).unwrap()),
+        ("MessagePack", msgpack::to_vec(&scalar).unwrap()),
         ("hex", hex(&key.der).into_bytes()),
     ];
     let forms = forms(&scalar);
@@ -118,7 +118,7 @@ fn scalar(der: &[u8]) -> Vec<u8> {
 /// `secret` in the forms in which bytes are written.
 fn forms(secret: &[u8]) -> Vec<String> {
     let numbers: Vec<String> = secret.iter().map(u8::to_string).collect();
-    let packed = pack::to_vec(secret).unwrap();
+    let packed = msgpack::to_vec(secret).unwrap();
     let mut forms = vec![latin(secret), hex(secret), hex(secret).to_uppercase(), numbers.join(",")];
     // Past the length, which other bytes around it would change.
     forms.push(latin(&packed[3..]));

@@ -6,10 +6,9 @@ use std::time::{Duration, Instant};
 
 use mesh_tests::backends::local;
 use mesh_tests::cluster::Mesh;
-use mesh_tests::http;
 use mesh_tests::load::Load;
 use mesh_tests::net::{Host, Net};
-use mesh_tests::{Needs, eventually, has};
+use mesh_tests::{Needs, eventually, has, http};
 
 use crate::alone;
 use crate::world::{WEB_ORDERS, nginx};

@@ -1,7 +1,7 @@
 //! People ask the agent of a host through a server.
 
 use mesh_core::api::{ProxyView, Report};
-use mesh_core::ask::{Ask1, Part, Question, TapFilter, Told1, Unask1};
+use mesh_core::query::{Ask1, Part, Question, TapFilter, Told1, Unask1};
 use mesh_core::stream::ToAgent;
 
 use super::*;

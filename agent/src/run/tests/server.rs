@@ -17,11 +17,11 @@ use mesh_core::api::{
     AddressRequest, ApiError, EnrolAnswer, EnrolRequest, IssueRequest, LeafAnswer, Ready,
     RenewRequest, SyncRequest, Written,
 };
-use mesh_core::ask::Told1;
 use mesh_core::catalog::{Health, Instance, InstanceSpec};
 use mesh_core::flow::FlowsTaken1;
 use mesh_core::identity::{CaRole, SpiffeId};
 use mesh_core::name::InstanceId;
+use mesh_core::query::Told1;
 use mesh_core::resource::{Resource, ResourceKey, ServiceEndpoints};
 use mesh_core::revision::Revision;
 use mesh_core::stream::{Batch1, Drained1, Heartbeat1, Left1, ServerHello1, ToAgent, ToServer};

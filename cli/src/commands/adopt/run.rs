@@ -5,9 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
-use mesh_agent::callers::Sockets;
 use mesh_core::api::HostSockets;
 use mesh_core::name::NodeName;
+use mesh_proxy::attest::Sockets;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 

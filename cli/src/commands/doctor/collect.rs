@@ -12,7 +12,6 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use mesh_agent::callers::Callers;
 use mesh_agent::config::Config as AgentConfig;
 use mesh_core::api::ProxyView;
 use mesh_core::limits::POLICY_FILE_BYTES_MAX;
@@ -20,6 +19,7 @@ use mesh_core::unit::UnitPath;
 use mesh_net::clock::now;
 use mesh_net::files::read_bounded;
 use mesh_net::telemetry::Chain;
+use mesh_proxy::attest::Callers;
 use meshd::args::Action;
 use meshd::config::Config as ServerConfig;
 use rustix::fs::{CWD, Mode, OFlags, openat, statvfs};

@@ -5,8 +5,8 @@ use mesh_core::api::{
 };
 use mesh_core::name::{ServiceName, SubsetName};
 use mesh_core::policy::text::print_route_match;
+use mesh_core::quota::WHOLE;
 use mesh_core::resource::{Backend, CompiledRoute, ServiceRoutes};
-use mesh_core::share::WHOLE;
 
 use crate::output::table;
 

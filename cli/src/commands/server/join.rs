@@ -3,7 +3,7 @@
 use mesh_core::command::FEATURE_LEVEL;
 use mesh_net::files::write_atomic;
 use mesh_net::token::TokenKind;
-use meshd::join::JoinOptions;
+use meshd::bootstrap::join::JoinOptions;
 
 use super::args::ServerJoinArgs;
 use super::setup::{Planned, make_parents, refused};
@@ -21,7 +21,7 @@ pub(super) async fn run(context: &Context, args: ServerJoinArgs) -> Result<(), C
     let config = planned.config.clone();
     let (server, level) = (args.member, FEATURE_LEVEL);
     let options = JoinOptions { config, token_file: token_file.clone(), server, level };
-    let joined = meshd::join::join(options).await.map_err(|why| refused(&why));
+    let joined = meshd::bootstrap::join::join(options).await.map_err(|why| refused(&why));
     // Used or not, it is of no more use here; whoever has the token can try again with it.
     let _ = std::fs::remove_file(&token_file);
     let joined = joined?;

@@ -14,7 +14,8 @@ pub(super) async fn run(context: &Context, args: ServerRecoverArgs) -> Result<()
     if let Some(backup) = &args.backup {
         return begin_anew(context, &planned, snapshot::run::read(backup)?, &args).await;
     }
-    let plan = meshd::recover::plan(&planned.config).await.map_err(|why| refused(&why))?;
+    let plan =
+        meshd::bootstrap::recover::plan(&planned.config).await.map_err(|why| refused(&why))?;
     let text = plan.text();
     if args.yes {
         note(&text);
@@ -37,7 +38,9 @@ pub(super) async fn run(context: &Context, args: ServerRecoverArgs) -> Result<()
 async fn begin_anew(
     context: &Context, planned: &Planned, backup: Vec<u8>, args: &ServerRecoverArgs,
 ) -> Result<(), CliError> {
-    let plan = meshd::restore::plan(&planned.config, backup).await.map_err(|why| refused(&why))?;
+    let plan = meshd::bootstrap::restore::plan(&planned.config, backup)
+        .await
+        .map_err(|why| refused(&why))?;
     if args.yes {
         note(&plan.text());
     } else {

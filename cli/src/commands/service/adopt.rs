@@ -5,24 +5,24 @@ pub(crate) mod templates;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use mesh_agent::callers::Sockets;
 use mesh_core::hostfile::{self, InstanceFile};
 use mesh_core::limits::POLICY_FILE_BYTES_MAX;
 use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::unit::UnitPath;
 use mesh_net::files::read_bounded;
 use mesh_net::telemetry::Chain;
+use mesh_proxy::attest::Sockets;
 use mesh_sys::sock_diag::TcpState;
 use serde::Serialize;
+use templates::{
+    Adopted, Whose, drop_in, header, host_file, is_hasty, name_of, stops, whose, without,
+};
 
 use super::args::ServiceAdoptArgs;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
 use crate::util::subprocess;
-use templates::{
-    Adopted, Whose, drop_in, header, host_file, is_hasty, name_of, stops, whose, without,
-};
 
 /// A file that is written or taken away.
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -327,8 +327,7 @@ mod tests {
 
     use clap::Parser;
 
-    use super::templates;
-    use super::*;
+    use super::{templates, *};
     use crate::args::{Cli, Command};
     use crate::commands::service::args::ServiceCommand;
 

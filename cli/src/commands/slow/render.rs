@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use mesh_core::api::SlowAnswer;
-use mesh_core::ask::SlowCall;
 use mesh_core::name::ServiceName;
+use mesh_core::query::SlowCall;
 
 use crate::output::plain;
 use crate::util::numbers::{percent, took};
@@ -62,7 +62,7 @@ fn fitting(line: &str) -> String {
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-    use mesh_core::ask::Stages;
+    use mesh_core::query::Stages;
 
     use super::*;
     use crate::commands::samples::NOW;

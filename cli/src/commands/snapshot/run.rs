@@ -130,7 +130,7 @@ const SAY_EVERY: u64 = 16 << 20;
 
 fn inspect(context: &Context, path: &Path) -> Result<(), CliError> {
     let bytes = read(path)?;
-    let found = meshd::raft::inspect(&bytes)
+    let found = mesh_raft::inspect(&bytes)
         .map_err(|why| CliError::Refused(format!("{}: {}", path.display(), Chain(&why))))?;
     let header = &found.header;
     let value = serde_json::json!({

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use clap::Args;
-use mesh_core::ask::TapCodes;
 use mesh_core::filter::Filter;
 use mesh_core::name::{NodeName, ServiceName};
+use mesh_core::query::TapCodes;
 
 use crate::util::time::parse_duration;
 

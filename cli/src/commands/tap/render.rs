@@ -1,7 +1,7 @@
 //! Calls as they pass, a line each: columns of fixed width, for nobody knows what comes.
 
 use mesh_core::api::{TapLine, TapTold};
-use mesh_core::ask::TappedCall;
+use mesh_core::query::TappedCall;
 
 use crate::output::plain;
 

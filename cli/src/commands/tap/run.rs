@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use mesh_core::api::{TapRequest, TapTold};
-use mesh_core::ask::TapFilter;
+use mesh_core::query::TapFilter;
 
 use super::args::TapArgs;
 use super::render;

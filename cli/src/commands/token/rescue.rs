@@ -13,7 +13,7 @@ pub(super) async fn run(context: &Context, args: TokenRescueArgs) -> Result<(), 
     seconds("ttl", args.ttl)?;
     let planned = Planned::new(&args.server)?;
     make_parent(&args.out)?;
-    let made = meshd::rescue::admin_token(&planned.config, args.ttl).await;
+    let made = meshd::bootstrap::rescue::admin_token(&planned.config, args.ttl).await;
     let made = made.map_err(|why| refused(&why))?;
     keep(&args.out, &made)?;
     // `mesh init` wrote them on the first server alone. A token that goes elsewhere is not for them.

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::unseen::unseen_except;
-use super::{HttpMatch, PathMatch, PolicyObject, RuleKind, is_forwarding_header, unused};
+use super::stripped_headers::unseen_except;
+use super::{HttpMatch, PathMatch, PolicyObject, RuleKind, is_forwarding_header, unused_settings};
 
 /// The warnings about `objects`, each a sentence with its place. `context` is all known policy.
 pub fn lint<'a>(

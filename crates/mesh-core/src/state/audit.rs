@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use super::MeshState;
-use super::say::{self, said};
+use super::audit_format::said;
+use super::{MeshState, audit_format};
 use crate::audit::{Asker, AuditLog, AuditOf, Broken, Mark, Said};
 use crate::command::{Command, CommandKind, Restore1};
 use crate::name::{NodeName, RequestId, ServerName};
@@ -61,7 +61,7 @@ impl MeshState {
     /// Adds that `me` went on without the `lost` servers.
     pub(super) fn record_recovery(&mut self, me: &ServerName, lost: &[ServerName]) {
         if self.feature_level >= LEVEL {
-            let before = format!("servers {}", say::list(lost.iter().chain([me])));
+            let before = format!("servers {}", audit_format::list(lost.iter().chain([me])));
             let after = format!("epoch {}, server {me} alone", self.revision.epoch);
             let asker = self.asker(format!("server:{me}"), None);
             append(&mut self.audit, asker, said("recover", me, before, after));
@@ -136,7 +136,7 @@ fn describe(before: &MeshState, after: &MeshState, kind: &CommandKind) -> Option
     Some(match kind {
         CommandKind::SetHealth1(_) | CommandKind::SetLiveness1(_) => return None,
         CommandKind::InitMesh1(init) => {
-            let (server, token) = (&init.server.name, say::token(&init.token));
+            let (server, token) = (&init.server.name, audit_format::token(&init.token));
             let (dc, access) = (&init.datacenter, init.access.as_str());
             let text = format!(
                 "datacenter {dc}, access {access}, server {server}, token {}: {token}",
@@ -145,60 +145,69 @@ fn describe(before: &MeshState, after: &MeshState, kind: &CommandKind) -> Option
             said("init_mesh", &init.trust_domain, none(), text)
         }
         CommandKind::CreateToken1(token) => {
-            said("create_token", &token.id, none(), say::token(token))
+            said("create_token", &token.id, none(), audit_format::token(token))
         }
         CommandKind::DeleteToken1(id) => {
-            let was = before.tokens.get(id).map(|token| say::token(token));
+            let was = before.tokens.get(id).map(|token| audit_format::token(token));
             said("delete_token", id, was.unwrap_or_default(), none())
         }
         CommandKind::EnrolNode1(enrol) => {
-            let text = |state: &MeshState| say::node(state, &enrol.node);
+            let text = |state: &MeshState| audit_format::node(state, &enrol.node);
             said("enrol_node", &enrol.node, text(before), text(after))
         }
-        CommandKind::EnrolServer1(enrol) => say::server("enrol_server", before, after, &enrol.name),
-        CommandKind::ReplaceServer1(replace) => {
-            say::server("replace_server", before, after, &replace.enrol.name)
+        CommandKind::EnrolServer1(enrol) => {
+            audit_format::server("enrol_server", before, after, &enrol.name)
         }
-        CommandKind::RemoveServer1(name) => say::server("remove_server", before, after, name),
+        CommandKind::ReplaceServer1(replace) => {
+            audit_format::server("replace_server", before, after, &replace.enrol.name)
+        }
+        CommandKind::RemoveServer1(name) => {
+            audit_format::server("remove_server", before, after, name)
+        }
         CommandKind::SetServerLevel1(set) => {
-            say::server("set_server_level", before, after, &set.server)
+            audit_format::server("set_server_level", before, after, &set.server)
         }
         CommandKind::SetNodeAddress1(set) => {
-            let text = |state: &MeshState| say::address(state, &set.node);
+            let text = |state: &MeshState| audit_format::address(state, &set.node);
             said("set_node_address", &set.node, text(before), text(after))
         }
         CommandKind::SetNodePolicy1 { node, .. } => {
-            let text = |state: &MeshState| say::node(state, node);
+            let text = |state: &MeshState| audit_format::node(state, node);
             said("set_node_policy", node, text(before), text(after))
         }
         CommandKind::RemoveNode1(node) => {
-            said("remove_node", node, say::node(before, node), none())
+            said("remove_node", node, audit_format::node(before, node), none())
         }
         CommandKind::DrainNode1(drain) => {
-            let text = |state: &MeshState| say::service_of(state, &drain.node);
+            let text = |state: &MeshState| audit_format::service_of(state, &drain.node);
             said("drain_node", &drain.node, text(before), text(after))
         }
         CommandKind::AcceptLoss1(accept) => {
             let is_new = |name: &&NodeName| before.nodes.get(*name) != after.nodes.get(*name);
-            let lost = say::list(accept.nodes.iter().filter(is_new));
+            let lost = audit_format::list(accept.nodes.iter().filter(is_new));
             said("accept_loss", lost, "suspect".to_owned(), "gone".to_owned())
         }
         CommandKind::ForgetNodes1(forget) => {
             let is_new = |name: &&NodeName| before.nodes.get(*name) != after.nodes.get(*name);
-            let old = say::list(forget.nodes.iter().filter(is_new));
+            let old = audit_format::list(forget.nodes.iter().filter(is_new));
             let what = if forget.enrolment { "enrolled" } else { "registered" };
             said("forget_nodes", old, what.to_owned(), none())
         }
-        CommandKind::SyncInstances1(sync) => {
-            say::sync(sync, &say::named(before, sync), &say::named(after, sync))
-        }
-        CommandKind::ApplyPolicy1(apply) => say::policy(before, after, apply),
+        CommandKind::SyncInstances1(sync) => audit_format::sync(
+            sync,
+            &audit_format::named(before, sync),
+            &audit_format::named(after, sync),
+        ),
+        CommandKind::ApplyPolicy1(apply) => audit_format::policy(before, after, apply),
         CommandKind::SetAccess1 { .. } => {
-            said("set_access", "mesh", say::access(before), say::access(after))
+            said("set_access", "mesh", audit_format::access(before), audit_format::access(after))
         }
-        CommandKind::Revoke1(revocation) => {
-            said("revoke", say::denied(&revocation.what), none(), revocation.reason.clone())
-        }
+        CommandKind::Revoke1(revocation) => said(
+            "revoke",
+            audit_format::denied(&revocation.what),
+            none(),
+            revocation.reason.clone(),
+        ),
         CommandKind::Restore1(restore) => restored(before, after, restore),
         CommandKind::SetFeatureLevel1(level) => {
             said("set_feature_level", "mesh", before.feature_level.to_string(), level.to_string())
@@ -206,23 +215,25 @@ fn describe(before: &MeshState, after: &MeshState, kind: &CommandKind) -> Option
         CommandKind::StageCa1(stage) => said(
             "stage_ca",
             format!("rotation {}", stage.number),
-            say::rotation(before),
-            say::staged(after, stage),
+            audit_format::rotation(before),
+            audit_format::staged(after, stage),
         ),
         CommandKind::StepCa1(step) => said(
             "step_ca",
             format!("rotation {}", step.number),
-            say::rotation(before),
-            format!("{}: {}", step.step, say::rotation(after)),
+            audit_format::rotation(before),
+            format!("{}: {}", step.step, audit_format::rotation(after)),
         ),
         CommandKind::RequestAnchor1(request) => {
-            let hash = say::digest(request.csr_pem.as_bytes());
+            let hash = audit_format::digest(request.csr_pem.as_bytes());
             said("request_anchor", "anchor", none(), format!("request {hash}"))
         }
-        CommandKind::LogIn1(login) => said("log_in", &login.operator, none(), say::login(login)),
-        CommandKind::EndTrial1(end) => say::trial(before, after, end),
+        CommandKind::LogIn1(login) => {
+            said("log_in", &login.operator, none(), audit_format::login(login))
+        }
+        CommandKind::EndTrial1(end) => audit_format::trial(before, after, end),
         CommandKind::Tap1(tap) => {
-            let (filter, nodes) = (&tap.filter, say::list(&tap.nodes));
+            let (filter, nodes) = (&tap.filter, audit_format::list(&tap.nodes));
             let text = format!("{filter}, for {} s at most, on {nodes}", tap.seconds);
             said("tap", &filter.service, none(), text)
         }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::apply::at_most;
-use super::{MeshState, say};
+use super::{MeshState, audit_format};
 use crate::command::{Command, Rejected, SyncInstances1};
 use crate::limits;
 use crate::name::NodeName;
@@ -34,11 +34,11 @@ impl MeshState {
 
     /// Makes and audits the `sync` of `command`, which [is sure](Self::is_sure).
     pub(super) fn sync_in_place(&mut self, sync: &SyncInstances1, command: &Command) {
-        let before = say::named(self, sync);
+        let before = audit_format::named(self, sync);
         self.write_sync(sync);
-        let after = say::named(self, sync);
+        let after = audit_format::named(self, sync);
         if !before.iter().map(Arc::as_ptr).eq(after.iter().map(Arc::as_ptr)) {
-            self.audit(command, say::sync(sync, &before, &after));
+            self.audit(command, audit_format::sync(sync, &before, &after));
         }
     }
 

@@ -6,28 +6,26 @@ mod addresses;
 mod audit;
 mod ca;
 mod events;
-mod fleet;
 mod history;
 mod logins;
+mod node_lifecycle;
 mod nodes;
+mod pending_confirm;
 mod policy;
 mod props;
 mod rejected;
 mod restore;
 mod tokens;
-mod trial;
 
 use super::*;
-use crate::command::ServerRecord;
-use crate::command::{CommandKind, Outcome, Rejected};
+use crate::command::{CommandKind, Outcome, Rejected, ServerRecord};
 use crate::limits;
 use crate::name::ServerName;
 use crate::policy::AccessMode;
 use crate::revision::Revision;
 use crate::testing::*;
 use crate::time::UnixMillis;
-use crate::trust::Revocation;
-use crate::trust::{Principal, Revoked, Token, TokenGrant};
+use crate::trust::{Principal, Revocation, Revoked, Token, TokenGrant};
 
 fn rejected(outcome: Outcome) -> Rejected {
     match outcome {

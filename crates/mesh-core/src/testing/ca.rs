@@ -1,13 +1,12 @@
 //! CAs, and the commands that rotate them.
 
+use super::{Draw, admin, key, server, set_server_level};
 use crate::catalog::KeyHash;
 use crate::command::{AnchorRequest1, CaStep, CommandKind, StageCa1, StepCa1};
 use crate::identity::CaRole;
 use crate::rotation::{Cross, Missing, Scope};
 use crate::state::MeshState;
 use crate::trust::{CertAuthority, CertDer, Intermediate, Principal, SealedKey};
-
-use super::{Draw, admin, key, server, set_server_level};
 
 /// The anchor number `number`; 0 is that of [`init`].
 pub fn anchor(number: u8) -> CertDer {

@@ -250,4 +250,3 @@ fn are_session_tickets(mut messages: &[u8]) -> bool {
     }
     false
 }
-

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::call::Client;
+use super::request::Client;
 use super::shared::Shared;
 use super::{ADDRESSES_MAX, CALL_TIMEOUT, CONNECT_TIMEOUT, ClientError};
 use crate::tls::{Expected, SvidSource, TrustStore, roots_from_pem};

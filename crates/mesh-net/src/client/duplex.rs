@@ -7,7 +7,7 @@ use mesh_core::stream::{AgentHello1, ToAgent, ToServer};
 use tokio::sync::mpsc;
 
 use super::ClientError;
-use super::call::{Client, Reply, next_chunk};
+use super::request::{Client, Reply, next_chunk};
 use crate::limits::client::OUTGOING_MAX;
 use crate::stream::{FrameReader, encode};
 

@@ -24,7 +24,7 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 
-use super::call::{Answer, Call, Client, ReadOptions, next_chunk};
+use super::request::{Answer, Call, Client, ReadOptions, next_chunk};
 use super::{ANSWER_BYTES_MAX, ClientError, SNAPSHOT_BYTES_MAX};
 
 /// The methods share these errors.

@@ -4,7 +4,7 @@ use bytes::{Buf, BytesMut};
 use mesh_core::api::{RouteId, TapLine, TapRequest};
 use tokio::time::{Instant, timeout};
 
-use super::call::{Call, Client, Reply, next_chunk};
+use super::request::{Call, Client, Reply, next_chunk};
 use super::routes::{call, json};
 use super::{ANSWER_BYTES_MAX, ClientError};
 use crate::limits::client::SILENCE_MAX;

@@ -1,12 +1,13 @@
 //! Every rule through real handshakes, both ways, in memory.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
+use std::sync::Arc;
+
 use mesh_core::identity::{CaRole, SpiffeId};
 use mesh_core::trust::{CertDer, Revoked};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, HandshakeKind, ServerConfig, ServerConnection};
-use std::sync::Arc;
 
 use super::*;
 use crate::testing::{TestCa, TestLeaf, set_life, uri_name};

@@ -6,12 +6,11 @@ use std::time::Duration;
 use mesh_core::catalog::KeyHash;
 use mesh_core::identity::{CaRole, SpiffeId, Subject};
 use mesh_core::time::UnixMillis;
-use rustls::DigitallySignedStruct;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{DistinguishedName, SignatureScheme};
+use rustls::{DigitallySignedStruct, DistinguishedName, SignatureScheme};
 use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
 
 use super::profile::{self, Leaf, PeerIdentity};

@@ -216,7 +216,7 @@ fn a_redirected_caller_is_known_by_where_it_dialled() {
     if std::env::var_os(INSIDE).is_some() {
         return redirected_caller();
     }
-    let name = "callers::tests::a_redirected_caller_is_known_by_where_it_dialled";
+    let name = "attest::tests::a_redirected_caller_is_known_by_where_it_dialled";
     let own = std::env::current_exe().unwrap();
     let ran = Command::new("unshare")
         .args(["--net", "bash", "-c", SETUP, "bash"])

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::access::Decision;
-use mesh_core::ask::Stages;
 use mesh_core::name::ServiceName;
+use mesh_core::query::Stages;
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::declared_length;
 use mesh_http::http1::Sent;

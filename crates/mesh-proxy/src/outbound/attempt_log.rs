@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mesh_core::ask::Stages;
+use mesh_core::query::Stages;
 use mesh_telemetry::trace::Retried;
 use mesh_traffic::retry::Outcome;
 use tokio::time::Instant;

@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::Duration;
 
 use mesh_sys::process;
+use mesh_traffic::idle_trim::{Clocks, Rest};
 use mesh_traffic::overload::{Shed, Takes, Use};
 use rustix::process::{Resource, getrlimit};
 use tokio::time::{Instant, sleep};
 
-use mesh_traffic::idle_trim::{Clocks, Rest};
 use crate::worker::Worker;
 
 /// How often, at most, it is looked how much memory and how many descriptors the process uses.

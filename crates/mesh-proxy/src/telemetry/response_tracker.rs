@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{Method, StatusCode};
-use mesh_core::ask::{SlowCall, Stages};
 use mesh_core::flow::template;
 use mesh_core::name::{NodeName, ServiceName};
+use mesh_core::query::{SlowCall, Stages};
 use mesh_http::declared_length;
 use mesh_http::message::{Fields, Part, Response};
 use mesh_net::clock;

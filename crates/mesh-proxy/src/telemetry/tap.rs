@@ -4,8 +4,8 @@ use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
-use mesh_core::ask::{SeenCall, TapFilter, TappedCall, TappedCalls};
 use mesh_core::limits::{TAPPED_CALLS_MAX, TAPPED_PATH_BYTES_MAX};
+use mesh_core::query::{SeenCall, TapFilter, TappedCall, TappedCalls};
 use mesh_net::clock;
 use mesh_telemetry::access_log::Ended;
 

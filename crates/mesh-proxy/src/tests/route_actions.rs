@@ -6,8 +6,8 @@ mod mirrors;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use mesh_core::ask::TapFilter;
 use mesh_core::policy::{PolicyObject, ServicePolicy, text};
+use mesh_core::query::TapFilter;
 use mesh_core::resource::{Backend, CompiledRoute};
 use mesh_telemetry::access_log::testing::Line;
 

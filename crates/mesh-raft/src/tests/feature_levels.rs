@@ -1,7 +1,6 @@
 //! Servers of two releases: what one does not know stops it, and says what to do.
 
 use mesh_core::command::{Rejected, ReplaceServer1, SetServerLevel1};
-
 use openraft::EntryPayload;
 use openraft::alias::EntryOf;
 

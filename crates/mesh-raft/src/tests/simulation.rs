@@ -26,6 +26,10 @@ use std::ops::RangeInclusive;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 
+use agent::Watcher;
+use clients::Clients;
+use invariants::Ledger;
+use net::Net;
 pub(crate) use net::Port;
 pub(crate) use runtime::Host;
 #[allow(
@@ -33,16 +37,11 @@ pub(crate) use runtime::Host;
     reason = "the type of the log's configuration, which is public, names it"
 )]
 pub use runtime::Runtime;
-
 use tokio::time::{sleep, sleep_until};
 
 use super::*;
 use crate::wal::Vfs;
 use crate::wal::sim::{On, Pace, Rng, Sim};
-use agent::Watcher;
-use clients::Clients;
-use invariants::Ledger;
-use net::Net;
 
 /// How long faults go on, by the simulated clock.
 const STORM: Duration = Duration::from_secs(15);

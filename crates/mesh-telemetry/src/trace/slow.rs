@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use hashbrown::{DefaultHashBuilder, HashTable};
-use mesh_core::ask::SlowCall;
+use mesh_core::query::SlowCall;
 use tokio::time::Instant;
 
 /// Slowest calls that are kept of each caller, service and minute ...
@@ -136,7 +136,7 @@ impl Past {
 
 #[cfg(test)]
 mod tests {
-    use mesh_core::ask::Stages;
+    use mesh_core::query::Stages;
     use mesh_core::time::UnixMillis;
 
     use super::*;

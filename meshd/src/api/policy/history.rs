@@ -8,9 +8,8 @@ use mesh_core::command::{CommandKind, EndTrial1};
 use mesh_core::limits::POLICY_VERSIONS_PAGE_MAX;
 use mesh_core::state::{MeshState, Texts, undo};
 
-use super::MESSAGE_BYTES_MAX;
 use super::diff::diff;
-use super::{Change, answer, newest, parse, propose, put};
+use super::{Change, MESSAGE_BYTES_MAX, answer, newest, parse, propose, put};
 use crate::api::Answer;
 use crate::api::error::Failure;
 use crate::api::nodes::check_text;

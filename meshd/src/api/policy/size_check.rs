@@ -7,7 +7,7 @@ use mesh_core::limits::STREAM_MESSAGE_BYTES_MAX;
 use mesh_core::resource::ResourceKey;
 use mesh_core::state::MeshState;
 use mesh_core::trust::Principal;
-use mesh_net::{pack, stream};
+use mesh_net::{msgpack, stream};
 
 use super::Change;
 use crate::api::error::{Failure, Kind};
@@ -48,7 +48,7 @@ pub(super) fn check(state: &MeshState, change: &Change, by: &Principal) -> Resul
 
 /// What agents are told of `key`, as bytes.
 fn told(state: &MeshState, key: &ResourceKey) -> Result<Option<Vec<u8>>, Failure> {
-    let body = compile::resource(state, key).map(|resource| pack::to_vec(&resource));
+    let body = compile::resource(state, key).map(|resource| msgpack::to_vec(&resource));
     body.transpose().map_err(|error| Failure::internal(&error))
 }
 

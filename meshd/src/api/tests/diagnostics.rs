@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mesh_core::api::{ProxyView, TapLine, TapRequest, TapTold, TokenPurpose};
-use mesh_core::ask::{Ask1, Part, Question, TapFilter, TappedCall, TappedCalls, Told1};
 use mesh_core::audit::AuditOf;
+use mesh_core::query::{Ask1, Part, Question, TapFilter, TappedCall, TappedCalls, Told1};
 use mesh_core::revision::Revision;
 use mesh_core::stream::{AgentHello1, ToAgent, ToServer};
 use mesh_core::time::UnixMillis;

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
+use mesh_net::client::ReadOptions;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
 use super::world::World;
-use mesh_net::client::ReadOptions;
 
 /// What is promised, and what a busy machine is given beyond that.
 const WITHIN: Duration = Duration::from_secs(5);

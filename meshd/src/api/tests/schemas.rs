@@ -4,9 +4,9 @@ use mesh_core::api::{
     ApplyRequest, ConfirmRequest, CreateTokenRequest, LoginRequest, RevokeRequest, RollbackRequest,
     TapLine, TapRequest, TapTold, TokenPurpose,
 };
-use mesh_core::ask::{TapFilter, TappedCall};
 use mesh_core::audit::AuditOf;
 use mesh_core::catalog::NodePolicy;
+use mesh_core::query::{TapFilter, TappedCall};
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::{Revoked, Role};
 use mesh_core::why::{WhyCaller, WhyHttp, WhyQuery};

@@ -12,7 +12,7 @@ use mesh_core::name::ServerName;
 use mesh_core::state::MeshState;
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::Principal;
-use mesh_net::pack;
+use mesh_net::msgpack;
 use mesh_net::tasks::Stop;
 use mesh_raft::{Member, Node, listens};
 use serde::{Deserialize, Serialize};
@@ -239,7 +239,7 @@ async fn ask(autopilot: &Autopilot, one: &Seen) -> Told {
     let asked = autopilot.node.now();
     let answer = autopilot.node.call(&one.name, MARK, Bytes::new(), CALL_MAX).await;
     let answered = autopilot.node.now();
-    let mark = answer.ok().and_then(|answer| pack::from_slice::<Mark>(&answer).ok());
+    let mark = answer.ok().and_then(|answer| msgpack::from_slice::<Mark>(&answer).ok());
     let Some(Mark { index, hash, at }) = mark else { return Told::default() };
     let same_state = autopilot.node.hash_at(index).map(|ours| ours == hash);
     if same_state == Some(false) {
@@ -270,7 +270,7 @@ pub(crate) async fn view(autopilot: &Autopilot) -> BTreeMap<u64, ServerHealth> {
     }
     let Some(leader) = autopilot.node.leader() else { return BTreeMap::new() };
     let answer = autopilot.node.call(&leader, HEALTH, Bytes::new(), CALL_MAX).await;
-    let healths = answer.ok().and_then(|answer| pack::from_slice::<Healths>(&answer).ok());
+    let healths = answer.ok().and_then(|answer| msgpack::from_slice::<Healths>(&answer).ok());
     healths.map_or_else(BTreeMap::new, |Healths(all)| all)
 }
 
@@ -285,7 +285,7 @@ impl View {
     /// For people.
     pub(crate) fn answer(&self) -> Result<Bytes, String> {
         let healths = Healths(self.own().clone());
-        pack::to_vec(&healths).map(Bytes::from).map_err(|error| error.to_string())
+        msgpack::to_vec(&healths).map(Bytes::from).map_err(|error| error.to_string())
     }
 }
 
@@ -297,5 +297,5 @@ pub(crate) fn mark(node: &Node) -> Result<Bytes, String> {
     let in_force = node.in_force();
     let (index, hash, at) = (in_force.index, in_force.hash, node.now());
     let mark = Mark { index, hash, at };
-    pack::to_vec(&mark).map(Bytes::from).map_err(|error| error.to_string())
+    msgpack::to_vec(&mark).map(Bytes::from).map_err(|error| error.to_string())
 }

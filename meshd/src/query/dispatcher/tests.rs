@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-use mesh_core::ask::{TappedCall, TappedCalls};
 use mesh_core::limits::ANSWER_PIECE_BYTES_MAX;
+use mesh_core::query::{TappedCall, TappedCalls};
 use mesh_core::time::UnixMillis;
 
 use super::*;

@@ -3,8 +3,8 @@
 use std::io;
 use std::path::Path;
 
-use mesh_agent::callers::Callers;
 use mesh_net::telemetry::Chain;
+use mesh_proxy::attest::Callers;
 
 use super::connect;
 use crate::commands::doctor::facts::{Host, Interception, Look};

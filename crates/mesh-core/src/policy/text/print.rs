@@ -1,6 +1,6 @@
 //! Writes policy objects as text.
 
-use super::steering::{print_fault, print_steering};
+use super::route_action::{print_fault, print_steering};
 use super::{options, resilience};
 use crate::path::Spellings;
 use crate::policy::{

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-use super::answer;
+use super::direct_response;
 use super::service::{LASTING_MS_MAX, TIMEOUT_MS_MAX, timeout};
 use crate::limits::{HEDGES_MAX, MATCH_PARTS_MAX, REPLAY_KIB_MAX, RETRIES_MAX};
 use crate::policy::{Circuit, Fallback, Hedge, Outlier, Resilience, Retry, RetryOn};
@@ -212,7 +212,7 @@ fn fallback(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Fallback> {
         }
         return walk.parsed("service", service, "a service's name").map(Fallback::Service);
     }
-    Some(Fallback::Answer(answer::read(walk, &table)))
+    Some(Fallback::Answer(direct_response::read(walk, &table)))
 }
 
 /// Reads keys of one table that have a usual value.
@@ -313,7 +313,7 @@ fn print_circuit(circuit: &Circuit) -> String {
 fn print_fallback(fallback: &Fallback) -> String {
     match fallback {
         Fallback::Service(service) => inline([("service", string(service.as_str()))]),
-        Fallback::Answer(respond) => inline(answer::print(respond)),
+        Fallback::Answer(respond) => inline(direct_response::print(respond)),
     }
 }
 

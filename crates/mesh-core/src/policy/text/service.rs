@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use super::balance::balance;
 use super::matches::read_route_match;
-use super::steering::{self, answers, fault};
-use super::{Placed, options, resilience};
+use super::route_action::{answers, fault};
+use super::{Placed, options, resilience, route_action};
 use crate::limits::{ROUTES_PER_SERVICE_MAX, SUBSETS_PER_SERVICE_MAX, TARGETS_PER_ROUTE_MAX};
 use crate::name::{ServiceName, SubsetName};
 use crate::path::Spellings;
@@ -201,7 +201,7 @@ fn route(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Route {
     walk.keys(table, &ROUTE);
     let matches = table.get("match").and_then(|value| read_route_match(walk, value));
     let matches = matches.unwrap_or_default();
-    let steering = steering::read(walk, table, &matches.path);
+    let steering = route_action::read(walk, table, &matches.path);
     let to = match table.get("to") {
         Some(value) => targets(walk, value),
         None if answers(table) => Vec::new(),

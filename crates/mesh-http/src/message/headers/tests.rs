@@ -3,7 +3,6 @@ use proptest::prelude::*;
 
 use super::*;
 
-
 fn pairs(fields: &Fields) -> Vec<(String, String)> {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     fields.iter().map(|(name, value)| (text(name), text(value))).collect()

@@ -9,10 +9,10 @@ use mesh_core::api::{
     LoginRequest, PruneRequest, ROUTES, RenewRequest, RevokeRequest, RollbackRequest,
     RotateRequest, RouteId, SetAccessRequest, SyncRequest, TapRequest, TokenPurpose,
 };
-use mesh_core::ask::TapFilter;
 use mesh_core::audit::AuditOf;
 use mesh_core::catalog::NodePolicy;
 use mesh_core::policy::AccessMode;
+use mesh_core::query::TapFilter;
 use mesh_core::rotation::Scope;
 use mesh_core::trust::{Revoked, Role};
 use mesh_core::why::{WhyCaller, WhyQuery};

@@ -13,13 +13,13 @@ use hyper::body::{Frame, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
+use mesh_core::identity::{CaRole, SpiffeId};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
 use crate::testing::TestCa;
 use crate::tls::{ClientAuth, Resolver, peer_identity, server_config};
-use mesh_core::identity::{CaRole, SpiffeId};
 
 pub(super) type Body = UnsyncBoxBody<Bytes, std::io::Error>;
 type Answering = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use mesh_core::command::{ApplyPolicy1, Rejected};
 use mesh_core::name::ServiceName;
 use mesh_core::policy::text::parse;
-use mesh_net::testing::linear::{Ask, Record, Told, Value};
+use mesh_net::testing::linearizability::{Ask, Record, Told, Value};
 use tokio::time::{sleep, timeout};
 
 use super::*;

@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::{DEADLINE, answer, body, ignore, mark, small};
 use crate::wal::sim::{On, Sim};
 use crate::wal::{Mark, Options, Wal, WalError};
-
-use super::{DEADLINE, answer, body, ignore, mark, small};
 
 const ENOSPC: i32 = 28;
 const EIO: i32 = 5;

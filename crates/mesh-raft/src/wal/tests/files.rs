@@ -6,10 +6,9 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 
+use super::{body, mark, small};
 use crate::wal::sim::Sim;
 use crate::wal::{Options, Wal, WalError};
-
-use super::{body, mark, small};
 
 fn open(dir: &Path) -> Result<Wal, WalError> {
     // without zeros, so that the end of a file is that of its last record

@@ -6,10 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use proptest::prelude::*;
 
+use super::{body, ignore, mark, small};
 use crate::wal::sim::{Rng, Sim};
 use crate::wal::{Mark, Wal, WalState};
-
-use super::{body, ignore, mark, small};
 
 #[derive(Clone, Debug)]
 enum Call {

@@ -4,13 +4,12 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use super::{body, mark, small};
 use crate::wal::disk::Disk;
 use crate::wal::image::Image;
 use crate::wal::record::Record;
 use crate::wal::sim::{On, Rng, Sim};
 use crate::wal::{Options, WalError};
-
-use super::{body, mark, small};
 
 const SEEDS: u64 = 1_000;
 const EIO: i32 = 5;

@@ -187,7 +187,7 @@ fn route() -> impl Strategy<Value = Route> {
         RouteMatch { path, methods, headers, query, from }
     });
     let timeout = prop::option::of(1..=3_600_000_u64);
-    (matches, to, timeout, steering::steering(), resilience()).prop_map(
+    (matches, to, timeout, route_action::steering(), resilience()).prop_map(
         |(matches, to, timeout_ms, steering, resilience)| Route {
             matches,
             to: if steering.answer.is_none() { to } else { Vec::new() },
@@ -240,7 +240,7 @@ fn service() -> impl Strategy<Value = ServicePolicy> {
         protocol,
         prop::option::of(1..=3_600_000_u64),
         prop::option::of(1..=60_000_u64),
-        (access, balance(), prop::option::of(steering::fault()), trace),
+        (access, balance(), prop::option::of(route_action::fault()), trace),
         prop::collection::btree_map(name(), meta, 0..3),
         prop::collection::vec(route(), 0..3),
         resilience().prop_flat_map(guarded),

@@ -3,28 +3,28 @@
 //! [`parse`] looks at one file, [`check()`] at all files together; an apply needs both. [`print()`]
 //! writes objects so that [`parse`] gives the same ones, but for where they stand.
 
-mod answer;
 mod balance;
 mod check;
+mod direct_response;
 mod external;
-mod limit;
 mod matches;
 mod options;
 mod print;
+mod rate_limit;
 mod resilience;
+mod route_action;
 mod rule;
 mod service;
-mod steering;
 
-use super::{PolicyFile, PolicyObject};
-use crate::tomltext::{Keys, Table, Walk, from_bytes};
-
-pub use crate::tomltext::Diagnostic;
 pub use check::{check, check_proposed};
 pub use options::option_keys;
 pub use print::{print, print_route_match};
 pub use resilience::lines as resilience_lines;
 pub use rule::content_name;
+
+use super::{PolicyFile, PolicyObject};
+pub use crate::tomltext::Diagnostic;
+use crate::tomltext::{Keys, Table, Walk, from_bytes};
 
 const TOP: Keys =
     Keys { known: &["service", "allow", "deny", "limit", "external"], later: &["defaults"] };
@@ -58,7 +58,7 @@ fn objects(walk: &mut Walk<'_>, root: &Table<'_, '_>) -> Vec<PolicyObject> {
             "service" => service::services(walk, value, &mut found),
             "allow" | "deny" => rule::rules(walk, key, value, &mut found),
             "external" => external::externals(walk, value, &mut found),
-            "limit" => limit::limits(walk, value, &mut found),
+            "limit" => rate_limit::limits(walk, value, &mut found),
             "instance" => {
                 let message = "instance tables belong in a host's services.d file, not in policy";
                 let hint = "move them to a file in /etc/mesh/services.d on the host";

@@ -1,5 +1,7 @@
 //! What the caller's agent does to a request besides choosing where it goes, in words.
 
+use super::AccessRequest;
+use super::normalize::HOST;
 use crate::access::decide;
 use crate::compile;
 use crate::name::ServiceName;
@@ -11,9 +13,6 @@ use crate::policy::{
 use crate::resource::{CompiledRoute, ServiceRoutes};
 use crate::route::{Found, RouteRequest};
 use crate::state::MeshState;
-
-use super::AccessRequest;
-use super::asked::HOST;
 
 /// Who calls, as the callee's agent tells the application.
 const CALLER: &str = "x-mesh-caller";

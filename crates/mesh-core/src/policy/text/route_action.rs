@@ -2,11 +2,11 @@
 
 mod print;
 
+pub(super) use print::{print_fault, print_fields, print_steering};
 use toml::de::DeValue;
 
-pub(super) use print::{print_fault, print_fields, print_steering};
-
-use super::answer::{self, status};
+use super::direct_response;
+use super::direct_response::status;
 use super::rule::sources;
 use crate::limits::{FAULT_DELAY_MS_MAX, MATCH_PARTS_MAX};
 use crate::path::{canonical, host_and_port};
@@ -103,7 +103,7 @@ fn respond(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Respond> {
     if table.get("status").or(table.get("grpc")).is_none() {
         walk.missing(table.span.clone(), "respond has no status, expected such as 404".to_owned());
     }
-    Some(answer::read(walk, &table))
+    Some(direct_response::read(walk, &table))
 }
 
 /// A host in canonical form, perhaps with a port.

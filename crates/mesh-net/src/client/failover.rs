@@ -6,8 +6,8 @@ use http::StatusCode;
 use mesh_core::api::ApiError;
 use tokio::time::Instant;
 
-use super::call::{Reply, collect};
 use super::error::certificate_alert;
+use super::request::{Reply, collect};
 use super::{ANSWER_BYTES_MAX, ClientError};
 use crate::telemetry::Chain;
 

@@ -3,6 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
+use super::{
+    START, admin, agent, any_ca, asked, drain, enrol, enrol_server, file, files, forget, init,
+    join_node, key, login, name, node_policy, on_trial, operator, replace_server, restore, revoke,
+    server, set_health, set_server_level, spec, sync, tap, token,
+};
 use crate::catalog::{Health, Liveness};
 use crate::command::{AcceptLoss1, Command, CommandKind, EndTrial1, SetLiveness1, SetNodeAddress1};
 use crate::name::NodeName;
@@ -10,12 +15,6 @@ use crate::policy::AccessMode;
 use crate::state::MeshState;
 use crate::time::UnixMillis;
 use crate::trust::{Principal, Revoked, Role, Token, TokenGrant};
-
-use super::{
-    START, admin, agent, any_ca, asked, drain, enrol, enrol_server, file, files, forget, init,
-    join_node, key, login, name, node_policy, on_trial, operator, replace_server, restore, revoke,
-    server, set_health, set_server_level, spec, sync, tap, token,
-};
 
 /// SplitMix64: no clock, no entropy, the seed is the whole run.
 pub struct Draw(pub u64);

@@ -1,16 +1,14 @@
 //! The request asked about, as agents admit it: one host, a canonical path, and no header that they
 //! drop.
 
-use crate::compile;
+use super::{WhyBackend, WhyHttp};
 use crate::inspect::visible_path;
 use crate::name::ServiceName;
-use crate::path;
 use crate::policy::{HeaderMatch, OwnAnswer, Redirect, dropped, is_forwarding_header};
 use crate::resource::{ServiceAccess, ServiceRoutes};
 use crate::route::Found;
 use crate::state::MeshState;
-
-use super::{WhyBackend, WhyHttp};
+use crate::{compile, path};
 
 /// The header by which routes and rules name the host.
 pub(super) const HOST: &str = "host";

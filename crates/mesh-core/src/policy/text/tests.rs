@@ -3,7 +3,7 @@
 mod check;
 mod errors;
 mod props;
-mod steering;
+mod route_action;
 
 use super::*;
 use crate::policy::{

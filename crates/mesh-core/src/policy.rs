@@ -7,30 +7,27 @@ mod balance;
 mod cors;
 mod external;
 mod fault;
-mod fields;
-mod limit;
+mod headers;
 mod lint;
 mod matcher;
 mod options;
 mod pattern;
+mod rate_limit;
 mod resilience;
+mod route_action;
 mod rule;
 mod service;
-mod steering;
-mod unseen;
-mod unused;
+mod stripped_headers;
+mod unused_settings;
 
 pub mod text;
-
-use serde::{Deserialize, Serialize};
 
 pub use balance::{Balance, Balancer, HashKey, Locality};
 pub(crate) use cors::origin;
 pub use cors::{Cors, InvalidOrigin, preflight};
 pub use external::{External, InvalidOutsideHost, OutsideHost, OutsideTls};
 pub use fault::{Abort, Bandwidth, Delay, Fault, InvalidShare, Percent, Throttle};
-pub use fields::{Field, FieldChanges, FieldName, InvalidField};
-pub use limit::{InvalidLimit, Limit, LimitId, LimitKey, LimitScope, OnLoss, Rate};
+pub use headers::{Field, FieldChanges, FieldName, InvalidField};
 pub use lint::lint;
 pub use matcher::{
     HeaderMatch, HttpMatch, HttpRequest, InvalidMatch, Method, PathMatch, QueryMatch, ValueMatch,
@@ -38,15 +35,17 @@ pub use matcher::{
 pub(crate) use matcher::{below, header_name};
 pub use options::{ProxyOptions, ServiceOptions, is_http_upgrade, is_upgrade_protocol};
 pub use pattern::Pattern;
+pub use rate_limit::{InvalidLimit, Limit, LimitId, LimitKey, LimitScope, OnLoss, Rate};
 pub use resilience::{Circuit, Fallback, Hedge, Outlier, Resilience, Retry, RetryOn};
-pub use rule::{Mode, Rule, RuleId, RuleKind, Source};
-pub use service::{AccessMode, Protocol, Route, RouteMatch, ServicePolicy, Subset, Target};
-pub use steering::{
+pub use route_action::{
     HeaderChanges, Mirror, OwnAnswer, Redirect, Respond, Rewrite, Scheme, Steering,
 };
-pub(crate) use unseen::dropped;
-pub use unseen::{is_forwarding_header, unseen};
-pub use unused::unused;
+pub use rule::{Mode, Rule, RuleId, RuleKind, Source};
+use serde::{Deserialize, Serialize};
+pub use service::{AccessMode, Protocol, Route, RouteMatch, ServicePolicy, Subset, Target};
+pub(crate) use stripped_headers::dropped;
+pub use stripped_headers::{is_forwarding_header, unseen};
+pub use unused_settings::unused;
 
 use crate::name::ServiceName;
 pub use crate::tomltext::{Meta, Origin};

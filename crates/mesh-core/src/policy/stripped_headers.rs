@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::fields::ends_at_a_hop;
+use super::headers::ends_at_a_hop;
 use super::{HashKey, HttpMatch, LimitKey, Origin, PolicyObject};
 
 /// What `object` looks at in vain: headers that agents drop before routes, balancers, rules and

@@ -15,18 +15,18 @@ mod verify;
 
 use std::sync::{Arc, LazyLock};
 
-use rustls::crypto::CryptoProvider;
-use rustls::{CipherSuite, SupportedCipherSuite};
-
-pub use crate::limits::tls::{CERT_BYTES_MAX, CHAIN_CERTS_MAX, ROOTS_MAX};
 pub use config::{
     ClientAuth, Expected, Resolver, SvidBySni, client_config, pinned_client_config, server_config,
 };
 pub(crate) use error::rustls_in;
 pub use error::{TlsError, describe};
 pub use profile::{PeerIdentity, peer_identity};
+use rustls::crypto::CryptoProvider;
+use rustls::{CipherSuite, SupportedCipherSuite};
 pub use svid::{Svid, SvidSource};
 pub use trust::{TrustStore, roots_from_pem};
+
+pub use crate::limits::tls::{CERT_BYTES_MAX, CHAIN_CERTS_MAX, ROOTS_MAX};
 
 /// How long after its end a node's certificate may still renew itself, in milliseconds: 90 days.
 pub const OFFLINE_GRACE_MS: u64 = 90 * 24 * 3600 * 1000;

@@ -1,9 +1,9 @@
 //! Wire types of the HTTPS API, version 1, and the table of its routes. JSON at the edge.
 
-mod ask;
 mod auth;
 mod ca;
 mod certificates;
+mod diagnostics;
 mod events;
 mod flows;
 mod nodes;
@@ -13,22 +13,21 @@ mod routes;
 mod server;
 mod services;
 
-use serde::{Deserialize, Serialize};
-
-use crate::revision::Revision;
-
-pub use ask::*;
 pub use auth::*;
 pub use ca::*;
 pub use certificates::*;
+pub use diagnostics::*;
 pub use events::*;
 pub use flows::*;
 pub use nodes::*;
 pub use policy::*;
 pub use proxy::*;
 pub use routes::*;
+use serde::{Deserialize, Serialize};
 pub use server::*;
 pub use services::*;
+
+use crate::revision::Revision;
 
 /// Header of every answer: the revision of the state it was read from or written to.
 pub const REVISION_HEADER: &str = "x-mesh-revision";

@@ -11,10 +11,9 @@ use std::fmt;
 use std::ops::Range;
 
 use mesh_core::hostfile::Diagnostic;
+pub use read::{Reader, duration, host_label, is_host_port, within};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
-
-pub use read::{Reader, duration, host_label, is_host_port, within};
 
 /// What one setting holds in the file; flags are always text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

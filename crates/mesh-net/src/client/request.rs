@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::builder::check_addresses;
 use super::error::certificate_alert;
-use super::outcome::{Miss, judge, late, refused, unknown};
+use super::failover::{Miss, judge, late, refused, unknown};
 use super::shared::Shared;
 use super::{ANSWER_BYTES_MAX, ClientError};
 use crate::limits::client::{LEADER_PAUSE, READ_SHARE_MIN};

@@ -23,19 +23,19 @@
 //! not be in force, and [`ClientError::Unknown`] says so.
 
 mod builder;
-mod call;
 mod duplex;
 mod error;
-mod outcome;
+mod failover;
+mod request;
 mod routes;
 mod shared;
 mod tap;
 mod watch;
 
 pub use builder::{ClientBuilder, Trust};
-pub use call::{Answer, Client, Consistency, ReadOptions, Wait};
 pub use duplex::{StreamReceiver, StreamSender};
 pub use error::{ClientError, ErrorKind};
+pub use request::{Answer, Client, Consistency, ReadOptions, Wait};
 pub use tap::Tapped;
 pub use watch::Watch;
 

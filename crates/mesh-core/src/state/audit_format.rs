@@ -35,7 +35,7 @@ pub(super) fn token(token: &Token) -> String {
         TokenGrant::JoinServer { server } => {
             format!("join server {}", any(server.as_ref().map(ToString::to_string)))
         }
-        TokenGrant::Api { role } => self::role(role),
+        TokenGrant::Api { role } => role(role),
     };
     let note = if token.note.is_empty() { String::new() } else { format!(", note {}", token.note) };
     format!("{grant}, ends {}{note}", token.expires_at)
@@ -53,7 +53,7 @@ fn role(role: &Role) -> String {
 /// What a certificate of an operator is good for.
 pub(super) fn login(login: &Login) -> String {
     let Login { role, serial, key, expires_at, .. } = login;
-    format!("{}, ends {expires_at}, serial {serial}, key {key}", self::role(role))
+    format!("{}, ends {expires_at}, serial {serial}, key {key}", role(role))
 }
 
 /// Its key and what it may host; empty if it is not there.

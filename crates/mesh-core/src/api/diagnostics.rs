@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ask::{SlowCall, TapFilter, TappedCall};
 use crate::name::NodeName;
+use crate::query::{SlowCall, TapFilter, TappedCall};
 
 /// What a daemon says of itself, for who looks for a fault: texts by the name of a file. No secret is
 /// in them.

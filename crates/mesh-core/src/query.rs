@@ -5,11 +5,10 @@ mod slow;
 mod tap;
 
 use serde::{Deserialize, Serialize};
-
-use crate::limits::ANSWER_PIECE_BYTES_MAX;
-
 pub use slow::{SlowCall, SlowFilter, Stages, slowest};
 pub use tap::{InvalidCodes, SeenCall, TapCodes, TapFilter, TappedCall, TappedCalls};
+
+use crate::limits::ANSWER_PIECE_BYTES_MAX;
 
 /// What is asked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,6 +1,6 @@
 //! Writes what a route does to requests, and faults.
 
-use crate::policy::text::answer;
+use crate::policy::text::direct_response;
 use crate::policy::text::print::print_sources;
 use crate::policy::{
     Abort, Cors, Delay, Fault, Field, FieldChanges, HeaderChanges, Method, Mirror, OwnAnswer,
@@ -11,14 +11,14 @@ use crate::tomltext::{format_duration, inline, list, string};
 type Pairs = Vec<(&'static str, String)>;
 
 /// The keys of a route with their values.
-pub(in crate::policy::text) fn print_steering(steering: &Steering) -> Pairs {
+pub(crate) fn print_steering(steering: &Steering) -> Pairs {
     let Steering { answer, rewrite, headers, cors, mirror, fault } = steering;
     let mut pairs = Pairs::new();
     match answer {
         None => {}
         Some(OwnAnswer::Redirect(redirect)) => pairs.push(("redirect", print_redirect(redirect))),
         Some(OwnAnswer::Respond(respond)) => {
-            pairs.push(("respond", inline(answer::print(respond))))
+            pairs.push(("respond", inline(direct_response::print(respond))))
         }
     }
     pairs.extend(rewrite.as_ref().map(|rewrite| {
@@ -55,7 +55,7 @@ fn print_redirect(redirect: &Redirect) -> String {
 }
 
 /// The value of `headers`, and the like.
-pub(in crate::policy::text) fn print_fields(fields: &[Field]) -> String {
+pub(crate) fn print_fields(fields: &[Field]) -> String {
     inline(fields.iter().map(|field| (field.name(), string(field.value()))))
 }
 
@@ -109,7 +109,7 @@ fn print_percent(pairs: &mut Pairs, percent: Percent) {
 }
 
 /// The value of `fault`.
-pub(in crate::policy::text) fn print_fault(fault: &Fault) -> String {
+pub(crate) fn print_fault(fault: &Fault) -> String {
     let Fault { abort, delay, bandwidth, from } = fault;
     let mut pairs = Pairs::new();
     if let Some(Abort { status, grpc, percent }) = abort {

@@ -1,9 +1,10 @@
 //! MessagePack, strictly: everything binary in the mesh is written and read here.
 
-pub use crate::limits::pack::DEPTH_MAX;
 use mesh_core::stream::{Decode, Encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+
+pub use crate::limits::pack::DEPTH_MAX;
 
 /// Why bytes are not the value asked for, or a value cannot be written.
 #[derive(Debug, thiserror::Error)]

@@ -1,7 +1,7 @@
 //! Reads and writes the answers that policy gives by itself: `respond` of a route, and the
 //! `fallback` of a circuit.
 
-use super::steering::{fields, print_fields};
+use super::route_action::{fields, print_fields};
 use crate::limits::RESPOND_BODY_BYTES_MAX;
 use crate::policy::Respond;
 use crate::tomltext::{Table, Value, Walk, string};

@@ -17,7 +17,7 @@ use mesh_core::stream::{Ack1, AgentHello1, Goodbye1, ToAgent, ToServer};
 use mesh_core::trust::Revoked;
 
 use self::server::{TestServer, answer, echo, refuse};
-use super::call::Call;
+use super::request::Call;
 use super::*;
 use crate::stream::encode;
 use crate::testing::TestCa;
