@@ -175,8 +175,8 @@ fn libraries_stay_in_their_rooms() {
 #[test]
 fn crates_depend_only_on_lower_layers() {
     let layers: [&[&str]; 6] = [
-        &["mesh-core", "mesh-sys", "mesh-http"],
-        &["mesh-net", "mesh-traffic"],
+        &["mesh-core", "mesh-sys"],
+        &["mesh-http", "mesh-net", "mesh-traffic"],
         &["mesh-link", "mesh-telemetry", "mesh-raft"],
         &["mesh-proxy"],
         &["mesh-agent", "meshd"],
@@ -289,7 +289,7 @@ fn spawned_tasks_have_owners() {
         only_in_product(call, &peers);
     }
     // These own the runtime that they spawn on, and its tasks end with it.
-    only_in_product("runtime.spawn(", &["crates/mesh-proxy/src/", "cli/src/dev/"]);
+    only_in_product("runtime.spawn(", &["crates/mesh-proxy/src/", "cli/src/commands/dev/"]);
 }
 
 #[test]

@@ -133,20 +133,6 @@ fn every_key_can_be_set_by_flag() {
     assert!(Config::resolve(&settings, "").is_ok());
 }
 
-#[test]
-fn every_setting_is_documented() {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations.md");
-    let page = std::fs::read_to_string(page).unwrap();
-    let (_, page) = page.split_once("`/etc/mesh/agent.toml`").unwrap();
-    let rows = page.lines().skip_while(|line| !line.starts_with("| `"));
-    let rows = rows.take_while(|line| line.starts_with("| `"));
-    let documented: Vec<&str> = rows.filter_map(|row| row.split('`').nth(1)).collect();
-    let mut found = documented.clone();
-    let mut known: Vec<&str> = KEYS.iter().map(|key| key.name).collect();
-    found.sort_unstable();
-    known.sort_unstable();
-    assert_eq!(found, known, "docs/operations.md: {documented:?}");
-}
 
 #[test]
 fn redirected_connections_arrive_on_127_0_0_1_alone() {

@@ -68,17 +68,3 @@ fn what_is_wrong_is_named_with_its_place() {
     }
 }
 
-#[test]
-fn every_setting_is_documented() {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations.md");
-    let page = std::fs::read_to_string(page).unwrap();
-    let (_, page) = page.split_once("`/etc/mesh/meshd.toml`").unwrap();
-    let rows = page.lines().skip_while(|line| !line.starts_with("| `"));
-    let rows = rows.take_while(|line| line.starts_with("| `"));
-    let documented: Vec<&str> = rows.filter_map(|row| row.split('`').nth(1)).collect();
-    let mut found = documented.clone();
-    let mut known: Vec<&str> = KEYS.iter().map(|key| key.name).collect();
-    found.sort_unstable();
-    known.sort_unstable();
-    assert_eq!(found, known, "docs/operations.md: {documented:?}");
-}

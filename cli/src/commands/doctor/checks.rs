@@ -100,7 +100,7 @@ pub(super) fn absent(topic: Topic) -> Vec<Finding> {
 /// Settings that do not parse; nothing else is known then.
 pub(super) fn settings(topic: Topic, why: &str) -> Vec<Finding> {
     let mut findings = Findings::new(topic);
-    findings.fail("settings", why, "mend it: docs/operations.md has every key");
+    findings.fail("settings", why, "fix the file; docs/reference lists every key");
     findings.all
 }
 

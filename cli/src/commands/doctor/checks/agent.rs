@@ -102,7 +102,7 @@ fn services(findings: &mut Findings, status: &Status) {
     }
     for (instance, why) in &status.refused {
         let found = format!("{instance} is not registered: {why}");
-        findings.fail("services", found, "docs/operations.md explains what servers refuse");
+        findings.fail("services", found, "docs/how-to/manage-hosts.md explains why servers reject an instance");
     }
     for line in &status.listeners {
         let Some(why) = &line.error else { continue };

@@ -39,7 +39,7 @@ fn lines_look_as_documented() {
     let entry = entry("/v2/items", "denied by deny.orders/secret");
     let json = r#"{"time":"2026-11-22T17:01:01.042Z","node":"web-7","side":"inbound","src":"web","dst":"orders","code":"403","flags":"denied","method":"GET","path":"/v2/items","why":"denied by deny.orders/secret","rule":"deny.orders/secret","took_us":1500,"sent":0}"#;
     assert_eq!(line(&Format::Json, &entry), json);
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/how-to/access-logs.md");
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/how-to/access-logs.md");
     let page = std::fs::read_to_string(page).unwrap();
     assert!(page.contains(json), "docs/how-to/access-logs.md has another line");
     let cases = [
