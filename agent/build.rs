@@ -1,5 +1,5 @@
-//! Has the linker put side by side the functions that every agent runs, so that those of features which a
-//! host does not use stay on disk (docs/decisions/0022-memory-at-rest.md).
+//! Makes the linker group the functions that every agent runs, so that the code of unused features
+//! is never paged in (docs/internals/decisions/0010-data-path-cost.md).
 
 use std::env::var;
 use std::path::Path;
@@ -8,7 +8,7 @@ use std::process::Command;
 fn main() {
     println!("cargo::rerun-if-changed=order.ld");
     let get = |name| var(name).unwrap_or_default();
-    // the script is one for lld, which rustc links by on this target unless it is told otherwise
+    // The linker script is written for lld, which is rustc's default linker on this target.
     let is_lld = get("TARGET") == "x86_64-unknown-linux-gnu"
         && get("RUSTC_LINKER").is_empty()
         && !get("CARGO_ENCODED_RUSTFLAGS").contains("link")
@@ -18,7 +18,7 @@ fn main() {
     }
 }
 
-/// A distribution's rustc may come without it.
+/// Returns whether `rustc` ships with lld. A distribution's build may not.
 fn has_lld(rustc: &str) -> bool {
     let Ok(said) = Command::new(rustc).args(["--print", "target-libdir"]).output() else {
         return false;

@@ -14,7 +14,7 @@ pub(crate) fn is_member(uid: u32, gid: u32) -> bool {
     lists_member(&read("/etc/group"), gid, &name)
 }
 
-/// The first group of the user, by `/etc/passwd`.
+/// Returns the user's primary group from `/etc/passwd`.
 pub(crate) fn primary_group(uid: u32) -> Option<u32> {
     user_group(&read("/etc/passwd"), uid)
 }

@@ -1,4 +1,4 @@
-//! The admin listener: readiness, metrics, config and status, for this host only.
+//! The admin listener, which serves readiness, metrics, config and status to this host only.
 
 pub(crate) mod socket;
 
@@ -33,19 +33,19 @@ const HEAD: Duration = Duration::from_secs(10);
 const HEAD_BYTES_MAX: usize = 32 << 10;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// What requests are answered from, and questions of people elsewhere.
+/// The state from which admin requests and remote queries are served.
 pub(crate) struct Admin {
     pub(crate) live: Arc<Live>,
     pub(crate) board: Arc<Board>,
     pub(crate) metrics: ControlMetrics,
     pub(crate) registry: Mutex<Registry>,
-    /// Traces of calls that are counted there.
+    /// Trace exemplars for the registry's request metrics.
     pub(crate) exemplars: Arc<Exemplars>,
-    /// Application and process metrics, which follow those of the registry.
+    /// Application and process metrics, which are appended to those of the registry.
     pub(crate) apps: Arc<Apps>,
 }
 
-/// Answers requests until `shutdown`; owns its connections' tasks.
+/// Serves requests until `shutdown`. Owns the connection tasks.
 pub(crate) async fn serve(listener: TcpListener, admin: Arc<Admin>, shutdown: CancellationToken) {
     let mut connections = JoinSet::new();
     loop {
@@ -70,7 +70,8 @@ pub(crate) async fn serve(listener: TcpListener, admin: Arc<Admin>, shutdown: Ca
 async fn converse(stream: TcpStream, admin: Arc<Admin>) {
     let answer = service_fn(|request: Request<Incoming>| {
         let (admin, request) = (admin.clone(), request.map(drop));
-        // on a thread of its own: metrics of many applications take a while, and DNS is answered here
+        // Use the blocking pool: merging many applications' metrics takes a while, and this runtime
+        // also serves DNS.
         let made = tokio::task::spawn_blocking(move || admin.answer(&request));
         async move {
             let failed = |why| text(StatusCode::INTERNAL_SERVER_ERROR, format!("{why}\n"));
@@ -90,7 +91,8 @@ async fn converse(stream: TcpStream, admin: Arc<Admin>) {
 impl Admin {
     fn answer<B>(&self, request: &Request<B>) -> Response<Full<Bytes>> {
         if !is_local(request.headers()) {
-            // A page in a browser may have got its own name resolved to loopback.
+            // This prevents DNS rebinding, in which a web page gets its own name resolved to
+            // loopback.
             let why = "the Host header does not name this host's loopback\n";
             return text(StatusCode::MISDIRECTED_REQUEST, why.to_owned());
         }
@@ -120,13 +122,13 @@ impl Admin {
         }
     }
 
-    /// The current metrics in the format that `accept` prefers; Prometheus text by default.
+    /// Renders the current metrics in the format that `accept` prefers, by default Prometheus text.
     ///
     /// # Errors
-    /// As [`metrics::encode`].
+    /// Fails if the metrics cannot be encoded.
     pub(crate) fn page(&self, accept: &str) -> Result<Page, PageError> {
         let format = Format::negotiate(accept, Format::Text);
-        // one at a time: what a page begins with is written anew for each
+        // Serialize scrapes, because each one rewrites the status gauges before encoding.
         let registry = self.registry.lock().unwrap_or_else(PoisonError::into_inner);
         self.metrics.show(&self.board.status());
         let mut page = metrics::encode(&registry, format)?;
@@ -141,7 +143,7 @@ impl Admin {
     }
 }
 
-/// Whether the one Host header names loopback, with any port.
+/// Returns whether there is exactly one Host header and it names loopback, with any port.
 fn is_local(headers: &HeaderMap) -> bool {
     let mut hosts = headers.get_all(header::HOST).iter();
     let (Some(host), None) = (hosts.next(), hosts.next()) else { return false };
@@ -212,7 +214,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn ready_follows_the_board() {
+    async fn ready_follows_agent_status() {
         let admin = admin();
         let (status, why) = get(&admin, "/ready").await;
         assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
@@ -225,7 +227,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pages_are_what_they_say() {
+    async fn endpoints_serve_expected_content() {
         let admin = admin();
         let (_, status) = get(&admin, "/status").await;
         let status: serde_json::Value = serde_json::from_str(&status).unwrap();
@@ -256,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn only_loopback_names_are_answered() {
+    fn only_loopback_host_headers_are_accepted() {
         let admin = admin();
         let cases = [
             (Some("localhost"), true),

@@ -1,4 +1,4 @@
-//! [`Clients`]: the client of the servers' API, made anew when the node's certificate is.
+//! Holds the client for the servers' API and rebuilds it when the node certificate is renewed.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -7,21 +7,22 @@ use mesh_net::client::{ADDRESSES_MAX, Client, ClientBuilder, ClientError, Trust}
 use mesh_net::tls::{SvidSource, TrustStore};
 use tokio::sync::watch;
 
-/// The client in use. A connection speaks for the certificate it was opened with, also once that
-/// has ended, so that a renewed certificate needs new connections.
+/// The current API client. A connection stays bound to the certificate that it was opened with,
+/// even after that expires, so a renewed certificate needs new connections.
 #[derive(Debug)]
 pub(crate) struct Clients {
     current: ArcSwap<Client>,
     identity: Arc<SvidSource>,
     trust: Arc<TrustStore>,
-    /// From the settings: kept whatever servers say, so that a wrong list can be mended there.
+    /// The addresses from the settings. They are always retained, so that an operator can recover
+    /// from a wrong list sent by the servers.
     configured: Vec<String>,
     addresses: Mutex<Vec<String>>,
     renewed: watch::Sender<u64>,
 }
 
 impl Clients {
-    /// A client of the `configured` servers and those that servers told of before.
+    /// Creates a client for the `configured` servers plus the previously discovered ones in `told`.
     pub(crate) fn new(
         identity: Arc<SvidSource>, trust: Arc<TrustStore>, configured: Vec<String>, told: &[String],
     ) -> Result<Self, ClientError> {
@@ -37,17 +38,17 @@ impl Clients {
         })
     }
 
-    /// The client in use. Not to be kept over a wait.
+    /// Returns the current client. Do not hold it across a long wait.
     pub(crate) fn current(&self) -> Arc<Client> {
         self.current.load_full()
     }
 
-    /// A client with connections of its own.
+    /// Builds a client that has its own connections.
     pub(crate) fn fresh(&self) -> Result<Client, ClientError> {
         build(&self.addresses(), &self.identity, &self.trust)
     }
 
-    /// Puts a fresh client in use: the node's certificate is a new one.
+    /// Replaces the current client after the node certificate was renewed.
     pub(crate) fn renew(&self) {
         match self.fresh() {
             Ok(client) => {
@@ -58,17 +59,17 @@ impl Clients {
         }
     }
 
-    /// Changes when [`Self::current`] gives another client.
+    /// Returns a receiver that is notified when `current` returns a new client.
     pub(crate) fn renewed(&self) -> watch::Receiver<u64> {
         self.renewed.subscribe()
     }
 
-    /// The servers that are tried.
+    /// Returns the server addresses in use.
     pub(crate) fn addresses(&self) -> Vec<String> {
         self.addresses.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Takes note of the servers that a server told of.
+    /// Adopts the server list that a server advertised.
     pub(crate) fn told(&self, servers: &[String]) {
         let next = merged(&self.configured, servers);
         if next == self.addresses() {
@@ -90,7 +91,7 @@ fn build(
         .trust(Trust::Store(trust.clone()))
         .identity(identity.clone())
         .build()?;
-    // A fleet that starts at once must not begin with one server.
+    // Start at a random server, so that agents that boot together do not all pick the same one.
     let skip = crate::backoff::random_permille() as usize % addresses.len().max(1);
     (0..skip).for_each(|_| client.prefer_next());
     Ok(client)
@@ -108,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn configured_servers_stay() {
+    fn configured_servers_are_retained() {
         let list = |names: &[&str]| names.iter().map(|n| (*n).to_owned()).collect::<Vec<_>>();
         let configured = list(&["a:1", "b:1"]);
         assert_eq!(merged(&configured, &list(&["b:1", "c:1"])), list(&["a:1", "b:1", "c:1"]));

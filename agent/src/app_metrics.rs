@@ -1,8 +1,9 @@
-//! Metrics of this host's applications, on the agent's own page with whose they are.
+//! Scrapes the metrics of this host's applications, labels them by instance and merges them into
+//! the agent's metrics endpoint.
 //!
-//! Nobody waits for an application: each is asked when a page is read, and what it says stands on the
-//! next one. So one that is slow, broken or hostile costs the agent's own metrics and those of others
-//! nothing. State kind: *ephemeral*.
+//! A scrape of the agent never waits for an application. It triggers a fetch, whose result appears
+//! in the next scrape. A slow, broken or hostile application therefore cannot affect the agent's
+//! metrics or those of other applications. State kind: *ephemeral*.
 
 mod encode;
 mod fetch;
@@ -30,40 +31,40 @@ use tokio_util::sync::CancellationToken;
 
 use crate::registry::HostState;
 
-/// Applications of one host whose metrics are shown.
+/// Maximum number of applications per host whose metrics are exposed.
 const APPS_MAX: usize = 32;
 
-/// How long one may take to answer.
+/// The timeout for scraping an application.
 const FETCH: Duration = Duration::from_secs(10);
 
-/// One is not asked more often, however often pages are read.
+/// The minimum interval between scrapes of an application, however often the agent is scraped.
 const PAUSE: Duration = Duration::from_millis(900);
 
-/// What one said longer ago is not shown.
+/// Scrape results older than this are not exposed.
 const FRESH: Duration = Duration::from_secs(120);
 
-/// What the applications of this host said last.
+/// The latest scrape result of each application on this host.
 #[derive(Debug)]
 pub(crate) struct Apps {
     node: String,
     told: ArcSwap<BTreeMap<InstanceId, Arc<Told>>>,
-    /// Pages that were read.
+    /// Counts scrapes of the agent. A change triggers the next fetch.
     read: watch::Sender<u64>,
     /// The agent's own `process_*` metrics. Applications use the same names, so these are merged
     /// like an application's.
     process: Registry,
 }
 
-/// One application's answer.
+/// The result of scraping one application.
 #[derive(Debug)]
 struct Told {
     service: String,
     at: Instant,
-    /// Or why nothing is shown of it.
+    /// The parsed metrics, or the reason why they are omitted.
     page: Result<Page, String>,
 }
 
-/// One application to ask.
+/// An application to scrape.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Source {
     instance: InstanceId,
@@ -79,8 +80,8 @@ impl Apps {
         Arc::new(Self { node, told: ArcSwap::default(), read: watch::Sender::new(0), process })
     }
 
-    /// Adds the metrics of the applications and of this process to `body`, a page in `format` whose
-    /// names all begin with `mesh_`.
+    /// Appends the metrics of the applications and of this process to `body`, an exposition in
+    /// `format` whose names all begin with `mesh_`.
     pub(crate) fn append_to(&self, body: &mut Vec<u8>, format: Format) -> fmt::Result {
         let mut process = String::new();
         text::encode(&mut process, &self.process)?;
@@ -105,7 +106,7 @@ impl Apps {
         Ok(())
     }
 
-    /// The results that are recent enough to show.
+    /// Returns the results that are recent enough to expose.
     fn fresh(&self) -> Vec<(InstanceId, Arc<Told>)> {
         let told = self.told.load();
         let fresh = told.iter().filter(|(_, told)| told.at.elapsed() < FRESH);
@@ -153,14 +154,14 @@ impl Apps {
     }
 }
 
-/// Asks the applications that `host` names, each when a page was read and its last answer is there,
-/// until `stop`.
+/// Scrapes the applications in `host` until `stop`. Each scrape of the agent triggers a fetch from
+/// every application that has none in flight.
 pub(crate) async fn run(
     apps: Arc<Apps>, host: watch::Receiver<Arc<HostState>>, stop: CancellationToken,
 ) {
     let mut read = apps.read.subscribe();
     let mut asking: JoinSet<(Source, Result<Page, String>)> = JoinSet::new();
-    // when each was asked last, and who has not answered yet
+    // When each application was last scraped, and which scrapes are in flight.
     let mut asked: BTreeMap<InstanceId, Instant> = BTreeMap::new();
     let mut busy: BTreeSet<InstanceId> = BTreeSet::new();
     loop {
@@ -168,7 +169,8 @@ pub(crate) async fn run(
         tokio::select! {
             () = stop.cancelled() => break,
             Some(done) = asking.join_next() => {
-                // it can only have panicked, which was said; then it is not asked again
+                // An error means that the task panicked, which is already logged. That application
+                // is not scraped again.
                 let Ok((source, page)) = done else { continue };
                 busy.remove(&source.instance);
                 apps.keep(&source, page);
@@ -205,7 +207,8 @@ async fn ask(source: Source) -> (Source, Result<Page, String>) {
     (source, page)
 }
 
-/// Those that have metrics, the first by name if there are too many.
+/// Returns the instances that expose metrics. If there are too many, the first ones by name are
+/// used.
 fn sources(host: &HostState) -> Vec<Source> {
     let source = |(id, declared): (&InstanceId, &Arc<crate::registry::Declared>)| {
         let metrics = declared.file.metrics.as_ref()?;

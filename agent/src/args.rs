@@ -7,31 +7,31 @@ use clap::{Arg, Command};
 
 use crate::config::{Config, ConfigError, SETTINGS};
 
-/// Where settings are read from unless `--config` says otherwise.
+/// The default settings file, which `--config` overrides.
 pub const CONFIG_FILE: &str = "/etc/mesh/agent.toml";
 
-/// Why the command line gives no config.
+/// An error while building the configuration from the command line.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ArgsError {
-    /// The command line itself, or a request for help.
+    /// A usage error, or a request for help.
     #[error(transparent)]
     Usage(#[from] clap::Error),
     /// The settings file cannot be read.
     #[error("cannot read {path}", path = path.display())]
     File {
-        /// The file.
+        /// The file's path.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
-    /// What the settings say.
+    /// The settings are invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
 }
 
-/// The command, for parsing, help and manual pages.
+/// Returns the clap command, for parsing, help and man pages.
 pub fn command() -> Command {
     let config = Arg::new("config")
         .long("config")
@@ -52,12 +52,13 @@ pub fn command() -> Command {
     })
 }
 
-/// Reads the command line, the environment and the settings file; `host` is the host's name.
+/// Reads the command line, the environment and the settings file. `host` is the host's name.
 ///
-/// The default file may be missing, one that was asked for may not.
+/// The default file may be missing, but an explicitly named one must exist.
 ///
 /// # Errors
-/// [`ArgsError`]; for [`ArgsError::Usage`] the caller prints and exits as clap says.
+/// Returns `ArgsError`. For `ArgsError::Usage`, the caller should let clap print the message and
+/// exit.
 pub fn read(args: impl IntoIterator<Item = OsString>, host: &str) -> Result<Config, ArgsError> {
     let matches = command().try_get_matches_from(args)?;
     let asked = matches.get_one::<String>("config");
@@ -87,12 +88,12 @@ mod tests {
     }
 
     #[test]
-    fn the_command_is_sound() {
+    fn clap_command_is_valid() {
         command().debug_assert();
     }
 
     #[test]
-    fn flags_overrule_the_file_asked_for() {
+    fn flags_override_settings_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("agent.toml");
         std::fs::write(&path, "servers = [\"a:1\"]\nnode = \"one\"\n").unwrap();
@@ -112,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_asked_for_must_exist() {
+    fn explicit_settings_file_must_exist() {
         let found = read(args(&["mesh-agent", "--config", "/nowhere/agent.toml"]), "host");
         assert!(matches!(found, Err(ArgsError::File { .. })), "{found:?}");
     }

@@ -1,4 +1,4 @@
-//! Waiting before trying again: full jitter, so that a fleet does not come back at once.
+//! Reconnect backoff with full jitter, so that a fleet of agents does not reconnect all at once.
 
 use std::time::Duration;
 
@@ -6,14 +6,14 @@ use mesh_core::limits::RECONNECT_MS_MAX;
 
 const BACKOFF_LEAST_MS: u64 = 500;
 
-/// The wait before attempt `attempt` (from 1) to reconnect.
+/// Returns the delay before reconnect attempt `attempt`, counted from 1.
 ///
-/// Full jitter: between the least and a bound that doubles from 1 s with each attempt up to
-/// [`RECONNECT_MS_MAX`]: longer, and servers that come back would take a living host for gone.
-/// `jitter_permille` (0 to 1000) says where between.
+/// The delay lies between the minimum and a ceiling that starts at 1 s and doubles with each
+/// attempt up to `RECONNECT_MS_MAX`. With a longer one, restarted servers would consider a live
+/// host dead. `jitter_permille` (0 to 1000) selects the point in that range.
 ///
 /// # Panics
-/// If `jitter_permille` is over 1000: the caller's bug.
+/// Panics if `jitter_permille` exceeds 1000.
 pub fn wait_before(attempt: u32, jitter_permille: u32) -> Duration {
     assert!(jitter_permille <= 1000, "jitter is a fraction of one");
     let doubled = BACKOFF_LEAST_MS.saturating_mul(1 << attempt.min(16));
@@ -23,8 +23,8 @@ pub fn wait_before(attempt: u32, jitter_permille: u32) -> Duration {
     )
 }
 
-/// The wait of an agent that a server told to wait for `pause_ms`: that, and by chance up to as
-/// much again, but no longer than [`RECONNECT_MS_MAX`].
+/// Returns the delay after a server asked the agent to wait `pause_ms`: that value plus up to 100%
+/// jitter, capped at `RECONNECT_MS_MAX`.
 pub fn wait_as_told(pause_ms: u64, jitter_permille: u32) -> Duration {
     let pause = pause_ms.min(RECONNECT_MS_MAX);
     let chance = pause * u64::from(jitter_permille) / 1000;
@@ -34,7 +34,7 @@ pub fn wait_as_told(pause_ms: u64, jitter_permille: u32) -> Duration {
 /// A random number from 0 to 1000.
 pub fn random_permille() -> u32 {
     let mut bytes = [0; 4];
-    // Without entropy the middle is as good as any: jitter is a courtesy, not a secret.
+    // Without entropy, fall back to the midpoint. Jitter is not security-sensitive.
     match aws_lc_rs::rand::fill(&mut bytes) {
         Ok(()) => u32::from_le_bytes(bytes) % 1001,
         Err(_) => 500,
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_double_up_to_their_bound() {
+    fn delay_doubles_up_to_maximum() {
         let cases = [
             (1, 0, 500),
             (1, 1000, 1_000),
@@ -64,14 +64,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn waits_are_within_half_and_five_seconds(attempt: u32, jitter in 0..=1000u32) {
+        fn delay_is_between_500ms_and_5s(attempt: u32, jitter in 0..=1000u32) {
             let wait = wait_before(attempt, jitter);
             prop_assert!(wait >= Duration::from_millis(500) && wait <= Duration::from_secs(5));
         }
     }
 
     #[test]
-    fn a_server_is_heeded_within_bounds() {
+    fn server_requested_delay_is_capped() {
         let cases = [
             (0, 1000, 0),
             (100, 0, 100),

@@ -1,6 +1,7 @@
-//! The agent's settings: `/etc/mesh/agent.toml`, overruled by flags and `MESH_AGENT_*`.
+//! The agent's settings, read from `/etc/mesh/agent.toml` and overridden by flags and
+//! `MESH_AGENT_*` variables.
 //!
-//! Every setting is one line of [`SETTINGS`].
+//! Every setting has one entry in `SETTINGS`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -19,17 +20,17 @@ pub use mesh_proxy::config::LocalCallers;
 use mesh_telemetry::access_log;
 pub use mesh_telemetry::access_log::Sink;
 
-/// For one batch, unless set otherwise.
+/// The default timeout for exporting one batch.
 const COLLECTOR_WITHIN: Duration = Duration::from_secs(10);
 
-/// How long what is open may last on in the old process. It renews no certificates, and those
-/// that it holds are good for 12 hours at least.
+/// The longest configurable drain of the old process. It renews no certificates, and those that it
+/// holds are valid for at least 12 hours.
 const HANDOVER_MAX: Duration = Duration::from_secs(6 * 3600);
 
-/// Threads that carry calls.
+/// Maximum number of worker threads.
 const WORKERS_MAX: usize = 64;
 
-/// What the agent goes by, fixed for the life of the process.
+/// The agent's configuration, which is fixed for the lifetime of the process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// This node's name.
@@ -38,74 +39,76 @@ pub struct Config {
     pub servers: Vec<String>,
     /// The join token, read once, at the first start.
     pub token_file: Option<PathBuf>,
-    /// Where keys, certificates and the cache are kept (0700).
+    /// The directory for keys, certificates and the config cache (mode 0700).
     pub data_dir: PathBuf,
-    /// Where the host's services are declared.
+    /// The directory of the host's service definitions.
     pub services_dir: PathBuf,
-    /// Where other agents dial this one; `None`: the address of this host towards the servers.
+    /// The address advertised to other agents. `None` uses this host's source address towards the
+    /// servers.
     pub address: Option<IpAddr>,
-    /// The listener for calls from other agents (mTLS).
+    /// The mTLS listener for traffic from other agents.
     pub inbound: SocketAddr,
     /// The loopback listener that routes by `Host`.
     pub http: Option<SocketAddr>,
-    /// The listener on 127.0.0.1 for connections that the packet filter redirects.
+    /// The listener on 127.0.0.1 for connections that nftables redirects.
     pub intercept: Option<SocketAddr>,
-    /// What becomes of redirected connections to addresses where no service of the mesh is.
+    /// How to handle redirected connections whose destination is not a mesh service.
     pub intercept_others: InterceptOthers,
     /// The loopback listener for metrics and status.
     pub admin: Option<SocketAddr>,
-    /// The socket of the command line.
+    /// The Unix socket for the CLI.
     pub socket: Option<PathBuf>,
-    /// What a local caller that is no service may do.
+    /// How to treat local callers that belong to no service.
     pub local_callers: LocalCallers,
-    /// The DNS zone of the mesh's names, such as `orders.mesh`; local callers may put them into
+    /// The DNS zone of mesh names such as `orders.mesh`. Local callers may also use these names in
     /// `Host`.
     pub dns_zone: String,
-    /// Where the names of that zone are answered for local callers; `None` for nowhere, and then
-    /// nothing listens at the services' own addresses.
+    /// The DNS listener for that zone. `None` disables it, along with the listeners on the
+    /// services' virtual IPs.
     pub dns: Option<SocketAddr>,
-    /// Where Consul's names are answered, which lead around the mesh.
+    /// The DNS listener for Consul-style names, which bypass the mesh.
     pub dns_consul: Option<SocketAddr>,
-    /// Ports at the services' own addresses that are left to other programs of this host.
+    /// Ports on the services' virtual IPs that the agent leaves to other programs on this host.
     pub dns_left_ports: BTreeSet<u16>,
-    /// Where this host stands, such as a rack: services may prefer near endpoints.
+    /// This host's locality, such as a rack. Services may prefer endpoints in the same zone.
     pub zone: Option<ZoneName>,
-    /// The CA certificates by which hosts outside of the mesh are verified.
+    /// The CA certificates used to verify external hosts.
     pub ca_bundle: PathBuf,
-    /// Where cgroup v2 is mounted; `None` looks for it.
+    /// The cgroup v2 mount point. `None` detects it.
     pub cgroup_root: Option<PathBuf>,
-    /// Threads that carry calls (1 to 64).
+    /// The number of proxy worker threads (1 to 64).
     pub workers: usize,
-    /// Bounds.
+    /// Connection and drain limits.
     pub limits: Limits,
-    /// Which calls are logged, and where.
+    /// The access log sinks.
     pub access_log: Vec<Sink>,
-    /// Where traces go, and lines of the access log that are sent there; nothing is recorded without one.
+    /// The OTLP collector for traces and for access logs sent to `otlp`. Without one, no traces are
+    /// recorded.
     pub otlp: Option<Collector>,
-    /// What is logged, such as `info` or `info,mesh_agent=debug`.
+    /// The log filter, such as `info` or `info,mesh_agent=debug`.
     pub log: String,
-    /// How it is logged.
+    /// The log format.
     pub log_format: LogFormat,
 }
 
-/// What becomes of redirected connections to addresses where no service of the mesh is.
+/// How to handle redirected connections whose destination is not a mesh service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum InterceptOthers {
-    /// They go on there as they are.
+    /// Forward them to their original destination unchanged.
     #[default]
     Pass,
-    /// They are refused.
+    /// Reject them.
     Refuse,
 }
 
-/// Bounds of one agent, across its workers.
+/// Limits for the whole agent, across all workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Connections open at once, in and out together (16 to 1,000,000).
+    /// The maximum number of open connections, inbound and outbound combined (16 to 1,000,000).
     pub connections: usize,
-    /// Longest drain when the agent stops.
+    /// The drain timeout on shutdown.
     pub drain: Duration,
-    /// How long what is open may last on in a process that another one took over from.
+    /// The drain timeout of the old process after a hot restart.
     pub handover: Duration,
 }
 
@@ -117,7 +120,7 @@ impl Default for Limits {
 }
 
 impl Config {
-    /// The settings of an agent with these three and defaults for the rest.
+    /// Creates a configuration with the given values and defaults for everything else.
     pub fn new(node: NodeName, servers: Vec<String>, data_dir: PathBuf) -> Self {
         Self {
             node,
@@ -149,25 +152,26 @@ impl Config {
         }
     }
 
-    /// The config that `settings` give; `host` is the host's name, taken as `node` if it is one.
+    /// Builds the configuration from `settings`. `host` is the host's name, which is the default
+    /// for `node` if it is a valid node name.
     ///
     /// # Errors
-    /// All that is wrong, or missing and without a default.
+    /// Reports every setting that is invalid, or required and missing.
     pub fn resolve(settings: &Settings, host: &str) -> Result<Self, ConfigError> {
         let mut reader = Reader(settings::Reader::new(settings));
         let config = reader.config(host);
         reader.0.finish(config)
     }
 
-    /// Reads `text`, the settings file `name`.
+    /// Parses `text`, the contents of the settings file `name`.
     ///
     /// # Errors
-    /// As [`Settings::parse`].
+    /// Same as `Settings::parse`.
     pub fn settings(name: &str, text: &str) -> Result<Settings, ConfigError> {
         Settings::parse(&SETTINGS, name, text)
     }
 
-    /// A settings file of comments, with every key and an example of it.
+    /// Returns a sample settings file in which every key appears as a commented-out example.
     pub fn sample() -> String {
         SETTINGS.sample()
     }
@@ -257,13 +261,13 @@ const KEYS: [Key; 30] = [
 struct Reader<'a>(settings::Reader<'a>);
 
 impl Reader<'_> {
-    /// `None` if something without a default is wrong.
+    /// Returns `None` if a required setting is missing or invalid.
     fn config(&mut self, host: &str) -> Option<Config> {
         let node = self.0.name_or_host("node", host, "node name");
         let servers = self.servers();
         let data_dir = self.0.path("data_dir").unwrap_or_else(|| "/var/lib/mesh-agent".into());
         let mut config = Config::new(node?, servers?, data_dir);
-        // where `mesh join` leaves it
+        // The default is the path that `mesh join` writes.
         config.token_file = self.0.path("token_file").or_else(|| Some(JOIN_TOKEN_FILE.into()));
         config.services_dir = self.0.path("services_dir").unwrap_or(config.services_dir);
         config.address = self.0.value("address", "an address of this host such as", advertised);
@@ -371,7 +375,7 @@ impl Reader<'_> {
     }
 }
 
-/// Where this system keeps its CA certificates: as Debian does, or else as RHEL if that file is there.
+/// Returns the system CA bundle: Debian's path, or RHEL's if only that one exists.
 fn system_authorities() -> PathBuf {
     let debian = Path::new("/etc/ssl/certs/ca-certificates.crt");
     let rhel = Path::new("/etc/pki/tls/certs/ca-bundle.crt");
@@ -390,7 +394,8 @@ fn loopback(text: &str) -> Option<Option<SocketAddr>> {
     address.ip().is_loopback().then_some(Some(address))
 }
 
-/// Redirected connections arrive on no other address of IPv4, and on more ports than the first.
+/// Parses the `intercept` address. Redirected IPv4 connections only arrive on 127.0.0.1, and the
+/// port must leave room for the following ones.
 fn redirected(text: &str) -> Option<Option<SocketAddr>> {
     let fits = |address: SocketAddr| {
         address.ip() == Ipv4Addr::LOCALHOST && intercept::ports_from(address.port()).is_some()

@@ -1,8 +1,11 @@
-//! What servers say, and what they are told.
+//! The agent's side of the control plane.
 //!
-//! [`stream`] is the one long exchange: config comes, acknowledgements, heartbeats and health go.
-//! [`register`] tells the servers what the host declares. [`cache`] keeps the last good config.
-//! [`address`] finds where this agent is dialled. [`answers`] has what people ask from afar.
+//! - `stream` is the long-lived stream that receives config and sends acknowledgements, heartbeats
+//!   and health.
+//! - `register` registers the host's instances with the servers.
+//! - `cache` stores the last known good config.
+//! - `advertise` determines the address that other agents dial.
+//! - `queries` handles remote queries.
 
 pub(crate) mod advertise;
 pub mod cache;

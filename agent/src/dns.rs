@@ -1,10 +1,14 @@
-//! DNS: the names of the mesh, for applications that know nothing of it.
+//! The DNS server for mesh names, for applications that are unaware of the mesh.
 //!
-//! `orders.mesh` leads to an address of 127.64.0.0/10, on which the proxy listens for `orders`
-//! (`proxy/names.rs`). [`message`] and [`mod@write`] are the wire, [`mesh`] and [`consul`] say what is
-//! answered, all pure; [`desk`] finds what they need, [`server`] has the sockets, [`names`] which
-//! names are in use. When the agent is the host's resolver, [`forward`] relays queries for other zones
-//! to the name servers that [`resolv_conf`] finds.
+//! `orders.mesh` resolves to a virtual IP in 127.64.0.0/10, on which the proxy listens for
+//! `orders`.
+//!
+//! - `message` and `write` parse and encode the wire format, and `mesh` and `consul` build the
+//!   responses. All four are pure.
+//! - `handler` gathers the data that they need, and `server` owns the sockets.
+//! - `names` tracks which names are in use.
+//! - When the agent is the host's resolver, `forward` relays queries for other zones to the name
+//!   servers that `resolv_conf` finds.
 
 mod consul;
 mod forward;
@@ -39,26 +43,26 @@ use crate::metrics::ControlMetrics;
 use crate::registry::HostState;
 use crate::status::Board;
 
-/// What DNS is given.
+/// The dependencies and settings of the DNS server.
 pub(crate) struct Dns {
     pub(crate) live: Arc<Live>,
     pub(crate) names: Arc<Names>,
-    /// What the proxy listens on for them.
+    /// The proxy's listeners for each name.
     pub(crate) states: watch::Receiver<NameStates>,
     pub(crate) host: watch::Receiver<Arc<HostState>>,
     pub(crate) board: Arc<Board>,
     pub(crate) metrics: ControlMetrics,
     /// The mesh's zone, such as `mesh`.
     pub(crate) zone: String,
-    /// Where it is answered for, if it is.
+    /// The listen address for that zone, if enabled.
     pub(crate) mesh: Option<SocketAddr>,
-    /// The same of Consul's names.
+    /// The listen address for Consul-style names, if enabled.
     pub(crate) consul: Option<SocketAddr>,
-    /// Where it gets its sockets from.
+    /// The source of the listening sockets.
     pub(crate) sockets: Listeners,
 }
 
-/// Answers until `shutdown`.
+/// Serves DNS until `shutdown`.
 pub(crate) async fn run(dns: Dns, shutdown: CancellationToken) {
     let Dns { live, names, states, host, board, metrics, zone, mesh, consul, sockets } = dns;
     let (turn, first_use) = (AtomicU64::new(0), FIRST_USE);
@@ -68,7 +72,7 @@ pub(crate) async fn run(dns: Dns, shutdown: CancellationToken) {
     let desk = Desk { live, names: known, states, metrics, turn, first_use, patience, forwarder };
     let desk = Arc::new(desk);
     let mut watcher = mesh.and_then(UpstreamWatcher::new);
-    // Before the first query is read, which would otherwise be refused.
+    // Load the upstream servers first, because early queries would otherwise be refused.
     if let Some(watcher) = &mut watcher {
         watcher.reload(&desk.forwarder).await;
     }
@@ -100,13 +104,14 @@ pub(crate) async fn run(dns: Dns, shutdown: CancellationToken) {
         let all = async {
             let (mesh, consul) = (OptionFuture::from(of_mesh), OptionFuture::from(of_consul));
             tokio::join!(mesh, consul, reloading);
-            // neither is asked for
+            // Reached only if neither listener is configured.
             std::future::pending::<()>().await;
         };
         let _: Option<()> = shutdown.run_until_cancelled(all).await;
         answered.cancel();
     };
-    // it outlasts the last answer: another process goes on with what was looked up until then
+    // The name tracker outlives the last response, so that the next process inherits every name
+    // that was looked up.
     tokio::join!(serving, names::keep(names, host, answered.clone()));
 }
 

@@ -1,4 +1,4 @@
-//! Why an agent does not run.
+//! Fatal errors of the agent.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,84 +14,84 @@ use crate::admin::socket::SocketError;
 use crate::hot_restart::HandoverError;
 use crate::identity::{EnrolError, StoreError};
 
-/// Why an agent did not start, or stopped by itself.
+/// Why the agent failed to start or stopped unexpectedly.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RunError {
     /// The data directory cannot be used.
     #[error("cannot use the data directory {path}", path = path.display())]
     DataDir {
-        /// Which.
+        /// The directory's path.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// Another agent uses it.
+    /// Another agent holds the data directory.
     #[error("another agent uses the data directory {path}", path = path.display())]
     InUse {
-        /// Which.
+        /// The directory's path.
         path: PathBuf,
     },
-    /// The process to take over from uses another one.
+    /// During a hot restart, the running agent uses a different data directory.
     #[error(
         "the agent that runs does not use the data directory {path}: set data_dir back, or restart the agent", path = path.display()
     )]
     OtherDataDir {
-        /// The one in the settings.
+        /// The directory in the settings.
         path: PathBuf,
     },
-    /// It does not serve, as the process to take over from does.
+    /// During a hot restart, the new process is not ready although the old one is.
     #[error("the new process would not serve: {0}")]
     NotReady(String),
-    /// The process to take over from stays.
+    /// The hot restart failed, and the old process keeps running.
     #[error(transparent)]
     Handover(#[from] HandoverError),
-    /// No address under which others could dial this host.
+    /// No advertise address could be determined.
     #[error(
         "cannot tell this host's address towards the servers ({}): check their names, or set address in agent.toml",
         tried.join("; ")
     )]
     Address {
-        /// Each server, and why not by it.
+        /// Each server, with the reason why it yielded no address.
         tried: Vec<String>,
     },
-    /// No identity.
+    /// Enrollment failed.
     #[error(transparent)]
     Enrol(#[from] EnrolError),
-    /// Identities cannot be kept.
+    /// Keys and certificates cannot be stored.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The roots on disk cannot be used.
+    /// The root CAs on disk cannot be used.
     #[error("cannot use the mesh's roots")]
     Trust(#[source] TlsError),
-    /// The client cannot be set up.
+    /// The API client cannot be set up.
     #[error("cannot set up the client of the servers' API")]
     Client(#[source] ClientError),
-    /// Callers cannot be told apart.
+    /// Workload attestation cannot be set up.
     #[error(transparent)]
     Callers(#[from] CallersError),
-    /// The command line's socket.
+    /// The CLI socket cannot be opened.
     #[error(transparent)]
     Socket(#[from] SocketError),
-    /// A listener that is there cannot be used.
+    /// An open listener cannot be used.
     #[error("cannot accept connections")]
     Accept(#[source] io::Error),
-    /// The admin listener.
+    /// The admin listener cannot be bound.
     #[error(
         "cannot listen on {address} for the admin pages: change admin in agent.toml or stop the process that does"
     )]
     Admin {
         /// The address.
         address: SocketAddr,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// The proxy.
+    /// The proxy failed to start.
     #[error(transparent)]
     Proxy(#[from] ProxyError),
-    /// A part of the agent stopped working.
+    /// One of the agent's tasks failed.
     #[error(transparent)]
     Task(#[from] TaskError<std::convert::Infallible>),
 }

@@ -1,8 +1,9 @@
-//! Flows: what this host's calls have in common, counted and reported to servers.
+//! Flows: aggregated counts of this host's traffic, reported to the servers.
 //!
-//! Each worker of the proxy has a [`table`] of its own. Every few seconds all are summed up to a
-//! report, with what came around the agent ([`plain`]), which the [`outbox`] keeps, also on disk, until servers have it for good. State kind:
-//! *ephemeral*, but what was counted up to the last report survives the process.
+//! Each proxy worker has its own `table`. Every few seconds the tables are merged into a report,
+//! together with the connections that bypassed the agent. The `outbox` holds each report, also on
+//! disk, until the servers have stored it durably. State kind: *ephemeral*, but counts up to the
+//! last report survive a restart.
 
 mod outbox;
 mod plaintext;
@@ -19,11 +20,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::Clock;
 
-/// How often what was called is summed up: what is lost at most when the process is killed.
+/// How often flow counts are merged into a report. At most this much is lost if the process is
+/// killed.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
 
-/// Sums up what `collect` gives until `shutdown`, and once more after that: by then the proxy has
-/// stopped.
+/// Reports the flows from `collect` periodically until `shutdown`, and once more afterwards, when
+/// the proxy has stopped.
 pub(crate) async fn run(
     collect: impl Fn() -> Vec<Flows> + Send, outbox: Arc<Outbox>, clock: Clock,
     shutdown: CancellationToken,
@@ -48,7 +50,7 @@ pub(crate) async fn run(
     }
 }
 
-/// What all workers counted, as one report may have it.
+/// Merges all workers' counts and reduces them to fit one report.
 fn sum(parts: Vec<Flows>) -> Vec<(FlowKey, Sums)> {
     let mut all = Flows::new();
     for (key, sums) in parts.into_iter().flatten() {

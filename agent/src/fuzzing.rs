@@ -1,6 +1,7 @@
-//! What `tests/fuzz` may call of what is private, and nothing else. Only with the feature `fuzzing`.
+//! Exposes private functions to `tests/fuzz`. Only built with the `fuzzing` feature.
 
-/// A namespace: each function stands beside what it calls.
+/// A namespace for the fuzzing entry points, each of which is defined next to the code that it
+/// calls.
 #[derive(Debug)]
 pub struct Fuzzing;
 

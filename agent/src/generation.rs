@@ -1,13 +1,13 @@
-//! Which process of the agent this is, counted over its life.
+//! Assigns each agent process an increasing generation number.
 
 use std::path::Path;
 
 use mesh_net::files;
 use mesh_net::telemetry::Chain;
 
-/// The number of this process: above those of all before, so that servers can tell an old process
-/// from the new one while both run. It is never below the clock, so that one that a full disk did not take
-/// is not given again.
+/// Returns this process's generation. It exceeds all earlier ones, so that servers can tell the old
+/// process from the new one while both run. It is never below the clock, so a number that could not
+/// be saved on a full disk is not reused.
 pub(crate) fn next(data_dir: &Path) -> u64 {
     let path = data_dir.join("generation");
     let last = match files::read_checked(&path, 8) {
@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_count_rises_also_when_it_was_lost() {
+    fn generation_increases_even_if_file_is_lost() {
         let dir = tempfile::tempdir().unwrap();
         let first = next(dir.path());
         let second = next(dir.path());

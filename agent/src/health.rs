@@ -1,7 +1,7 @@
-//! Health of this host's instances: runs their checks and folds the outcomes.
+//! Runs the health checks of this host's instances and combines their results.
 //!
-//! Ephemeral, but for the last outcomes, which are kept on disk so that a restarted agent does not
-//! take its instances out of service until their first try.
+//! The state is ephemeral, except that the latest results are stored on disk, so that a restarted
+//! agent does not take its instances out of service until their first probe.
 
 mod checker;
 mod probe;
@@ -30,36 +30,37 @@ use tokio_util::sync::CancellationToken;
 pub use crate::compat::health::*;
 use crate::registry::{Declared, HostState};
 
-/// Outcomes waiting to be taken.
+/// Maximum number of queued probe outcomes.
 const OUTCOMES_MAX: usize = 256;
 const SAVE_EVERY: Duration = Duration::from_secs(2);
 
 /// The health of every instance of this host.
 pub type Report = BTreeMap<InstanceId, HealthChange>;
 
-/// What health is told by.
+/// The inputs of the health checker.
 #[derive(Debug)]
 pub struct Sources {
-    /// What the host declares.
+    /// The host's declared instances.
     pub host: watch::Receiver<Arc<HostState>>,
-    /// What is said of instances with a `ttl` check. Whoever runs the checks has it.
+    /// Updates for instances with a `ttl` check. The running checker holds the lock.
     pub words: Arc<tokio::sync::Mutex<mpsc::Receiver<Word>>>,
-    /// Where cgroup v2 is mounted, if it is.
+    /// The cgroup v2 mount point, if there is one.
     pub cgroups: Option<PathBuf>,
 }
 
-/// Somebody's word on how instances are.
+/// An externally reported health status for instances.
 #[derive(Debug)]
 pub struct Word {
-    /// Who is meant.
+    /// The instances to update.
     pub instances: Vec<InstanceId>,
-    /// How they are.
+    /// The reported status.
     pub tried: Try,
-    /// Where the answer goes: why it was not taken.
+    /// Receives the result, or the reason why the update was rejected.
     pub reply: oneshot::Sender<Result<(), String>>,
 }
 
-/// The health of what `host` declares before the first try: as it was before the restart.
+/// Returns the health of the instances in `host` before their first probe, restored from before the
+/// restart.
 pub fn initial(host: &HostState, store: &HealthStore) -> Report {
     let kept = store.load();
     let change = |(id, declared): (&InstanceId, &Arc<Declared>)| {
@@ -75,16 +76,15 @@ pub fn initial(host: &HostState, store: &HealthStore) -> Report {
     host.instances.iter().map(change).collect()
 }
 
-/// What `checks` come to for an instance that may be out of service.
+/// Combines `checks` into an instance's health, taking maintenance and drain into account.
 fn folded(declared: &Declared, mut checks: BTreeMap<String, CheckStatus>) -> HealthChange {
     let health = fold(checks.values());
     HealthChange { health: declared.out.cover(health, &mut checks), checks }
 }
 
-/// Runs the checks of what the host declares, and publishes what they say in `report`.
+/// Runs the checks of the host's instances and publishes the results in `report`.
 ///
-/// Owns its tasks: when it returns, after `shutdown`, none is left. Not meant to be dropped
-/// earlier.
+/// Owns its tasks: none is left when it returns after `shutdown`. It should not be dropped earlier.
 pub async fn run(
     mut sources: Sources, report: watch::Sender<Arc<Report>>, store: HealthStore,
     shutdown: CancellationToken,
@@ -96,7 +96,8 @@ pub async fn run(
     checker.reconcile(&sources.host.borrow_and_update().clone());
     checker.publish(&report);
     let mut saved = (report.borrow().clone(), checker.said());
-    // One at a time, beside the checks: a disk that stalls must not hold up what they say.
+    // Saves run one at a time in the background, so that a stalled disk does not delay check
+    // results.
     let mut saving = JoinSet::new();
     let mut save = tokio::time::interval(SAVE_EVERY);
     save.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -124,15 +125,15 @@ pub async fn run(
         checker.publish(&report);
     }
     checker.tasks.shutdown().await;
-    // Not beside the one before, which could then be the one that stays.
+    // Wait for the previous save, which could otherwise overwrite the final one.
     while saving.join_next().await.is_some() {}
     let last = report.borrow().clone();
     save_on_disk(&mut saving, &store, Some(last), checker.said());
-    // Only a panic ends it otherwise, which has been said.
+    // An error can only be a panic, which is already logged.
     let _ = saving.join_next().await;
 }
 
-/// Keeps the report, if there is a new one, and then when it was said, on a thread that may block.
+/// Saves the report, if there is a new one, and then the TTL update times, on the blocking pool.
 fn save_on_disk(
     saving: &mut JoinSet<()>, store: &HealthStore, report: Option<Arc<Report>>, said: Said,
 ) {

@@ -1,12 +1,14 @@
-//! One process of the agent takes over from another while both run, so that a reload or an upgrade
-//! costs no call.
+//! Hot restart: a new agent process takes over from the running one, so that a reload or an upgrade
+//! drops no requests.
 //!
-//! The old one starts the new one from the binary on disk and hands it the listening sockets. The
-//! new one gets as far as it can without writing anything; then the old one stops writing and hands
-//! over the data directory. Once the new one serves, it is the service's main process, and the old
-//! one ends what it has begun. Until then whatever fails leaves the old one as it was.
+//! The old process starts the new one from the binary on disk and passes it the listening sockets.
+//! The new process initializes as far as it can without writing anything. Then the old one stops
+//! writing and hands over the data directory. Once the new process is serving, it becomes the
+//! service's main process and the old one drains. Any failure before that point leaves the old
+//! process running unchanged.
 //!
-//! [`Successor`] is the old one's side, [`Predecessor`] the new one's, [`wire`] what they say.
+//! `Successor` is used by the old process, `Predecessor` by the new one, and `wire` defines their
+//! messages.
 
 mod launch;
 mod predecessor;
@@ -26,36 +28,37 @@ pub use predecessor::Predecessor;
 pub(crate) use successor::{Over, Successor};
 use tokio::sync::Notify;
 
-/// Starts another process of the agent with this end of the wire.
+/// Starts another agent process and passes it this end of the hot restart socket.
 pub type Launch = Arc<dyn Fn(OwnedFd) -> BoxFuture<'static, io::Result<()>> + Send + Sync>;
 
-/// How an agent comes to be replaced while it runs. By default it cannot be.
+/// The hot restart setup of an agent. The default disables hot restarts.
 #[derive(Clone, Default)]
 pub struct Handover {
-    /// Its listening sockets.
+    /// The agent's listening sockets.
     pub listeners: Listeners,
-    /// How its successor is started; `None` if that is not possible.
+    /// Starts the new process. `None` if hot restart is unavailable.
     pub launch: Option<Launch>,
-    /// Told when it is to be replaced.
+    /// Notified to request a hot restart.
     pub asked: Arc<Notify>,
 }
 
 impl Handover {
-    /// Tells the service manager which sockets to keep. It may not read for a while.
+    /// Tells systemd which sockets to store. This runs on the blocking pool, because systemd may be
+    /// slow to read.
     pub(crate) async fn settle(&self) {
         if self.listeners.is_settled() {
             return;
         }
         let listeners = self.listeners.clone();
-        // it can only have panicked, which was said
+        // An error can only be a panic, which is already logged.
         let _ended = tokio::task::spawn_blocking(move || listeners.settle()).await;
     }
 }
 
-/// Counts calls to the instance of a service on a port of this host.
+/// Counts the in-flight requests to a service's instance on a local port.
 type Count = Arc<dyn Fn(&ServiceName, u16) -> u64 + Send + Sync>;
 
-/// The calls to services of this host that are under way: here, and in the process before this one.
+/// Counts in-flight requests to this host's services, in this process and the previous one.
 #[derive(Clone)]
 pub(crate) struct Carried {
     pub(crate) here: Count,
@@ -63,8 +66,8 @@ pub(crate) struct Carried {
 }
 
 impl Carried {
-    /// How many go to the instance of `service` on `port`. Waits for a second at most; of a process that
-    /// does not say it there is one at least.
+    /// Returns the number of in-flight requests to the instance of `service` on `port`. Waits at
+    /// most one second. A process that does not respond counts as having one.
     pub(crate) async fn calls(&self, service: &ServiceName, port: u16) -> u64 {
         let before = match &self.before {
             Some(before) => before.calls(service, port).await,
@@ -74,34 +77,34 @@ impl Carried {
     }
 }
 
-/// Why one process did not take over from another.
+/// Why a hot restart failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum HandoverError {
-    /// No service manager would know the new process.
+    /// There is no service manager that could be told about the new process.
     #[error(
         "this agent cannot be replaced while it runs: it takes a service manager that speaks sd_notify, such as systemd; restart the agent"
     )]
     Alone,
-    /// The old process has nothing to hand over.
+    /// The old process is not ready, so it has nothing to hand over.
     #[error("this agent is not ready itself ({0}): restart it")]
     NotReady(String),
-    /// The old process was told to stop meanwhile.
+    /// The old process was asked to stop meanwhile.
     #[error("this agent stops")]
     Stopping,
     /// The binary on disk cannot be started.
     #[error("cannot start the new process")]
     Launch(#[source] io::Error),
-    /// It said why it cannot take over.
+    /// The new process reported why it cannot take over.
     #[error("the new process cannot take over: {0}")]
     Refused(String),
-    /// It ended, or is no agent that knows how to take over.
+    /// The new process exited, or does not support hot restart.
     #[error("the new process ended early; the log says why")]
     Ended,
-    /// It took too long.
+    /// The new process timed out.
     #[error("the new process was not ready within {0:?}")]
     Late(Duration),
-    /// The two do not understand each other.
+    /// Communication between the two processes failed.
     #[error("the two processes do not understand each other")]
     Wire(#[source] io::Error),
 }

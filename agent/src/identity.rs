@@ -1,7 +1,8 @@
-//! Who this host is: the node's certificate, one for each local service, and whom to trust.
+//! This host's identities: the node certificate, one certificate per local service, and the trust
+//! bundle.
 //!
-//! A join token enrols once ([`enrol`]); from then on the node's key is the credential. Private
-//! keys are made here and never leave the host.
+//! The node enrolls once with a join token, and its key is the credential from then on. Private
+//! keys are generated here and never leave the host.
 
 mod enrol;
 mod manager;
@@ -27,21 +28,21 @@ use serde::Serialize;
 pub(crate) use store::private_dir;
 pub use store::{Enrolled, IdentityStore, StoreError};
 
-/// The identity of a service as a program reads it that speaks TLS by itself. Not printed: it holds a
-/// key.
+/// A service's identity in PEM, for a program that does its own TLS. It does not implement `Debug`,
+/// because it holds a key.
 #[derive(Serialize)]
 pub(crate) struct Shown {
-    /// The certificate with its intermediate, and its key.
+    /// The certificate, its intermediate and its key.
     identity_pem: String,
-    /// The CA certificates of the mesh.
+    /// The mesh's root CA certificates.
     roots_pem: String,
     expires_at: UnixMillis,
 }
 
-/// What a program needs that is `service` and speaks TLS by itself.
+/// Exports the identity of `service` for a program that does its own TLS.
 ///
 /// # Errors
-/// Why there is none, for people.
+/// Returns a human-readable reason if there is none.
 pub(crate) fn show(
     store: &IdentityStore, identities: &Identities, service: &ServiceName,
 ) -> Result<Shown, String> {
@@ -57,34 +58,34 @@ pub(crate) fn show(
     })
 }
 
-/// Why a certificate from a server is not taken.
+/// Why a certificate from a server was rejected.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LeafError {
-    /// It is not one, or not of our key.
+    /// The certificate is invalid, or does not match the key.
     #[error("server issued a certificate that cannot be used")]
     Tls(#[from] TlsError),
-    /// It names someone else.
+    /// The certificate is for a different identity.
     #[error("server issued a certificate for {found}, expected {expected}")]
     Identity {
-        /// Whom it names.
+        /// The identity in the certificate.
         found: Box<SpiffeId>,
-        /// Whom it should.
+        /// The requested identity.
         expected: SpiffeId,
     },
 }
 
-/// Reads a certificate that must name `expected` and be of the key `key_der`.
+/// Parses a certificate that must name `expected` and match the key `key_der`.
 ///
 /// # Errors
-/// [`LeafError`].
+/// Returns `LeafError` otherwise.
 pub(crate) fn leaf(
     chain_pem: &str, key_der: &[u8], expected: &SpiffeId,
 ) -> Result<Svid, LeafError> {
     naming(Svid::from_pem(chain_pem, key_der)?, expected)
 }
 
-/// `svid`, if it names `expected`.
+/// Returns `svid` if it names `expected`.
 fn naming(svid: Svid, expected: &SpiffeId) -> Result<Svid, LeafError> {
     if svid.id != *expected {
         return Err(LeafError::Identity { found: svid.id.into(), expected: expected.clone() });
@@ -101,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_lose_an_identity_that_is_taken_back_until_there_is_one_again() {
+    fn removed_identity_is_invalid_until_reissued() {
         let ca = TestCa::new("td.example");
         let identities = Identities::new(ca.source(&ca.node_id("n1")), ca.trust());
         let (web, id): (ServiceName, _) = ("web".parse().unwrap(), ca.service_id("web"));

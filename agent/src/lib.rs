@@ -48,7 +48,7 @@ pub mod fuzzing;
 pub use error::RunError;
 pub use run::{Deps, run};
 
-/// The wall clock, as a value: tests and simulations bring their own.
+/// An injectable wall clock, so that tests and simulations can supply their own.
 pub type Clock = std::sync::Arc<dyn Fn() -> mesh_core::time::UnixMillis + Send + Sync>;
 
 mod compat;

@@ -1,4 +1,4 @@
-//! `mesh-agent`: reads settings, runs the agent, and exits.
+//! The `mesh-agent` binary: loads the configuration and runs the agent.
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -63,9 +63,10 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the agent until SIGTERM or SIGINT; a SIGINT after that ends it at once, but no SIGTERM: the
-/// service manager sends two to a process that still drains when the main one has ended. At SIGHUP another process
-/// takes over.
+/// Runs the agent until SIGTERM or SIGINT. SIGHUP triggers a hot restart.
+///
+/// During shutdown, a further SIGINT exits immediately. A further SIGTERM does not, because systemd
+/// sends two to a process that is still draining when the main process has exited.
 async fn serve(
     config: Config, handover: Handover, predecessor: Option<Predecessor>,
 ) -> Result<(), RunError> {
@@ -82,7 +83,7 @@ async fn serve(
     tokio::pin!(agent);
     let reloads = pass_on_reloads(&asked);
     tokio::pin!(reloads);
-    // Cancel safe, both: the first two are pinned and go on.
+    // Both selects are cancel safe: the first two futures are pinned and resume where they were.
     tokio::select! {
         ended = &mut agent => return ended,
         never = &mut reloads => match never {},
@@ -121,5 +122,5 @@ async fn told(kind: SignalKind) {
     }
 }
 
-/// EX_CONFIG of sysexits(3): systemd need not try again.
+/// EX_CONFIG from sysexits(3). It tells systemd not to restart the agent.
 const EXIT_CONFIG: u8 = 78;

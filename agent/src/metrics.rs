@@ -1,4 +1,5 @@
-//! Metrics of the agent's control side: few stable names, labels only from fixed words.
+//! Control-plane metrics of the agent. There are only a few, their names are stable, and label
+//! values come from fixed sets.
 
 use std::sync::atomic::{AtomicI64, AtomicU64};
 
@@ -12,55 +13,55 @@ use prometheus_client::registry::Registry;
 
 use crate::status::Status;
 
-/// How well the agent follows the servers.
+/// Metrics about the agent's synchronization with the servers.
 #[derive(Clone, Debug, Default)]
 pub struct ControlMetrics {
     /// 1 while a server confirms the config, else 0.
     pub connected: Gauge,
-    /// When the config became stale, in seconds since 1970; 0 while it is not.
+    /// The Unix time in seconds at which the config became stale, or 0 if it is not stale.
     pub stale_since: Gauge<f64, AtomicU64>,
-    /// The epoch in force.
+    /// The epoch of the active config.
     pub epoch: Gauge<i64, AtomicI64>,
-    /// The index in force.
+    /// The index of the active config.
     pub index: Gauge<i64, AtomicI64>,
-    /// Batches, by outcome: `applied` or `refused`.
+    /// Config batches, by outcome: `applied` or `refused`.
     pub batches: Family<OutcomeLabels, Counter>,
     /// Streams opened.
     pub streams: Counter,
-    /// When the certificate that ends first ends, in seconds since 1970.
+    /// The earliest certificate expiry, as Unix time in seconds.
     pub leaf_expiry: Gauge<f64, AtomicU64>,
-    /// When the next one is late, if it is not renewed, in seconds since 1970.
+    /// The earliest time at which a certificate renewal becomes overdue, as Unix time in seconds.
     pub leaf_late: Gauge<f64, AtomicU64>,
     /// Instances, by service and health.
     pub instances: Family<InstanceLabels, Gauge>,
-    /// Instances that the servers refuse.
+    /// Instances rejected by the servers.
     pub refused: Gauge,
-    /// Things that are wrong with the host's files.
+    /// Problems found in the host files.
     pub problems: Gauge,
-    /// Ports that can be reached around the agent.
+    /// Ports that can be reached without going through the agent.
     pub exposed: Gauge,
-    /// DNS queries, by what came of them.
+    /// DNS queries, by outcome.
     pub dns_queries: Family<OutcomeLabels, Counter>,
 }
 
-/// Outcome of something.
+/// Labels for counters that are split by outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct OutcomeLabels {
-    /// A fixed word.
+    /// The outcome, from a fixed set of values.
     pub outcome: &'static str,
 }
 
-/// Which instances.
+/// Labels for the instance gauge.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct InstanceLabels {
-    /// Their service.
+    /// The service name.
     pub service: String,
-    /// A fixed word.
+    /// The health state, from a fixed set of values.
     pub health: &'static str,
 }
 
 impl ControlMetrics {
-    /// Metrics of the control side, entered in `registry`.
+    /// Creates the control-plane metrics and registers them in `registry`.
     pub fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         let m = metrics.clone();
@@ -97,7 +98,7 @@ impl ControlMetrics {
         metrics
     }
 
-    /// Shows `status`.
+    /// Updates the gauges from `status`.
     pub fn show(&self, status: &Status) {
         let seconds = |ms: u64| ms as f64 / 1000.0;
         self.connected.set(i64::from(status.stale_since.is_none()));

@@ -1,5 +1,5 @@
-//! From what the host declares to what the proxy goes by: its part of the snapshot, and how to
-//! recognise its services' processes.
+//! Converts the host's declarations into what the proxy uses: the local part of the snapshot, and
+//! the rules that identify each service's processes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,20 +23,20 @@ use crate::health::Report;
 use crate::registry::{Declared, HostState, Problem};
 use crate::status::{Board, InstanceLine};
 
-/// How often users are looked up ...
+/// How often user names are resolved again.
 const LOOK_AGAIN: Duration = Duration::from_secs(60);
 
-/// ... and while one of them is not found.
+/// The same interval while a user is not found.
 const LOOK_SOON: Duration = Duration::from_secs(5);
 
-/// How long a user whom the name services do not know keeps the number. They say the same of one that
-/// was deleted and while their directory is down.
+/// How long a user that the name service no longer knows keeps its uid. A deleted user is
+/// indistinguishable from a directory server outage.
 const MISSING_MAX: Duration = Duration::from_secs(3600);
 
-/// Users that are looked up at once: each may take a process.
+/// Maximum concurrent user lookups. Each may spawn a process.
 const USERS_AT_ONCE: usize = 16;
 
-/// What the local part works with.
+/// The dependencies of the task that publishes the host's local state.
 pub(crate) struct Local {
     pub(crate) live: Arc<Live>,
     pub(crate) callers: Arc<Callers>,
@@ -46,10 +46,10 @@ pub(crate) struct Local {
     pub(crate) exposed: watch::Receiver<Vec<ExposedPort>>,
 }
 
-/// By what callers are recognised.
+/// The state from which callers are identified.
 #[derive(Debug, Default)]
 pub(crate) struct Recognised {
-    /// The rules in force.
+    /// The active rules.
     rules: Vec<CallerRule>,
     users: Users,
 }
@@ -57,20 +57,20 @@ pub(crate) struct Recognised {
 /// The users that the host's files name.
 type Users = BTreeMap<String, User>;
 
-/// What a user's name led to.
+/// The result of resolving a user name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct User {
-    /// Its number; none if there is no such user.
+    /// The uid, or `None` if there is no such user.
     uid: Option<Uid>,
-    /// Why it was not found this time.
+    /// Why the latest lookup failed.
     wrong: Option<String>,
-    /// Since when it is not found, though it may exist.
+    /// When lookups started failing, for a user that may exist.
     missing: Option<Instant>,
 }
 
 impl Recognised {
-    /// How long it takes until users are looked up again. One who is missing for long was hardly meant to
-    /// be there.
+    /// Returns the delay until users are resolved again. A user that has been missing for a long
+    /// time no longer causes fast retries.
     fn look_again(&self) -> Duration {
         let is_missed =
             |user: &User| user.missing.is_some_and(|since| since.elapsed() < MISSING_MAX);
@@ -78,15 +78,15 @@ impl Recognised {
     }
 }
 
-/// Keeps the local part of the snapshot, the callers' rules and the board what the host declares,
-/// until `shutdown`.
+/// Keeps the local part of the snapshot, the caller rules and the status in sync with the host's
+/// declarations, until `shutdown`.
 pub(crate) async fn run(mut local: Local, mut known: Recognised, shutdown: CancellationToken) {
     let work = async {
         loop {
             local.publish();
-            // A user's number can change, and a directory server can come back.
+            // A uid can change, and a directory server can recover.
             local.recognise(&mut known).await;
-            // Cancel safe: nothing is taken.
+            // Cancel safe: no branch consumes anything.
             let gone = tokio::select! {
                 changed = local.host.changed() => changed.is_err(),
                 changed = local.health.changed() => changed.is_err(),
@@ -102,7 +102,7 @@ pub(crate) async fn run(mut local: Local, mut known: Recognised, shutdown: Cance
 }
 
 impl Local {
-    /// Puts the host's instances in force.
+    /// Publishes the host's instances.
     pub(crate) fn publish(&mut self) {
         let host = self.host.borrow_and_update().clone();
         let health = self.health.borrow_and_update().clone();
@@ -114,7 +114,7 @@ impl Local {
         });
     }
 
-    /// Puts the rules in force by which callers are recognised.
+    /// Resolves users and applies the rules that identify callers.
     pub(crate) async fn recognise(&mut self, known: &mut Recognised) {
         let host = self.host.borrow().clone();
         known.users = look_up(&host, &known.users).await;
@@ -128,7 +128,7 @@ impl Local {
     }
 }
 
-/// The instances of `host` as the proxy sees them. Pure.
+/// Returns the instances of `host` as the proxy sees them. Pure.
 pub(crate) fn hosted(host: &HostState, health: &Report) -> Hosted {
     let recognised: BTreeSet<&ServiceName> = host
         .instances
@@ -180,9 +180,9 @@ fn health_of(health: &Report, id: &InstanceId) -> Health {
     health.get(id).map_or(Health::Critical, |change| change.health)
 }
 
-/// Looks up the users that `host` names; `before` says what they were.
+/// Resolves the users that `host` names. `before` holds the previous results.
 ///
-/// Not one after another: a directory server that does not answer costs seconds for each.
+/// Lookups run concurrently, because an unresponsive directory server costs seconds for each.
 async fn look_up(host: &HostState, before: &Users) -> Users {
     let named = host.instances.values().filter_map(|declared| declared.file.user.clone());
     let named: BTreeSet<String> = named.collect();
@@ -192,7 +192,7 @@ async fn look_up(host: &HostState, before: &Users) -> Users {
     for (name, found) in found {
         let mut known = before.get(&name).cloned().unwrap_or_default();
         if found.is_err() {
-            // The number of a user who was deleted may be another one's by now.
+            // A deleted user's uid may have been reassigned.
             known.uid = known.uid.filter(|uid| !is_of_this_host(*uid));
         }
         users.insert(name, settled(found, &known, now));
@@ -200,7 +200,7 @@ async fn look_up(host: &HostState, before: &Users) -> Users {
     users
 }
 
-/// Whether `/etc/passwd` gives the number to somebody.
+/// Returns whether `/etc/passwd` has an entry for the uid.
 fn is_of_this_host(uid: Uid) -> bool {
     matches!(uid, Uid::Known(uid) if primary_group(uid).is_some())
 }
@@ -210,11 +210,11 @@ async fn ask(name: String) -> (String, Result<u32, UserError>) {
     (name, found)
 }
 
-/// What a user is taken for who was `before`, after a look-up that gave `found`. Pure.
+/// Returns a user's state after a lookup, given its previous state. Pure.
 ///
-/// That nobody could say who it is does not make it somebody else: its service goes on. If it was
-/// never known, it may be anybody. Name services do not know a user either while their directory is
-/// down, so that who was known to them stays so for a while.
+/// A failed lookup keeps the previous uid, so the service keeps working. A user that was never
+/// resolved could be any uid. Name services also report "not found" during a directory outage, so a
+/// previously known user is retained for a while.
 fn settled(found: Result<u32, UserError>, before: &User, now: Instant) -> User {
     let why = match found {
         Ok(uid) => return User { uid: Some(Uid::Known(uid)), ..User::default() },
@@ -239,10 +239,10 @@ fn settled(found: Result<u32, UserError>, before: &User, now: Instant) -> User {
     User { uid, wrong: Some(format!("{}{meanwhile}", Chain(&why))), missing }
 }
 
-/// How to recognise the processes of the host's services, and what is wrong with that. Pure.
+/// Returns the rules that identify the processes of the host's services, and any problems. Pure.
 ///
-/// An instance whose user or unit is not understood recognises nobody: less than it asks for is
-/// never taken instead.
+/// An instance with an invalid user or unit gets no rule. It never gets a weaker one than it
+/// declared.
 fn rules(host: &HostState, users: &Users) -> (Vec<CallerRule>, Vec<Problem>) {
     let (mut rules, mut problems) = (Vec::new(), Vec::new());
     for declared in host.instances.values() {
@@ -259,7 +259,7 @@ fn rules(host: &HostState, users: &Users) -> (Vec<CallerRule>, Vec<Problem>) {
     (rules, problems)
 }
 
-/// The rule of an instance, if it asks for one that can be had; and what is wrong with it.
+/// Returns an instance's rule, if it declares a usable one, and any problem with it.
 fn rule(declared: &Declared, users: &Users) -> (Option<CallerRule>, Option<String>) {
     let (file, service) = (&declared.file, declared.file.service.clone());
     let unit = match file.unit.as_deref().map(str::parse::<UnitPath>).transpose() {
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn rules_ask_for_no_less_than_declared() {
+    async fn rules_are_never_weaker_than_declared() {
         let host = host(
             "[instance.a]\nservice = \"a\"\nport = 1\nuser = \"root\"\n\
              [instance.b]\nservice = \"b\"\nport = 2\nuser = \"no-such-user-here\"\nunit = \"b.service\"\n\
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_does_not_answer_cuts_nobody_off() {
+    fn directory_outage_keeps_known_users() {
         let host = host("[instance.a]\nservice = \"a\"\nport = 1\nuser = \"shop\"\n");
         let name = || "shop".to_owned();
         let late = || UserError::Getent { name: name(), source: ErrorKind::TimedOut.into() };
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_number_that_is_another_users_by_now_is_not_kept() {
+    async fn reassigned_uid_is_not_retained() {
         let name = "no-such-user-here";
         let host = host(&format!("[instance.a]\nservice = \"a\"\nport = 1\nuser = \"{name}\"\n"));
         let free = Uid::Known(4_000_000_000);

@@ -1,6 +1,8 @@
-//! What this host declares: files in `services.d`, and what came over the agent's socket.
+//! The host's service registrations: the files in `services.d`, and those added over the agent's
+//! socket.
 //!
-//! Ground state of the host's part: [`HostState`] is its fold, republished whole at each change.
+//! The files are the source of truth. `HostState` is derived from them and republished in full on
+//! every change.
 
 mod files;
 mod last_good;
@@ -35,41 +37,41 @@ const DEBOUNCE: Duration = Duration::from_millis(100);
 pub struct HostState {
     /// The instances, by name.
     pub instances: BTreeMap<InstanceId, Arc<Declared>>,
-    /// What is wrong with the files; what was good before stays in force.
+    /// Errors in the files. The last valid contents of a broken file stay active.
     pub problems: Vec<Problem>,
 }
 
-/// One instance, with what its file is trusted to do.
+/// A declared instance, with the privileges of its file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Declared {
-    /// As declared.
+    /// The declaration.
     pub file: InstanceFile,
-    /// The file it stands in.
+    /// The file that declares the instance.
     pub source: PathBuf,
     /// Whether its checks may run commands.
     pub exec: Exec,
-    /// Why it is out of service, if it is.
+    /// Why the instance is out of service, if it is.
     pub out: Out,
 }
 
 impl Declared {
-    /// Where the application listens.
+    /// Returns the address that the application listens on.
     pub fn address(&self) -> SocketAddr {
         SocketAddr::new(self.file.address, self.file.port)
     }
 }
 
-/// Something wrong with what the host declares, for people.
+/// A human-readable error in the host's declarations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
-    /// The file.
+    /// The file's path.
     pub file: String,
-    /// What is wrong, with line, column and excerpt where there is one.
+    /// The error, with line, column and excerpt where available.
     pub message: String,
 }
 
 impl HostState {
-    /// The services that have an instance here, each once, in order.
+    /// Returns the services that have an instance on this host, sorted and deduplicated.
     pub fn services(&self) -> Vec<ServiceName> {
         let mut all: Vec<ServiceName> =
             self.instances.values().map(|declared| declared.file.service.clone()).collect();
@@ -78,7 +80,7 @@ impl HostState {
         all
     }
 
-    /// What an agent that hosts this must know.
+    /// Returns the resources that this host's agent must subscribe to.
     pub fn wanted(&self) -> Vec<ResourceKey> {
         let hosted: Vec<(ServiceName, Vec<ServiceName>)> = self
             .instances
@@ -92,38 +94,40 @@ impl HostState {
     }
 }
 
-/// A change of what the host declares, asked for over the socket.
+/// A change to the host's declarations, requested over the socket.
 #[derive(Debug)]
 pub enum HostCommand {
-    /// Declares the instances of a host file's text; answers with their names.
+    /// Declares the instances in a host file's text, and replies with their names.
     Add {
-        /// The text.
+        /// The text of the host file.
         text: String,
-        /// Where the answer goes.
+        /// Receives the result.
         reply: oneshot::Sender<Result<Vec<InstanceId>, String>>,
     },
-    /// Takes back what [`HostCommand::Add`] declared.
+    /// Removes an instance that `Add` declared.
     Remove {
         /// The instance.
         instance: InstanceId,
-        /// Where the answer goes.
+        /// Receives the result.
         reply: oneshot::Sender<Result<(), String>>,
     },
-    /// Takes instances out of service, or back into it; answers with their names.
+    /// Takes instances out of service or returns them to it, and replies with their names.
     Change {
-        /// An instance, or a service with all its instances here.
+        /// An instance, or a service, meaning all of its local instances.
         name: InstanceId,
-        /// What becomes of them.
+        /// The change to apply.
         change: Change,
-        /// Where the answer goes.
+        /// Receives the result.
         reply: oneshot::Sender<Result<Vec<InstanceId>, String>>,
     },
 }
 
-/// Keeps `state` what the files say: on their changes, on `commands`, and every 30 s.
+/// Keeps `state` in sync with the files by rescanning on file changes, on `commands` and every 30
+/// s.
 ///
-/// The caller has scanned once. Returns after `shutdown`, with what it takes to go on; a scan under
-/// way is finished first. Cut off meanwhile, it loses the loader, not the `commands`.
+/// The caller must have scanned once. After `shutdown`, this finishes any scan in progress and
+/// returns the loader for reuse. If the future is dropped, the loader is lost but `commands` stays
+/// usable.
 pub async fn run(
     mut loader: Loader, state: watch::Sender<Arc<HostState>>,
     commands: Arc<tokio::sync::Mutex<mpsc::Receiver<HostCommand>>>, shutdown: CancellationToken,
@@ -141,7 +145,7 @@ pub async fn run(
                 None => return None,
             },
             () = watcher.changed() => {
-                // A file is often written in several steps; look once they are over.
+                // A file is often written in several steps, so wait for them to finish.
                 tokio::time::sleep(DEBOUNCE).await;
                 watcher.seen();
                 None
@@ -164,7 +168,7 @@ pub async fn run(
         loader = back;
         publish(&state, found);
         if let Some(reply) = replied {
-            // Only now: who asked sees the state with its change.
+            // Reply only after publishing, so that the requester sees its change.
             reply.send();
         }
     }
@@ -183,16 +187,16 @@ fn publish(state: &watch::Sender<Arc<HostState>>, found: HostState) {
     });
 }
 
-/// What a check may do besides opening connections to its instance.
+/// Whether an instance's checks may run commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exec {
-    /// It may run its command: root declared it.
+    /// Commands may run, because root declared them.
     Allowed,
-    /// It may not.
+    /// Commands may not run.
     Refused,
 }
 
-/// What a refused command's check says.
+/// The output of a check whose command is not allowed to run.
 pub const EXEC_REFUSED: &str =
     "exec checks run only from files that are owned and writable by root alone";
 

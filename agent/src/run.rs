@@ -1,4 +1,4 @@
-//! Puts an agent together, runs it, and takes it apart again, or has another process take over.
+//! Assembles an agent, runs it, and then shuts it down or hands over to another process.
 
 mod running;
 mod sd_notify;
@@ -41,27 +41,27 @@ use crate::registry::HostState;
 use crate::status::Board;
 use crate::{Clock, generation, identity};
 
-/// What an agent is given by whoever runs it.
+/// The dependencies that the caller of `run` provides.
 pub struct Deps {
     /// The wall clock.
     pub clock: Clock,
-    /// Where metrics are entered; shown by the admin listener.
+    /// The metrics registry, which the admin listener exposes.
     pub registry: Registry,
-    /// Cancelled, the agent drains and stops.
+    /// When cancelled, the agent drains and stops.
     pub shutdown: CancellationToken,
-    /// How another process takes over from it.
+    /// The means for another process to take over in a hot restart.
     pub handover: Handover,
-    /// The process that it takes over from, if one runs.
+    /// The running process that this one takes over from, if any.
     pub predecessor: Option<Predecessor>,
 }
 
-/// Runs an agent until `deps.shutdown`, or until what it has begun is done after another process
+/// Runs an agent until `deps.shutdown` is cancelled, or until it has drained after another process
 /// took over.
 ///
-/// Owns everything it starts: when it returns, nothing of it is left.
+/// Everything that it starts has stopped by the time it returns.
 ///
 /// # Errors
-/// [`RunError`] if it cannot start, or a part of it fails.
+/// Returns `RunError` if the agent cannot start or one of its components fails.
 pub async fn run(config: Config, mut deps: Deps) -> Result<(), RunError> {
     let before = deps.predecessor.take().map(Arc::new);
     let ended = start(config, deps, before.as_ref()).await;
@@ -86,9 +86,9 @@ async fn start(
         node: &config.node,
         servers: &config.servers,
         token_file: credential.as_deref().or(config.token_file.as_deref()),
-        // Known to a host that has yet to join; no other is asked for it.
+        // The address is always known on a host that has yet to join, and is not used on any other.
         address: address.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
-        // One that the system chooses is told once it is known.
+        // A port that the system assigns is reported later, once it is known.
         port: Some(config.inbound.port()).filter(|port| *port != 0).unwrap_or(INBOUND_PORT),
     };
     let Some(joined) = shutdown.run_until_cancelled(load_or_enrol(&store, join)).await else {
@@ -102,7 +102,7 @@ async fn start(
     running.serve(&Process { handover, before, lock, shutdown }).await
 }
 
-/// What the tasks of an agent share.
+/// The state shared by an agent's tasks.
 struct Parts {
     config: Config,
     enrolled: Enrolled,
@@ -112,9 +112,9 @@ struct Parts {
     live: Arc<Live>,
     limiter: Arc<Limiter>,
     outbox: Arc<Outbox>,
-    /// Calls around this agent, on their way to the outbox.
+    /// Connections that bypass this agent, on their way to the outbox.
     plain: Arc<PlainCalls>,
-    /// With what it holds, until somebody writes to it.
+    /// The cache and its snapshot, until the task that writes the cache takes them.
     cache: Mutex<Option<(Cache, Arc<ProxySnapshot>)>>,
     callers: Arc<Callers>,
     names: Arc<Names>,
@@ -122,7 +122,7 @@ struct Parts {
     clock: Clock,
 }
 
-/// The cells through which tasks tell each other of changes.
+/// The channels through which tasks notify each other of changes.
 struct Cells {
     host: watch::Sender<Arc<HostState>>,
     health: watch::Sender<Arc<Report>>,
@@ -178,7 +178,7 @@ impl Parts {
         })
     }
 
-    /// Puts the certificates in force that the process before had.
+    /// Restores the certificates that the previous process had.
     fn restore(&self, cells: &Cells) {
         let (services, now) = (cells.host.borrow().services(), (self.clock)());
         identity::restore(&self.store, &self.enrolled.host, &self.identities, &services, now);

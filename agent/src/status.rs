@@ -1,6 +1,7 @@
-//! [`Board`]: what the agent says of itself, to people and to probes.
+//! The agent's status, as reported to operators and health probes.
 //!
-//! Ephemeral: each part writes its own lines, the admin listener and the socket read them.
+//! The state is ephemeral. Each component updates its own fields, and the admin listener and the
+//! agent socket read them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -18,93 +19,93 @@ use tokio::time::timeout;
 
 use crate::registry::Problem;
 
-/// The agent's state, for people.
+/// The agent's state, as shown to operators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// This node.
     pub node: NodeName,
     /// Software version.
     pub version: String,
-    /// The agent's process, counted over its life.
+    /// Identifies this process among all of the agent's runs. Later processes have higher numbers.
     pub generation: u64,
     /// When this process started.
     pub started_at: UnixMillis,
-    /// The config in force.
+    /// The revision of the active config.
     pub revision: Revision,
     /// Whether the listeners are open.
     pub listening: bool,
     /// The explicit ports.
     pub listeners: Vec<ListenerLine>,
-    /// Since when no server confirms the config; `None` while a stream is live.
+    /// The time since which no server has confirmed the config, or `None` while a stream is live.
     pub stale_since: Option<UnixMillis>,
-    /// The server of the live stream, as dialled.
+    /// The address of the server that the live stream is connected to, as dialed.
     pub server: Option<String>,
-    /// Why there is no live stream.
+    /// The reason there is no live stream.
     pub stream_error: Option<String>,
-    /// What became of the cache on disk at the start.
+    /// What happened to the on-disk cache at startup.
     pub cache: String,
-    /// Certificates held, by identity.
+    /// The certificates that the agent holds, by identity.
     pub leaves: BTreeMap<String, Life>,
-    /// Services whose certificate could not be had or renewed, and why.
+    /// The services whose certificate could not be issued or renewed, with the reason.
     pub identity_errors: BTreeMap<String, String>,
     /// The instances of this host.
     pub instances: BTreeMap<InstanceId, InstanceLine>,
-    /// Instances that the servers refuse, and why.
+    /// The instances that the servers reject, with the reason.
     pub refused: BTreeMap<InstanceId, String>,
-    /// Services that this node may not host, though it declares them. Only for the agent's own parts.
+    /// The services that this node declares but may not host. Internal to the agent.
     #[serde(skip)]
     pub barred: BTreeSet<ServiceName>,
-    /// Why nothing could be registered.
+    /// The reason registration failed as a whole.
     pub register_error: Option<String>,
-    /// What is wrong with the host's files.
+    /// Problems found in the host's files.
     pub problems: Vec<Problem>,
-    /// Ports that answer without the agent.
+    /// Ports that can be reached without going through the agent.
     pub exposed: Vec<ExposedPort>,
-    /// Why no other process took over when that was asked for last.
+    /// The reason the last requested hot restart failed.
     #[serde(default)]
     pub reload_error: Option<String>,
-    /// The services that are called by name here, and where their names lead.
+    /// The services that are called by name on this host, with their virtual IPs.
     pub names: BTreeMap<ServiceName, NameLine>,
-    /// Why DNS is not answered, by the setting that says where.
+    /// The reason a DNS listener is not running, keyed by the setting that configures it.
     pub dns_errors: BTreeMap<String, String>,
 }
 
-/// One instance of [`Status`].
+/// The status of one instance.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InstanceLine {
-    /// Its service.
+    /// The instance's service.
     pub service: ServiceName,
-    /// Where the application listens.
+    /// The application's listen address.
     pub address: SocketAddr,
-    /// Folded from its checks.
+    /// The combined result of its health checks.
     pub health: Health,
-    /// Checks that fail, and what they say.
+    /// The failing checks, with their output.
     pub failing: BTreeMap<String, String>,
-    /// Why it is out of service, though its checks may pass.
+    /// The reason the instance is out of service, even if its checks pass.
     pub out: Option<String>,
 }
 
-/// An explicit port, in [`Status`].
+/// The status of an explicit port.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListenerLine {
-    /// Where it listens.
+    /// The listen address.
     pub address: SocketAddr,
     /// The instance that declares it.
     pub instance: InstanceId,
-    /// The service called through it.
+    /// The destination service.
     pub service: ServiceName,
-    /// Why it is not open, if it is not.
+    /// The reason the port is not open, if it is not.
     pub error: Option<String>,
 }
 
-/// A service that is called by name, in [`Status`].
+/// The status of a service that is called by name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NameLine {
-    /// Where its name leads on this host.
+    /// The service's virtual IP on this host.
     pub address: Ipv4Addr,
-    /// The ports that are open there.
+    /// The ports that are open on it.
     pub ports: Vec<u16>,
-    /// Which ports are not, and why.
+    /// Which ports are not open, and why.
     pub problem: Option<String>,
 }
 
@@ -136,10 +137,10 @@ impl Status {
         }
     }
 
-    /// Whether the agent serves, and each service of this host has its certificate or cannot have
-    /// one now.
+    /// Returns whether the agent is ready, and each local service either has its certificate or
+    /// cannot get one at present.
     pub fn is_settled(&self) -> bool {
-        // With a server there, the next try may be the good one.
+        // While a server is connected, the next attempt may succeed.
         let alone = self.server.is_none();
         let cannot = |id: &InstanceId, service: &ServiceName| {
             let failed = || self.identity_errors.contains_key(&format!("service {service}"));
@@ -151,21 +152,21 @@ impl Status {
                 .all(|(id, of)| certified.contains(of.service.as_str()) || cannot(id, &of.service))
     }
 
-    /// The services of this host that have no certificate.
+    /// Returns the local services that have no certificate.
     pub fn uncertified(&self) -> Vec<&str> {
         let hosted = self.instances.values().map(|line| line.service.as_str());
         hosted.collect::<BTreeSet<_>>().difference(&self.certified()).copied().collect()
     }
 
-    /// The services that have a certificate.
+    /// Returns the services that have a certificate.
     fn certified(&self) -> BTreeSet<&str> {
         self.leaves.keys().filter_map(|id| Some(id.rsplit_once("/svc/")?.1)).collect()
     }
 
-    /// Whether the agent serves.
+    /// Checks whether the agent is ready to serve.
     ///
     /// # Errors
-    /// Why not, for people.
+    /// Returns a message for operators that explains why it is not.
     pub fn ready(&self) -> Result<(), String> {
         if self.revision == Revision::ZERO {
             let why = self.stream_error.as_deref().unwrap_or("no server has answered yet");
@@ -178,22 +179,22 @@ impl Status {
     }
 }
 
-/// The agent's [`Status`], written by its parts.
+/// The agent's shared `Status`, which its components update.
 #[derive(Debug)]
 pub struct Board(watch::Sender<Status>);
 
 impl Board {
-    /// A board of an agent that has just started.
+    /// Creates the status of an agent that has just started.
     pub fn new(node: NodeName, generation: u64, now: UnixMillis) -> Self {
         Self(watch::Sender::new(Status::new(node, generation, now)))
     }
 
-    /// The state now.
+    /// Returns the current status.
     pub fn status(&self) -> Status {
         self.0.borrow().clone()
     }
 
-    /// Changes the state; who waits is told only if that changed something.
+    /// Updates the status. Subscribers are only notified if something changed.
     pub fn update(&self, change: impl FnOnce(&mut Status)) {
         self.0.send_if_modified(|status| {
             let before = status.clone();
@@ -202,13 +203,13 @@ impl Board {
         });
     }
 
-    /// Waits until [`Status::is_settled`], for `within` at most.
+    /// Waits until `Status::is_settled` holds, for at most `within`.
     pub(crate) async fn settled(&self, within: Duration) {
         let mut changed = self.changed();
         drop(timeout(within, changed.wait_for(Status::is_settled)).await);
     }
 
-    /// Tells of changes.
+    /// Returns a receiver that is notified of changes.
     pub fn changed(&self) -> watch::Receiver<Status> {
         self.0.subscribe()
     }
@@ -232,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_settled_once_no_certificate_is_to_be_expected() {
+    fn status_is_settled_once_no_certificate_is_pending() {
         let board = Board::new("web-7".parse().unwrap(), 1, UnixMillis(5));
         assert!(!board.status().is_settled(), "not ready");
         board.update(|status| {

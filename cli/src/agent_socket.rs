@@ -1,4 +1,5 @@
-//! Asks the agent of this host over its socket: one line of JSON each way.
+//! Client for the local agent's admin socket. The request and the response are each one line of
+//! JSON.
 
 use std::io;
 use std::net::IpAddr;
@@ -15,7 +16,7 @@ use tokio::time::timeout;
 
 use crate::error::CliError;
 
-/// The time for one exchange.
+/// Timeout for one request to the agent.
 const DEADLINE: Duration = Duration::from_secs(15);
 const ANSWER_BYTES_MAX: u64 = 16 << 20;
 
@@ -27,56 +28,56 @@ pub struct SocketArgs {
     pub socket: PathBuf,
 }
 
-/// What the agent is asked.
+/// A request to the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "op", rename_all = "snake_case")]
 pub(crate) enum Request {
-    /// Declares the instances of a host file.
+    /// Registers the instances of a host file.
     ServiceAdd {
-        /// Its text.
+        /// The contents of the host file.
         file: String,
-        /// The one instance it must declare, if given.
+        /// If set, the one instance that the file must declare.
         #[serde(skip_serializing_if = "Option::is_none")]
         name: Option<String>,
     },
-    /// Takes back what was declared so.
+    /// Removes an instance that was registered with `ServiceAdd`.
     ServiceRemove {
-        /// The instance.
+        /// The instance name.
         name: String,
     },
-    /// What is declared.
+    /// Lists the registered instances.
     Services,
-    /// What its proxy does right now.
+    /// Returns the proxy's current state.
     Proxy,
-    /// How it fares.
+    /// Returns the agent's status.
     Status,
-    /// Has another process take over.
+    /// Starts a hot restart.
     Reload,
-    /// A word on how an instance is, or all of a service.
+    /// Reports the health of an instance, or of all instances of a service.
     ServiceWord { name: String, good: bool, note: String },
-    /// Out of service for this reason, or back.
+    /// Starts maintenance with the given reason, or ends it if there is none.
     ServiceMaintenance { name: String, reason: Option<String> },
-    /// The same before it stops.
+    /// Like `ServiceMaintenance`, but drains an instance that is about to stop.
     ServiceDrain { name: String, reason: Option<String> },
-    /// Whether callers know it.
+    /// Checks whether all callers have been notified of a drain.
     ServiceDrained { name: String },
-    /// The certificate and key of a service.
+    /// Exports the certificate and key of a service.
     Certificate { service: String },
-    /// Calls around the agent, and the ports at which they are counted.
+    /// Reports connections that bypass the agent, and the ports on which they are counted.
     PlainCalls { watched: Vec<u16>, calls: Vec<PlainCall> },
 }
 
-/// The answer to [`Request::Certificate`]. Not printed: it holds a key.
+/// The response to `AgentRequest::Certificate`. It contains a private key and must not be printed.
 #[derive(Deserialize)]
 pub(crate) struct Identity {
-    /// The certificate with its intermediate, and its key.
+    /// The certificate, its intermediate and its private key.
     pub(crate) identity_pem: String,
-    /// The CA certificates of the mesh.
+    /// The mesh's root CA certificates.
     pub(crate) roots_pem: String,
     pub(crate) expires_at: UnixMillis,
 }
 
-/// Connections that came from one address to one port of this host.
+/// The number of plaintext connections from one address to one local port.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct PlainCall {
     pub(crate) from: IpAddr,
@@ -84,39 +85,39 @@ pub(crate) struct PlainCall {
     pub(crate) connections: u64,
 }
 
-/// The part of the answer to [`Request::Status`] that tells one process from another.
+/// The part of the `AgentRequest::Status` response that identifies the agent process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AgentProcess {
-    /// Rises with each process.
+    /// Increases with each hot restart.
     pub(crate) generation: u64,
-    /// Its release.
+    /// The agent's version.
     pub(crate) version: String,
-    /// Why no other one took over when that was asked for last.
+    /// Why the last hot restart failed, if it did.
     #[serde(default, skip_serializing)]
     pub(crate) reload_error: Option<String>,
 }
 
-/// The answer to [`Request::ServiceDrained`].
+/// The response to `AgentRequest::ServiceDrained`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Drained {
-    /// Whether a server is there to tell the callers.
+    /// Whether the agent is connected to a server that can notify callers.
     pub(crate) connected: bool,
-    /// Whether all callers know that they are to go elsewhere.
+    /// Whether all callers have been notified to use other endpoints.
     pub(crate) known: bool,
-    /// Calls still under way.
+    /// The number of requests and connections still in flight.
     pub(crate) open: u64,
 }
 
-/// The answer to [`Request::Services`].
+/// The response to `AgentRequest::Services`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HostServices {
-    /// The instances.
+    /// The registered instances.
     pub(crate) services: Vec<HostService>,
-    /// What is wrong with the files that declare them.
+    /// Problems in the host files.
     pub(crate) problems: Vec<HostProblem>,
 }
 
-/// One instance of this host.
+/// A service instance on this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HostService {
     pub(crate) instance: String,
@@ -124,12 +125,12 @@ pub(crate) struct HostService {
     pub(crate) address: String,
     pub(crate) source: String,
     pub(crate) health: Option<String>,
-    /// Why it is out of service.
+    /// Why the instance is out of service, if it is.
     #[serde(default)]
     pub(crate) out: Option<String>,
 }
 
-/// Something wrong with a file of this host.
+/// A problem in a host file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HostProblem {
     pub(crate) file: String,
@@ -145,10 +146,10 @@ struct Answer {
     error: String,
 }
 
-/// Asks the agent at `socket`; it has [`DEADLINE`] to answer.
+/// Sends `request` to the agent at `socket` and waits up to `DEADLINE` for the response.
 ///
 /// # Errors
-/// [`CliError::Unavailable`] if no agent answers, [`CliError::Refused`] if it says no.
+/// `CliError::Unavailable` if no agent responds, or `CliError::Refused` if it rejects the request.
 pub(crate) async fn ask<T: DeserializeOwned>(
     socket: &Path, request: &Request,
 ) -> Result<T, CliError> {
@@ -172,10 +173,10 @@ pub(crate) async fn ask<T: DeserializeOwned>(
     serde_json::from_value(answer.result).map_err(broken)
 }
 
-/// The process that listens at `socket`, by the kernel's word.
+/// Returns the ID of the process that listens on `socket`, from the kernel's peer credentials.
 ///
 /// # Errors
-/// Why nobody can say.
+/// Returns the reason if the ID cannot be determined.
 pub(crate) async fn pid(socket: &Path) -> Result<i32, String> {
     let stream = UnixStream::connect(socket).await.map_err(|why| why.to_string())?;
     let peer = stream.peer_cred().map_err(|why| why.to_string())?;
@@ -187,7 +188,7 @@ async fn exchange(socket: &Path, request: &Request) -> io::Result<Vec<u8>> {
     bytes.push(b'\n');
     let mut stream = UnixStream::connect(socket).await?;
     match stream.write_all(&bytes).await {
-        // An agent that does not want this caller says so and closes, perhaps before this.
+        // An agent that rejects this client sends an error and closes, possibly before the write.
         Err(why) if why.kind() != io::ErrorKind::BrokenPipe => return Err(why),
         Ok(()) | Err(_) => {}
     }
@@ -236,7 +237,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn requests_and_answers_are_lines() {
+    async fn requests_and_responses_are_json_lines() {
         let (got, asked) =
             answered("{\"ok\":true,\"result\":{\"services\":[],\"problems\":[]}}\n").await;
         assert_eq!(got.unwrap(), HostServices::default());
@@ -244,7 +245,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn refusals_and_nonsense_are_errors() {
+    async fn rejections_and_malformed_responses_are_errors() {
         let (got, _) = answered("{\"ok\":false,\"error\":\"port is taken\"}\n").await;
         assert_eq!(got.unwrap_err().text().as_deref(), Some("error: port is taken"));
         for answer in ["", "{\"ok\":true", "[]\n", "{\"ok\":true,\"result\":7}\n"] {
@@ -254,7 +255,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_agent_says_how_to_start_one() {
+    async fn missing_agent_error_has_a_hint() {
         let error = ask::<HostServices>("/nowhere/agent.sock".as_ref(), &Request::Services).await;
         let error = error.unwrap_err();
         assert_eq!(error.exit() as u8, 3);

@@ -54,7 +54,7 @@ pub(crate) mod why;
 use crate::context::Context;
 use crate::error::CliError;
 
-/// Says that a write is in force.
+/// Prints that a write was committed, with its revision.
 fn written(
     context: &Context, written: mesh_core::api::Written, what: &str,
 ) -> Result<(), CliError> {

@@ -1,5 +1,5 @@
-//! [`Context`]: where the servers are, whom to trust and what to show, from flags, environment
-//! and the settings file, in this order.
+//! Resolves server addresses, trust and credentials from flags, the environment and the settings
+//! file, in that order of precedence.
 
 pub(crate) mod args;
 pub(crate) mod login;
@@ -21,17 +21,17 @@ use crate::error::{CliError, TOKEN_HINT};
 use crate::output::Output;
 use crate::util::input::{is_stdin, read_stdin, read_text};
 
-/// Where settings are read from unless `--settings` says otherwise.
+/// The default settings file, overridden by `--settings`.
 pub const SETTINGS_FILE: &str = "/etc/mesh/cli.toml";
-/// Where servers are looked for if nothing says where they are.
+/// The server address used when none is configured.
 pub const DEFAULT_ADDRESS: &str = "127.0.0.1:7300";
 
-/// What holds for a whole command.
+/// The global options and settings of one CLI invocation.
 #[derive(Debug)]
 pub struct Context {
     args: GlobalArgs,
     settings: Settings,
-    /// Where answers go.
+    /// Prints results in the selected format.
     pub output: Output,
 }
 
@@ -48,7 +48,7 @@ struct Settings {
     token_file: Option<PathBuf>,
 }
 
-/// What servers are shown, and how they are recognised.
+/// How the client authenticates to servers, and how it verifies them.
 #[derive(Clone, Debug)]
 pub struct Credentials {
     proof: Proof,
@@ -56,7 +56,7 @@ pub struct Credentials {
     timeout: Duration,
 }
 
-/// Who asks.
+/// The client's credential.
 #[derive(Clone, Debug)]
 enum Proof {
     Token(Secret),
@@ -64,10 +64,10 @@ enum Proof {
 }
 
 impl Credentials {
-    /// A client of these servers. Connects to nobody yet.
+    /// Creates a client for these servers without connecting yet.
     ///
     /// # Errors
-    /// [`CliError`] if an address is none, or the trust cannot be used.
+    /// Returns a `CliError` if an address or the trust configuration is invalid.
     pub fn client(&self, addresses: Vec<String>) -> Result<Client, CliError> {
         let builder = ClientBuilder::new(addresses).trust(self.trust.clone());
         let builder = match &self.proof {
@@ -77,7 +77,7 @@ impl Credentials {
         Ok(builder.call_timeout(self.timeout).build()?)
     }
 
-    /// The same with another token.
+    /// Returns these credentials with a different token.
     pub fn with_token(&self, token: Secret) -> Self {
         Self { proof: Proof::Token(token), ..self.clone() }
     }
@@ -87,7 +87,8 @@ impl Context {
     /// Reads the settings file, if there is one.
     ///
     /// # Errors
-    /// [`CliError::Usage`] if it does not parse, or was asked for and cannot be read.
+    /// `CliError::Usage` if the file does not parse, or was specified explicitly and cannot be
+    /// read.
     pub fn new(args: GlobalArgs) -> Result<Self, CliError> {
         let (path, asked) = match &args.settings {
             Some(path) => (path.clone(), true),
@@ -95,7 +96,7 @@ impl Context {
         };
         let settings = match std::fs::read_to_string(&path) {
             Ok(text) => parse_settings(&path, &text)?,
-            // The default file may be missing, or be for others: then only flags count.
+            // The default file may be missing or unreadable for this user. Then only flags apply.
             Err(_) if !asked => Settings::default(),
             Err(why) => {
                 return Err(CliError::Usage(format!("cannot read {}: {why}", path.display())));
@@ -105,19 +106,19 @@ impl Context {
         Ok(Self { args, settings, output })
     }
 
-    /// A client with this context's servers, trust and token. Connects to nobody yet.
+    /// Creates a client with this context's servers and credentials, without connecting yet.
     ///
     /// # Errors
-    /// [`CliError`] if there is no token, or something given cannot be used.
+    /// Returns a `CliError` if there is no token or an option is invalid.
     pub fn client(&self) -> Result<Client, CliError> {
         self.credentials()?.client(self.addresses())
     }
 
-    /// This context's trust and token, for clients of several servers. Who logged in shows the
-    /// certificate, unless a token is given for this command.
+    /// Returns the credentials, for creating clients of several servers. A saved login certificate
+    /// is used unless a token was given for this command.
     ///
     /// # Errors
-    /// As [`Self::client`].
+    /// The same as `client`.
     pub fn credentials(&self) -> Result<Credentials, CliError> {
         let path = self.login_path().ok().filter(|_| !self.has_token());
         let login = path.map(|path| Login::read(&path, clock::now())).transpose()?.flatten();
@@ -127,20 +128,20 @@ impl Context {
         Ok(Credentials { proof, trust, timeout: self.args.timeout })
     }
 
-    /// The same with the token, whoever logged in.
+    /// Returns token credentials, ignoring any saved login.
     ///
     /// # Errors
-    /// As [`Self::client`].
+    /// The same as `client`.
     pub fn by_token(&self) -> Result<Credentials, CliError> {
         let (token, pin) = self.api_token()?;
         let trust = self.cacert()?.unwrap_or(Trust::Pin(pin));
         Ok(Credentials { proof: Proof::Token(token), trust, timeout: self.args.timeout })
     }
 
-    /// Where the certificate of `mesh login` lies.
+    /// Returns the path of the certificate saved by `mesh login`.
     ///
     /// # Errors
-    /// [`CliError::Usage`] if nothing says so.
+    /// `CliError::Usage` if no path was given and there is no home directory.
     pub fn login_path(&self) -> Result<PathBuf, CliError> {
         let given = self.args.login_file.clone().or_else(login::default_path);
         let none =
@@ -158,10 +159,10 @@ impl Context {
         path.map(|path| read_text(path).map(Trust::Pem)).transpose()
     }
 
-    /// The id of the API token in use, and its file, if it came by one.
+    /// Returns the ID of the API token in use, and its file if it was read from one.
     ///
     /// # Errors
-    /// As [`Self::client`].
+    /// The same as `client`.
     pub fn token_in_use(&self) -> Result<(TokenId, Option<PathBuf>), CliError> {
         let token = parse_token(&self.api_token()?.0)?;
         let by_text = self.args.token.as_ref().is_some_and(|text| !text.trim().is_empty());
@@ -171,7 +172,7 @@ impl Context {
         Ok((token.id.clone(), file))
     }
 
-    /// How reads are done.
+    /// Returns the read consistency options.
     pub fn read(&self) -> ReadOptions {
         let consistency = match (self.args.consistent, self.args.stale) {
             (true, _) => Consistency::Consistent,
@@ -181,7 +182,7 @@ impl Context {
         ReadOptions { consistency, wait: None }
     }
 
-    /// The servers to ask, never none.
+    /// Returns the server addresses. The list is never empty.
     pub fn addresses(&self) -> Vec<String> {
         let given = |from: &[String]| -> Vec<String> {
             from.iter()
@@ -195,10 +196,10 @@ impl Context {
         first.unwrap_or_else(|| vec![DEFAULT_ADDRESS.to_owned()])
     }
 
-    /// The join token given for this command, which must be of `kind`.
+    /// Returns the join token given for this command, which must be of `kind`.
     ///
     /// # Errors
-    /// [`CliError::Usage`] if there is none, or it is for something else.
+    /// `CliError::Usage` if there is none, or it is of another kind.
     pub fn join_token(&self, kind: TokenKind) -> Result<JoinToken, CliError> {
         let how = create_command(kind);
         let hint = format!(
@@ -269,7 +270,7 @@ fn create_command(kind: TokenKind) -> &'static str {
     }
 }
 
-/// Reads a token; `hint` says where such a token comes from.
+/// Reads a token from a file or standard input. `hint` explains how to obtain one.
 fn read_token(path: &Path, hint: &str) -> Result<Secret, CliError> {
     if is_stdin(path) {
         let bytes = read_stdin(TOKEN_BYTES_MAX)?;

@@ -13,10 +13,10 @@ use crate::context::Context;
 use crate::error::CliError;
 use crate::output::line;
 
-/// Carries out `command`.
+/// Runs `command`.
 ///
 /// # Errors
-/// [`CliError`] if it could not be done, or its answer is no.
+/// Returns a `CliError` if the command failed or its result is negative.
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
     match command {
         Command::Init(args) => init::run(context, *args).await,

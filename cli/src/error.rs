@@ -1,4 +1,4 @@
-//! [`CliError`]: what went wrong, how to mend it, and the exit code.
+//! The CLI's error type, with hints and exit codes.
 
 use std::path::{Path, PathBuf};
 
@@ -7,47 +7,47 @@ use mesh_net::client::{ClientError, ErrorKind};
 use mesh_net::telemetry::Chain;
 use mesh_proxy::attest::SocketsError;
 
-/// The exit codes: 0 is done or yes.
+/// The nonzero exit codes. 0 means success or a positive result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// 1: the answer is no, or the request was refused.
+    /// 1: the result is negative, or the request was rejected.
     No = 1,
-    /// 2: wrong usage.
+    /// 2: invalid usage.
     Usage = 2,
-    /// 3: nobody answers.
+    /// 3: no server or agent responded.
     Unavailable = 3,
 }
 
-/// Why a command did not do what it was asked.
+/// The reason a command failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CliError {
-    /// The command line or the settings cannot work.
+    /// The command line or the settings are invalid.
     #[error("{0}")]
     Usage(String),
-    /// Refused, or not possible.
+    /// The request was rejected or cannot be carried out.
     #[error("{0}")]
     Refused(String),
-    /// Nobody answers.
+    /// No server or agent responded.
     #[error("{0}")]
     Unavailable(String),
-    /// Files of the user are wrong, with places.
+    /// The user's files contain errors, each with its location.
     #[error("{}", shown(.0))]
     Files(Vec<Diagnostic>),
-    /// A file cannot be used.
+    /// A file operation failed.
     #[error("cannot {action} {}: {why}", path.display())]
     File {
-        /// What was tried.
+        /// The operation, such as `read`.
         action: &'static str,
-        /// On which file.
+        /// The file's path.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         why: String,
     },
-    /// The answer cannot be printed.
+    /// Writing to standard output failed.
     #[error("cannot write to standard output: {0}")]
     Output(#[source] std::io::Error),
-    /// Said already; only the exit code is left.
+    /// The result is negative and has already been printed, so only the exit code remains.
     #[error("no")]
     No,
 }
@@ -59,12 +59,12 @@ impl From<SocketsError> for CliError {
 }
 
 impl CliError {
-    /// That `action` failed on `path`.
+    /// Creates an error for a failed `action` on `path`.
     pub fn file(action: &'static str, path: &Path, why: impl std::fmt::Display) -> Self {
         Self::File { action, path: path.to_owned(), why: why.to_string() }
     }
 
-    /// The exit code.
+    /// Returns the exit code.
     pub fn exit(&self) -> Exit {
         match self {
             Self::Usage(_) => Exit::Usage,
@@ -74,11 +74,11 @@ impl CliError {
         }
     }
 
-    /// The text for standard error; `None` if all was said.
+    /// Returns the text for standard error, or `None` if there is nothing to print.
     pub fn text(&self) -> Option<String> {
         match self {
             Self::No => None,
-            // A reader that went away, such as `head`, is no news.
+            // A closed pipe, as with `| head`, is not worth reporting.
             Self::Output(why) if why.kind() == std::io::ErrorKind::BrokenPipe => None,
             Self::Files(found) => Some(format!("{}\n{}", self, summary(found))),
             Self::Usage(_)
@@ -126,7 +126,7 @@ impl From<ClientError> for CliError {
     }
 }
 
-/// Where a token comes from, for those who have none.
+/// The hint that explains how to get an API token.
 pub(crate) const TOKEN_HINT: &str = "\
 give a token by --token-file, MESH_TOKEN_FILE or MESH_TOKEN; the first one is in the file that \
 `mesh init` wrote on the first server (/etc/mesh/admin.token), more come from `mesh token create`";
@@ -144,7 +144,7 @@ fn summary(found: &[Diagnostic]) -> String {
     format!("error: {errors} in {}; nothing was changed", count(files.len(), "file"))
 }
 
-/// `1 file`, `2 files`.
+/// Formats a count with a noun, such as `1 file` or `2 files`.
 pub(crate) fn count(number: usize, thing: &str) -> String {
     if number == 1 { format!("1 {thing}") } else { format!("{number} {thing}s") }
 }
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn no_server_says_which_were_tried_and_how_to_name_others() {
+    fn unreachable_error_lists_servers_and_a_hint() {
         let tried = vec!["ctl-1:7300: connection refused".to_owned()];
         let error = CliError::from(ClientError::Unreachable { tried });
         assert_eq!(error.exit(), Exit::Unavailable);
@@ -173,7 +173,7 @@ error: cannot reach any server: ctl-1:7300: connection refused
     }
 
     #[test]
-    fn exit_codes_follow_whose_turn_it_is() {
+    fn exit_codes_follow_the_http_status() {
         let cases = [(400, 1), (401, 1), (403, 1), (404, 1), (409, 1), (500, 3), (503, 3)];
         for (status, want) in cases {
             assert_eq!(api(status).exit() as u8, want, "{status}");
@@ -183,14 +183,14 @@ error: cannot reach any server: ctl-1:7300: connection refused
     }
 
     #[test]
-    fn a_refused_token_says_where_tokens_come_from() {
+    fn rejected_token_error_has_a_hint() {
         let text = api(401).text().unwrap_or_default();
         assert!(text.starts_with("error: the token is unknown (denied)\n  hint: give a token by"));
         assert!(text.contains("/etc/mesh/admin.token"), "{text}");
     }
 
     #[test]
-    fn what_was_said_is_not_said_again() {
+    fn reported_errors_and_broken_pipes_print_nothing() {
         assert_eq!(CliError::No.text(), None);
         let gone = std::io::Error::from(std::io::ErrorKind::BrokenPipe);
         assert_eq!(CliError::Output(gone).text(), None);

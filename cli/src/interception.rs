@@ -1,9 +1,9 @@
-//! What this host's packet filter does for the mesh: from the files that say so to the one table of
-//! nftables that is ours, and back without a trace.
+//! Transparent proxying on this host: turns the configuration files into the mesh's own nftables
+//! table, and removes it without leaving anything behind.
 //!
-//! [`Wanted`] is what the files ask for; `nft` puts it in force; `trial` takes it back unless it is
-//! confirmed; `probe` looks whether the host still reaches its neighbours; `units` and `names` tell
-//! systemd; `count` tells the agent who calls around it.
+//! `DesiredRules` is what the files specify. `nft` applies it, `trial` rolls it back unless it is
+//! confirmed, and `probe` checks that the host can still reach its neighbors. `units` and `names`
+//! integrate with systemd, and `count` reports connections that bypass the agent.
 
 pub(crate) mod agent;
 pub(crate) mod args;
@@ -28,31 +28,32 @@ use mesh_core::name::ServiceName;
 use crate::error::CliError;
 use crate::util::subprocess;
 
-/// What the files of this host ask for.
+/// The rules that this host's configuration files specify.
 #[derive(Clone, Debug)]
 pub(crate) struct Wanted {
     /// The rules.
     pub(crate) table: Table,
-    /// What `agent.toml` says of the agent.
+    /// The relevant settings from `agent.toml`.
     pub(crate) agent: AgentFacts,
-    /// The addresses that stand for services though no instance is there.
+    /// Addresses that map to a service although no instance listens there.
     pub(crate) dials: BTreeMap<SocketAddr, ServiceName>,
 }
 
-/// What host files say of the packet filter.
+/// The interception settings found in the host files.
 #[derive(Debug, Default)]
 struct HostFiles {
-    /// The ports whose instances say how calls around the agent are taken. Of two at one port the
-    /// stricter mode counts.
+    /// The plaintext mode of each port whose instances set one. If instances share a port, the
+    /// stricter mode applies.
     doors: BTreeMap<u16, Door>,
     dials: BTreeMap<SocketAddr, ServiceName>,
 }
 
 impl Wanted {
-    /// Reads `intercept.toml`, `agent.toml` and the host files. The first two may be missing.
+    /// Reads `intercept.toml`, `agent.toml` and the host files. The first two are optional.
     ///
     /// # Errors
-    /// [`CliError`] if one cannot be read or is wrong, or names a user who does not exist.
+    /// Returns a `CliError` if a file is unreadable or invalid, or names a user that does not
+    /// exist.
     pub(crate) async fn read(places: &Places) -> Result<Self, CliError> {
         let path = places.etc.join("intercept.toml");
         let text = read_text(&path)?.unwrap_or_default();
@@ -64,7 +65,7 @@ impl Wanted {
         Ok(Self { table, agent, dials })
     }
 
-    /// Whether connections are taken at all.
+    /// Returns whether any connections are redirected.
     pub(crate) fn takes(&self) -> bool {
         self.table.takes()
     }
@@ -84,7 +85,7 @@ async fn table(
             let hint = "say in intercept.toml whom the agent runs as: agent = \"root\"";
             CliError::Refused(format!("{why}, and its connections must be spared\n  hint: {hint}"))
         })?,
-        // nothing is taken, so nobody need be spared
+        // Nothing is redirected, so no user needs an exemption.
         (None, false) => 0,
     };
     if takes && users.contains(&own) {
@@ -151,7 +152,7 @@ impl HostFiles {
     }
 }
 
-/// The text of a file of settings; `None` if there is none.
+/// Reads a configuration file. Returns `None` if it does not exist.
 fn read_text(path: &Path) -> Result<Option<String>, CliError> {
     let bytes = match mesh_net::files::read_bounded(path, POLICY_FILE_BYTES_MAX as u64) {
         Ok(bytes) => bytes,
@@ -164,7 +165,7 @@ fn read_text(path: &Path) -> Result<Option<String>, CliError> {
     text.map(Some).map_err(|_| CliError::file("read", path, "it is not UTF-8"))
 }
 
-/// The number of the user `name`.
+/// Returns the uid of the user `name`.
 pub(crate) async fn uid_of(name: &str) -> Result<u32, CliError> {
     if let Ok(uid) = name.parse() {
         return Ok(uid);
@@ -182,7 +183,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// A table that does nothing.
+    /// Returns a table without rules.
     pub(crate) fn table() -> Table {
         Table {
             agent: 0,
@@ -209,7 +210,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn the_files_of_a_host_become_one_table() {
+    async fn host_files_produce_one_table() {
         let host = "[instance.a]\nservice = \"a\"\nport = 80\nplaintext = \"audit\"\n\
                     [instance.b]\nservice = \"b\"\nport = 80\naddress = \"10.0.0.7\"\nplaintext = \"strict\"\n\
                     [instance.c]\nservice = \"c\"\nport = 81\n";
@@ -227,9 +228,10 @@ pub(crate) mod tests {
         assert!(read(&[]).await.unwrap().table.is_empty(), "no files ask for nothing");
     }
 
-    /// Its agent talks to a server's port 9300 on another host; here that port is a service's.
+    /// The agent uses port 9300 of a server on another host, while on this host that port belongs
+    /// to a service.
     #[tokio::test]
-    async fn a_port_that_a_server_has_elsewhere_is_closed_here_like_any_other() {
+    async fn remote_server_port_is_not_exempt_locally() {
         let strict = "[instance.a]\nservice = \"a\"\nport = 9300\nplaintext = \"strict\"\n";
         let agent = "servers = [\"ctl-1:9300\"]\n";
         let mut files = vec![("services.d/a.toml", strict), ("agent.toml", agent)];
@@ -240,7 +242,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn what_cannot_work_is_refused_before_anything_is_done() {
+    async fn invalid_settings_are_rejected_up_front() {
         let cases: [(&[(&str, &str)], &str); 5] = [
             (&[("intercept.toml", "user = 1")], "intercept.toml:1:1: unknown key"),
             (

@@ -18,10 +18,11 @@ use args::Cli;
 use context::Context;
 use error::CliError;
 
-/// Does what `cli` says.
+/// Runs the parsed command line.
 ///
 /// # Errors
-/// [`CliError`] if it could not be done, or the answer is no; it carries the exit code.
+/// Returns a `CliError`, which carries the exit code, if the command failed or its result is
+/// negative.
 pub async fn run(cli: Cli) -> Result<(), CliError> {
     let context = Context::new(cli.global)?;
     dispatch::run(&context, cli.command).await
@@ -40,7 +41,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn bad_files_are_refused_before_tokens_or_servers_matter() {
+    async fn invalid_files_are_rejected_before_contacting_a_server() {
         let dir = tempfile::tempdir().unwrap();
         let (bad, good) = (dir.path().join("bad.toml"), dir.path().join("good.toml"));
         std::fs::write(&bad, "[service.orders]\nprotocl = \"http\"\n").unwrap();

@@ -1,4 +1,4 @@
-//! `mesh`: see the library.
+//! The `mesh` binary: parses the arguments, runs the command and sets the exit code.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! Where answers go: tables for people, JSON for programs.
+//! Prints command results as tables or JSON.
 
 use std::io::Write;
 
@@ -18,27 +18,27 @@ pub enum Format {
     Json,
 }
 
-/// Prints answers in the form asked for.
+/// Prints results in the selected format.
 #[derive(Clone, Copy, Debug)]
 pub struct Output {
     format: Format,
 }
 
 impl Output {
-    /// An output in `format`.
+    /// Creates an output for `format`.
     pub fn new(format: Format) -> Self {
         Self { format }
     }
 
-    /// The form.
+    /// Returns the selected format.
     pub fn format(&self) -> Format {
         self.format
     }
 
-    /// Prints `value` as JSON, or what `text` makes of it.
+    /// Prints `value` as JSON, or the result of `text` in table format.
     ///
     /// # Errors
-    /// [`CliError::Output`] if standard output cannot be written.
+    /// `CliError::Output` if standard output cannot be written.
     pub fn show<T: Serialize + ?Sized>(
         &self, value: &T, text: impl FnOnce() -> String,
     ) -> Result<(), CliError> {
@@ -50,11 +50,11 @@ impl Output {
 }
 
 impl Output {
-    /// Prints one of many values, as they come: as JSON on a line of its own, or what `text` makes of
-    /// it, if anything.
+    /// Prints one value of a stream: as one line of JSON, or the result of `text`, if any, in table
+    /// format.
     ///
     /// # Errors
-    /// As [`Self::show`].
+    /// The same as `show`.
     pub fn line<T: Serialize + ?Sized>(
         &self, value: &T, text: impl FnOnce() -> Option<String>,
     ) -> Result<(), CliError> {
@@ -67,16 +67,17 @@ impl Output {
     }
 }
 
-/// Prints `text` and a line end to standard output; colours only where they are seen.
+/// Prints `text` and a newline to standard output. Colors are stripped unless the output supports
+/// them.
 pub(crate) fn line(text: &str) -> Result<(), CliError> {
     let mut out = anstream::stdout().lock();
     let end = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
     write!(out, "{text}{end}").and_then(|()| out.flush()).map_err(CliError::Output)
 }
 
-/// Prints `text` to standard error: progress and advice, never the answer.
+/// Prints `text` to standard error. Used for progress and hints, never for results.
 pub fn note(text: &str) {
-    // Nobody may be listening; the answer does not depend on it.
+    // Standard error may be closed, which must not affect the result.
     let _ = writeln!(anstream::stderr().lock(), "{text}");
 }
 
@@ -84,7 +85,7 @@ fn json<T: Serialize + ?Sized>(value: &T) -> Result<String, CliError> {
     serde_json::to_string_pretty(value).map_err(|why| CliError::Output(why.into()))
 }
 
-/// Rows under headers, in columns two spaces apart, without lines.
+/// Formats a borderless table whose columns are two spaces apart.
 pub(crate) fn table(headers: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
@@ -99,17 +100,17 @@ pub(crate) fn table(headers: &[&str], rows: impl IntoIterator<Item = Vec<String>
     lines.join("\n")
 }
 
-/// `text` without control characters: what others wrote must not move the cursor.
+/// Replaces the control characters in `text`, so that untrusted text cannot control the terminal.
 pub(crate) fn plain(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { char::REPLACEMENT_CHARACTER } else { c }).collect()
 }
 
-/// `text` in green.
+/// Colors `text` green.
 pub(crate) fn good(text: &str) -> String {
     format!("\u{1b}[32m{text}\u{1b}[0m")
 }
 
-/// `text` in red.
+/// Colors `text` red.
 pub(crate) fn bad(text: &str) -> String {
     format!("\u{1b}[31m{text}\u{1b}[0m")
 }

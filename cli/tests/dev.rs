@@ -1,4 +1,4 @@
-//! `mesh dev` as a newcomer runs it: the real binary, without root.
+//! Runs `mesh dev` as a new user would: the real binary, without root.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
 use std::io::{BufRead, BufReader};
@@ -16,7 +16,7 @@ fn mesh() -> Command {
 }
 
 #[test]
-fn the_check_passes_and_the_first_request_is_soon() {
+fn check_passes_and_first_request_is_fast() {
     let out = mesh().args(["dev", "--check"]).output().unwrap();
     let text = String::from_utf8_lossy(&out.stdout);
     assert!(out.status.success(), "{text}\n{}", String::from_utf8_lossy(&out.stderr));
@@ -24,13 +24,13 @@ fn the_check_passes_and_the_first_request_is_soon() {
     let seconds: f64 =
         line.trim_start_matches(['[', ' ']).split(' ').next().unwrap().parse().unwrap();
     println!("measured: first request through mTLS after {seconds} s");
-    // promised within 5 s; gated at three times that
+    // The target is 5 s. The test allows three times that.
     assert!(seconds < 15.0, "{line}");
     assert_eq!(text.lines().filter(|line| line.starts_with("ok    ")).count(), 5, "{text}");
 }
 
 #[test]
-fn it_shows_a_table_and_leaves_nothing_behind_when_told_to_stop() {
+fn prints_table_and_cleans_up_on_sigterm() {
     let place = tempfile::tempdir().unwrap();
     let mut child = mesh()
         .args(["dev", "--servers", "5"])

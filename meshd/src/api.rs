@@ -1,9 +1,9 @@
-//! The HTTPS API: the routes of [`mesh_core::api::ROUTES`] and nothing else.
+//! The HTTPS API, which serves exactly the routes in `mesh_core::api::ROUTES`.
 //!
-//! A request goes through plain functions in this order: [`listen`] takes the connection and the
-//! caller's certificate, [`auth`] says who it is, the route's permission is checked, [`request`]
-//! reads query and body, [`auth`] looks again, and [`dispatch`] calls the handler. [`error`] is the
-//! one table from errors to statuses; [`openapi`] describes it all.
+//! A request passes through plain functions in this order: `listen` accepts the connection and the
+//! client certificate, `auth` authenticates the caller, the route's permission is checked,
+//! `request` reads the query and body, `auth` reauthenticates, and `dispatch` calls the handler.
+//! `error` maps all errors to statuses, and `openapi` describes the API.
 
 mod access;
 mod attempt_limit;
@@ -56,37 +56,37 @@ use request::Call;
 use serde::Serialize;
 pub(crate) use state::Server;
 
-/// Who stands at the other end of a connection, as far as TLS knows.
+/// The client of a connection, as known from TCP and TLS.
 #[derive(Clone, Debug)]
 pub(crate) struct Peer {
-    /// From where.
+    /// Its address.
     pub(crate) address: SocketAddr,
-    /// The verified certificate, if one was shown.
+    /// Its verified certificate, if it presented one.
     pub(crate) identity: Option<PeerIdentity>,
 }
 
-/// What a handler gives.
+/// A handler's successful result.
 struct Answer {
     body: Body,
     content: &'static str,
-    /// The state it was read from or written to.
+    /// The revision of the state that was read or written.
     revision: Option<Revision>,
 }
 
 impl Answer {
-    /// `value` as JSON.
+    /// Creates a JSON response.
     fn json<T: Serialize>(value: &T, revision: Revision) -> Result<Self, Failure> {
         let body = serde_json::to_vec(value).map_err(|error| Failure::internal(&error))?;
         Ok(Self { body: body.into(), content: JSON, revision: Some(revision) })
     }
 
-    /// A body of another kind.
+    /// Creates a response with the given body and content type.
     fn of(body: impl Into<Body>, content: &'static str, revision: Option<Revision>) -> Self {
         Self { body: body.into(), content, revision }
     }
 }
 
-/// The router: every route of the table, and JSON errors for everything else.
+/// Builds the router: every route in the table, and JSON errors for everything else.
 pub(crate) fn router(server: &Arc<Server>) -> Router {
     let mut router = Router::new();
     let mut paths: Vec<&'static str> = ROUTES.iter().map(|route| route.path).collect();
@@ -118,7 +118,7 @@ fn add(methods: MethodRouter, spec: &'static RouteSpec, server: &Arc<Server>) ->
     methods.on(filter, move |request: Request<Body>| answer(Arc::clone(&server), spec, request))
 }
 
-/// One request, from authentication to the answer.
+/// Handles one request, from authentication to the response.
 async fn answer(
     server: Arc<Server>, spec: &'static RouteSpec, request: Request<Body>,
 ) -> Response<Body> {
@@ -146,7 +146,8 @@ async fn serve_route(
     let by = match auth::authenticate(server, authorization, peer) {
         Ok(by) => by,
         Err(refused) => {
-            // guesses at tokens are requests of nobody known
+            // Failed authentications count against the anonymous rate limit, to slow down token
+            // guessing.
             server.rate_limits.take_request(&Principal::Anonymous, address)?;
             return Err(refused);
         }
@@ -162,7 +163,8 @@ async fn serve_route(
         return Err(refused);
     }
     let (mut call, stream) = Call::read(server, spec, by, id.clone(), &head, body).await?;
-    // a body may take minutes: who was shut out meanwhile must not make itself a new token by it
+    // Reading the body may take minutes. A caller that was revoked meanwhile must not be able to
+    // create a new token with this request.
     call.by = auth::again(&call)?;
     dispatch::dispatch(call, stream).await
 }
@@ -197,9 +199,10 @@ fn finish(server: &Server, id: &RequestId, answered: Result<Answer, Failure>) ->
         (REVISION_HEADER, answer.revision.map(|revision| revision.to_string())),
     ];
     for (name, text) in texts {
-        // Both hold ASCII only.
+        // Both values are ASCII.
         if let Some(mut value) = text.and_then(|text| HeaderValue::try_from(text).ok()) {
-            // They hardly come twice: in HPACK's table they would only push out what does.
+            // These values rarely repeat, so keep them from evicting useful entries from the HPACK
+            // table.
             value.set_sensitive(true);
             headers.insert(name, value);
         }
@@ -207,7 +210,8 @@ fn finish(server: &Server, id: &RequestId, answered: Result<Answer, Failure>) ->
     response
 }
 
-/// Sixteen random hex digits; zeros if the system has no randomness, for ids only find log lines.
+/// Returns 16 random hex digits. Falls back to zeros without randomness, because IDs are only used
+/// to find log lines.
 #[expect(clippy::expect_used, reason = "hex digits are an id")]
 fn request_id() -> RequestId {
     let mut bytes = [0; 8];
@@ -218,6 +222,6 @@ fn request_id() -> RequestId {
 }
 
 const JSON: &str = "application/json";
-/// JSON, an object on each line.
+/// Newline-delimited JSON.
 const LINES: &str = "application/x-ndjson";
 const BINARY: &str = "application/octet-stream";

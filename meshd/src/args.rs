@@ -1,4 +1,4 @@
-//! The command line of `meshd`: one flag and one environment variable for each setting.
+//! The command line of `meshd`. Every setting has a flag and an environment variable.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -12,53 +12,53 @@ use crate::bootstrap::init::InitOptions;
 use crate::bootstrap::join::JoinOptions;
 use crate::config::{Config, ConfigError, SETTINGS};
 
-/// The longest that it may, in days.
+/// The maximum lifetime of the first admin token, in days.
 const TOKEN_DAYS_MAX: u64 = mesh_core::limits::TOKEN_SECONDS_MAX / 86_400;
 
-/// Where settings are read from unless `--config` says otherwise.
+/// The default settings file, used unless `--config` is given.
 pub const CONFIG_FILE: &str = "/etc/mesh/meshd.toml";
 
-/// What to do.
+/// The action that the command line selects.
 #[derive(Debug)]
 pub enum Action {
-    /// Serve.
+    /// Run the server.
     Run(Config),
-    /// Make a new mesh, of which this is the first server.
+    /// Create a new mesh with this server as its first.
     Init(InitOptions),
-    /// Become a further server of a mesh.
+    /// Join an existing mesh as an additional server.
     Join(JoinOptions),
 }
 
-/// Why the command line says nothing to do.
+/// The reason why the command line selects no action.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ArgsError {
-    /// The command line itself, or a request for help.
+    /// A usage error, or a request for help.
     #[error(transparent)]
     Usage(#[from] clap::Error),
     /// The settings file cannot be read.
     #[error("cannot read {path}", path = path.display())]
     File {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
-    /// What the settings say.
+    /// A setting is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// A flag of `init` or `join`.
+    /// A flag of `init` or `join` is invalid.
     #[error("--{flag}: {why}")]
     Flag {
-        /// Which.
+        /// The name of the flag.
         flag: &'static str,
-        /// What was found and what is expected.
+        /// The value found and the value expected.
         why: String,
     },
 }
 
-/// The command, for parsing, help and manual pages.
+/// Returns the clap command, which is used for parsing, help and man pages.
 pub fn command() -> Command {
     let about = "The control server of the mesh: catalog, policy, certificates";
     with_settings(Command::new("meshd"))
@@ -115,10 +115,10 @@ fn with_settings(command: Command) -> Command {
     })
 }
 
-/// Reads the command line, the environment and the settings file; `host` is the host's name.
+/// Parses the command line, the environment and the settings file. `host` is the hostname.
 ///
 /// # Errors
-/// [`ArgsError`]; for [`ArgsError::Usage`] the caller prints and exits as clap says.
+/// `ArgsError`. For `ArgsError::Usage`, the caller should print and exit as clap directs.
 pub fn read(args: impl IntoIterator<Item = OsString>, host: &str) -> Result<Action, ArgsError> {
     let matches = command().try_get_matches_from(args)?;
     match matches.subcommand() {
@@ -163,7 +163,7 @@ fn given(matches: &ArgMatches, name: &str) -> String {
     matches.get_one::<String>(name).cloned().unwrap_or_default()
 }
 
-/// The default settings file may be missing, one that was asked for may not.
+/// Loads the settings. The default file may be missing, but a file named by `--config` must exist.
 fn settings(matches: &ArgMatches, host: &str) -> Result<Config, ArgsError> {
     let asked = matches.get_one::<String>("config");
     let path = PathBuf::from(asked.map_or(CONFIG_FILE, String::as_str));
@@ -192,12 +192,12 @@ mod tests {
     }
 
     #[test]
-    fn the_command_is_sound() {
+    fn command_definition_is_valid() {
         command().debug_assert();
     }
 
     #[test]
-    fn flags_overrule_the_file_asked_for() {
+    fn flags_override_the_config_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("meshd.toml");
         std::fs::write(&path, "name = \"one\"\ndata_dir = \"/a\"\n").unwrap();
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_asked_for_must_exist() {
+    fn explicit_config_file_must_exist() {
         let found = read(args(&["meshd", "--config", "/nowhere/meshd.toml"]), "host");
         assert!(matches!(found, Err(ArgsError::File { .. })), "{found:?}");
     }

@@ -6,20 +6,20 @@ use std::net::SocketAddr;
 use mesh_net::tls::TlsError;
 use tokio::net::TcpListener;
 
-/// Why the port cannot be opened.
+/// The reason why a listener cannot be opened.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ListenError {
-    /// The system refused.
+    /// The operating system refused to bind the address.
     #[error(
         "cannot listen on {address} ({what}): is another program using the port? `ss -ltnp` names it"
     )]
     Bind {
         /// Which port: `api` or `raft`.
         what: &'static str,
-        /// Where.
+        /// The address to bind.
         address: SocketAddr,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },

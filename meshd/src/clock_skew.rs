@@ -1,7 +1,7 @@
-//! How far the servers' clocks are off, by what the leader sees of them.
+//! Estimates the clock skew of each server from the leader's observations.
 //!
-//! Certificates and tokens live by the wall clock: a server whose own is wrong hands out what others
-//! do not believe yet, or no more.
+//! Certificates and tokens depend on the wall clock. A server with a wrong clock issues credentials
+//! that others see as not yet valid or as expired.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -9,53 +9,54 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use mesh_core::limits::CLOCK_OFF_MS_MAX;
 use mesh_core::time::UnixMillis;
 
-/// How far this server's clock is off, as the leader last said. Ephemeral.
+/// This server's clock skew, as last reported by the leader. Ephemeral.
 #[derive(Debug, Default)]
 pub(crate) struct Off {
     ms: AtomicI64,
-    /// Whether it was held against the clocks of others, or there are none.
+    /// Whether the clock has been compared with those of the other servers, or there are no others.
     compared: AtomicBool,
 }
 
 impl Off {
-    /// Takes in what the leader says.
+    /// Records the skew that the leader reported.
     pub(crate) fn learn(&self, off_ms: i64) {
         self.ms.store(off_ms, Ordering::Relaxed);
         self.compared.store(true, Ordering::Relaxed);
     }
 
-    /// Whether it is known to be right: for what cannot be undone.
+    /// Returns whether the clock is known to be correct. Irreversible actions require this.
     pub(crate) fn is_right(&self) -> bool {
         self.compared.load(Ordering::Relaxed) && self.too_far().is_none()
     }
 
-    /// In milliseconds, positive if it is ahead; 0 before anybody said.
+    /// Returns the skew in milliseconds: positive if the clock is ahead, and 0 before the first
+    /// report.
     pub(crate) fn ms(&self) -> i64 {
         self.ms.load(Ordering::Relaxed)
     }
 
-    /// The same, if it is more than a mesh bears.
+    /// Returns the skew if it exceeds what the mesh tolerates.
     pub(crate) fn too_far(&self) -> Option<i64> {
         Some(self.ms()).filter(|off| off.unsigned_abs() > CLOCK_OFF_MS_MAX)
     }
 
-    /// What the others' clocks show while this server's shows `now`.
+    /// Returns the time on the other servers' clocks when this server's clock reads `now`.
     pub(crate) fn mend(&self, now: UnixMillis) -> UnixMillis {
         UnixMillis(now.0.saturating_add_signed(self.ms().saturating_neg()))
     }
 }
 
-/// How far a clock is ahead that showed `at` some time between `asked` and `answered`: as much as is
-/// certain, however long the answer took.
+/// Returns how far ahead a clock is that read `at` at some point between `asked` and `answered`.
+/// Only the part that is certain counts, however long the response took.
 pub(crate) fn ahead(at: UnixMillis, asked: UnixMillis, answered: UnixMillis) -> i64 {
     let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
     signed(at.since(answered)) - signed(asked.since(at))
 }
 
-/// How far each clock is off, from how far each is ahead of the leader's, by Raft id.
+/// Computes the skew of each clock from its offset to the leader's clock, by Raft ID.
 ///
-/// The leader's clock is what counts, unless most say that it is the one which is wrong: then it
-/// would be the only server left to sign.
+/// The leader's clock is the reference unless a majority disagrees with it. Otherwise a leader with
+/// a wrong clock would be the only server left that signs.
 pub(crate) fn off(ahead: &BTreeMap<u64, i64>) -> BTreeMap<u64, i64> {
     let mut sorted: Vec<i64> = ahead.values().copied().collect();
     sorted.sort_unstable();
@@ -70,10 +71,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_leaders_clock_counts_unless_most_say_otherwise() {
+    fn leader_clock_is_reference_unless_majority_disagrees() {
         let hour = 3_600_000;
         type Case<'a> = (&'a str, &'a [i64], &'a [i64]);
-        // the first is the leader
+        // The first server is the leader.
         let cases: &[Case<'_>] = &[
             ("alone", &[0], &[0]),
             ("of two the other one", &[0, 40_000], &[0, 40_000]),
@@ -92,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_answer_is_no_wrong_clock() {
+    fn slow_response_is_not_clock_skew() {
         let (asked, answered) = (UnixMillis(10_000), UnixMillis(50_000));
         for (at, want) in [(10_000, 0), (50_000, 0), (9_000, -1_000), (50_001, 1), (0, -10_000)] {
             assert_eq!(ahead(UnixMillis(at), asked, answered), want, "{at}");
@@ -100,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn thirty_seconds_are_borne() {
+    fn skew_of_thirty_seconds_is_tolerated() {
         let clock = Off::default();
         assert_eq!((clock.too_far(), clock.is_right()), (None, false), "nobody said");
         for (ms, want) in [(30_000, None), (30_001, Some(30_001)), (-30_001, Some(-30_001))] {

@@ -1,6 +1,6 @@
-//! The server's settings: `/etc/mesh/meshd.toml`, overruled by flags and `MESHD_*`.
+//! The server's settings: `/etc/mesh/meshd.toml`, overridden by flags and `MESHD_*` variables.
 //!
-//! Every setting is one line of [`SETTINGS`].
+//! Every setting is one entry in `SETTINGS`.
 
 mod kek;
 mod read;
@@ -19,82 +19,86 @@ use mesh_raft::Timing;
 
 use crate::ca::LEAF_LIFETIME;
 
-/// What a server goes by, fixed for the life of the process.
+/// The server configuration, fixed for the lifetime of the process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// This server's name.
     pub name: ServerName,
-    /// Where log, checkpoints and keys are kept (0700).
+    /// The directory for the log, checkpoints and keys (mode 0700).
     pub data_dir: PathBuf,
-    /// The API's listener.
+    /// The listen address of the API.
     pub api: SocketAddr,
-    /// Where agents and operators reach it, as `host:port`.
+    /// The API address advertised to agents and operators, as `host:port`.
     pub api_address: String,
-    /// The Raft port's listener.
+    /// The listen address of the Raft port.
     pub raft: SocketAddr,
-    /// Where members reach it, as `host:port`.
+    /// The Raft address advertised to other servers, as `host:port`.
     pub raft_address: String,
-    /// Where the key-encryption key lies.
+    /// The source of the key-encryption key.
     pub kek: KekSource,
-    /// Where the passphrase is by which it lies sealed; none if it lies in plain.
+    /// The source of the passphrase that seals the key-encryption key, or `None` if it is not
+    /// sealed.
     pub kek_passphrase: Option<KekSource>,
-    /// How far servers are from each other.
+    /// The Raft timing profile, which depends on the latency between servers.
     pub profile: Timing,
-    /// The highest feature level that it announces (1 to its own), and so lets the mesh rise to.
+    /// The highest feature level that this server announces, from 1 to that of its release. The
+    /// mesh cannot rise above it.
     pub feature_level: u32,
     /// Log entries between two checkpoints (100 to 10,000,000).
     pub checkpoint_every: u64,
     /// Bytes of log entries between two checkpoints (1 MiB to 1 GiB).
     pub checkpoint_bytes: usize,
-    /// How often agents heartbeat.
+    /// The interval between agent heartbeats.
     pub heartbeat: Duration,
-    /// After how long without a heartbeat a node's lease expires; at least twice `heartbeat`.
+    /// How long a node's lease lasts without a heartbeat. At least twice `heartbeat`.
     pub lease: Duration,
-    /// How long certificates of agents and their services are good for (20 s to 24 h).
+    /// The lifetime of agent and service certificates (20 s to 24 h).
     pub leaf_ttl: Duration,
-    /// After how long a silence what a node hosts is forgotten (25 h to 90 d); none never.
+    /// How long a node may be unreachable before its instances are deregistered (25 h to 90 d).
+    /// `None` means never.
     pub forget_after: Option<Duration>,
-    /// The backups that it makes by itself; none unless a folder is set.
+    /// The scheduled backup settings, or `None` if no backup directory is set.
     pub backups: Option<Backups>,
-    /// Who takes part in the cluster, while this server leads.
+    /// The autopilot settings, which apply while this server is leader.
     pub autopilot: Autopilot,
-    /// Bounds.
+    /// Resource limits.
     pub limits: Limits,
-    /// What is logged, such as `info` or `info,meshd=debug`.
+    /// The log filter, such as `info` or `info,meshd=debug`.
     pub log: String,
-    /// How it is logged.
+    /// The log format.
     pub log_format: LogFormat,
 }
 
-/// Where the key-encryption key lies, or the passphrase that it is sealed by.
+/// The source of the key-encryption key, or of the passphrase that seals it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KekSource {
-    /// In a file, outside the data directory.
+    /// A file outside the data directory.
     File(PathBuf),
-    /// In the systemd credential `kek`, or `kek-passphrase` (`LoadCredential=` or
+    /// The systemd credential `kek` or `kek-passphrase` (`LoadCredential=` or
     /// `LoadCredentialEncrypted=`).
     Credential,
 }
 
-/// The backups that a server makes by itself.
+/// The settings for scheduled backups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Backups {
-    /// Where they go (0700).
+    /// The backup directory (mode 0700).
     pub folder: PathBuf,
-    /// How far apart they are (10 s to 90 d).
+    /// The interval between backups (10 s to 90 d).
     pub every: Duration,
-    /// How many are kept (1 to 10,000).
+    /// The number of backups to retain (1 to 10,000).
     pub keep: usize,
 }
 
-/// What the leader's autopilot goes by.
+/// The settings for the leader's autopilot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Autopilot {
-    /// After how long a silence a server is removed (10 s to 90 d); none never.
+    /// How long a server may be unreachable before it is removed (10 s to 90 d). `None` means
+    /// never.
     pub dead_after: Option<Duration>,
-    /// How long a newcomer keeps up before it votes (0 s to 10 min).
+    /// How long a new server must be healthy before it becomes a voter (0 s to 10 min).
     pub stable_after: Duration,
-    /// No dead server is removed that would leave fewer voters (1 to 9).
+    /// A dead server is not removed if that would leave fewer voters than this (1 to 9).
     pub voters_min: usize,
 }
 
@@ -105,12 +109,12 @@ impl Default for Autopilot {
     }
 }
 
-/// Bounds of one server.
+/// The resource limits of one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Connections to the API open at once (16 to 1,000,000).
+    /// The maximum number of open API connections (16 to 1,000,000).
     pub connections: usize,
-    /// Blocking queries waiting at once (1 to 1,000,000).
+    /// The maximum number of waiting blocking queries (1 to 1,000,000).
     pub watches: usize,
 }
 
@@ -121,8 +125,8 @@ impl Default for Limits {
 }
 
 impl Config {
-    /// The settings of a server with these two and defaults for the rest; `host` is where others
-    /// reach it.
+    /// Creates a configuration with the given name and data directory, and defaults for the rest.
+    /// `host` is the advertised hostname.
     pub fn new(name: ServerName, data_dir: PathBuf, host: &str) -> Self {
         Self {
             name,
@@ -149,29 +153,30 @@ impl Config {
         }
     }
 
-    /// The config that `settings` give; `host` is the host's name, taken for what is not set.
+    /// Builds the configuration from `settings`. `host` is the hostname, which is used for
+    /// defaults.
     ///
     /// # Errors
-    /// All that is wrong, or missing and without a default.
+    /// All settings that are invalid, or missing and without a default.
     pub fn resolve(settings: &Settings, host: &str) -> Result<Self, ConfigError> {
         read::config(settings, host)
     }
 
-    /// Reads `text`, the settings file `name`.
+    /// Parses `text`, the content of the settings file `name`.
     ///
     /// # Errors
-    /// As [`Settings::parse`].
+    /// The errors of `Settings::parse`.
     pub fn settings(name: &str, text: &str) -> Result<Settings, ConfigError> {
         Settings::parse(&SETTINGS, name, text)
     }
 
-    /// A settings file of comments, with every key and an example of it.
+    /// Returns a sample settings file in which every key is commented out with an example value.
     pub fn sample() -> String {
         SETTINGS.sample()
     }
 }
 
-/// Every setting.
+/// The table of all settings.
 pub(crate) static SETTINGS: Table = Table { env: "MESHD", keys: &KEYS };
 
 const KEYS: [Key; 26] = [
@@ -258,7 +263,8 @@ const KEYS: [Key; 26] = [
     Key::new("limits.watches", Kind::Number, "4096", "Blocking queries waiting at once"),
 ];
 
-/// openraft says much that only its developers can read.
+/// The default log filter. Below `warn`, openraft logs a lot that only its developers can
+/// interpret.
 const LOG: &str = "info,openraft=warn";
 const API_PORT: u16 = 7300;
 const RAFT_PORT: u16 = 7301;

@@ -20,21 +20,21 @@ use crate::clock_skew::Off;
 use crate::disk::Disk;
 use crate::state_changes::next_change;
 
-/// How often this server looks at its certificate's age.
+/// How often this server checks the age of its certificate.
 const LOOK_EVERY: Duration = Duration::from_secs(30);
 
 /// The certificate that this server presents, and the keys with which it signs others.
 pub(crate) struct Credentials {
     pub(crate) node: Node,
     pub(crate) kek: Kek,
-    /// Its own certificate.
+    /// The server's own certificate.
     pub(crate) svid: Arc<SvidSource>,
     pub(crate) disk: Disk,
     pub(crate) clock_skew: Arc<Off>,
     pub(crate) issuer: IssuerCell,
 }
 
-/// The CA, opened anew when it changes.
+/// Caches the certificate issuer, which is reloaded when the CA changes.
 #[derive(Default)]
 pub(crate) struct IssuerCell(Mutex<Option<Opened>>);
 
@@ -43,7 +43,7 @@ struct Opened {
     issuer: Arc<Issuer>,
 }
 
-/// Which CA a state has, to notice another.
+/// Identifies the CA of a state, in order to detect changes.
 struct CaMark {
     mesh: Option<Arc<Mesh>>,
     life: Option<Arc<CaLife>>,
@@ -62,22 +62,22 @@ impl CaMark {
     }
 }
 
-/// Why this server cannot sign.
+/// The reason why this server cannot sign certificates.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NoIssuer {
     /// There is no mesh yet.
     #[error("the mesh is not initialised")]
     NotInitialised,
-    /// The key-encryption key is another one, most likely.
+    /// The CA cannot be loaded, most likely because the key-encryption key is wrong.
     #[error(transparent)]
     Ca(#[from] CaError),
 }
 
 impl Credentials {
-    /// The CA of `state`, ready to sign.
+    /// Returns the issuer for the CA of `state`.
     ///
     /// # Errors
-    /// [`NoIssuer`].
+    /// `IssuerError`.
     pub(crate) fn issuer(&self, state: &MeshState) -> Result<Arc<Issuer>, NoIssuer> {
         let mesh = state.mesh.as_ref().ok_or(NoIssuer::NotInitialised)?;
         let mut cell = self.issuer.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -96,8 +96,8 @@ pub(crate) fn roots_pem(state: &MeshState) -> String {
     bundle.map_or_else(String::new, |bundle| pem::certificates(&bundle.roots))
 }
 
-/// The anchors that vouch for those on record and for nobody else. While a rotation is active, that
-/// before is one of them: its issuers may be denied already.
+/// Returns the root CAs that are trusted only for keys already on record. During an active root
+/// rotation this includes the previous root, because its issuers may already be denied.
 pub(crate) fn former_roots(state: &MeshState) -> Vec<CertDer> {
     let active = state.rotation().filter(|rotation| rotation.is_active());
     let before = active.filter(|rotation| rotation.scope == Scope::Root);
@@ -106,7 +106,7 @@ pub(crate) fn former_roots(state: &MeshState) -> Vec<CertDer> {
     before.into_iter().chain(former).cloned().collect()
 }
 
-/// Puts each new bundle and deny list in force here, and keeps the roots on disk; until `stop`.
+/// Applies each new trust bundle and deny list and saves the roots to disk, until `stop`.
 pub(crate) async fn follow_trust(node: Node, disk: Disk, mut stop: Stop) -> Result<(), Infallible> {
     let (mut changed, mut urgent) = (node.changed(), node.trust_changed());
     let mut known = None;
@@ -131,7 +131,7 @@ pub(crate) async fn follow_trust(node: Node, disk: Disk, mut stop: Stop) -> Resu
         // All branches are cancel safe.
         tokio::select! {
             () = stop.requested() => return Ok(()),
-            // who is revoked is refused at once
+            // Revocations must take effect immediately.
             Ok(()) = urgent.changed() => {}
             changed = next_change(&mut changed) => if changed.is_err() {
                 return Ok(());
@@ -140,8 +140,8 @@ pub(crate) async fn follow_trust(node: Node, disk: Disk, mut stop: Stop) -> Resu
     }
 }
 
-/// Renews this server's own certificate at half its life, and as soon as another CA signs, by a
-/// rotation or a restore. Until `stop`.
+/// Renews this server's certificate at half its lifetime, and as soon as a rotation or restore
+/// changes the signing CA. Runs until `stop`.
 pub(crate) async fn renew_own(
     credentials: Arc<Credentials>, mut stop: Stop,
 ) -> Result<(), Infallible> {
@@ -154,7 +154,8 @@ pub(crate) async fn renew_own(
         {
             renew(&credentials).await;
         }
-        // Where it failed, the same CA would fail again at once.
+        // Wait for a different CA: if the renewal failed, retrying at once with the same CA would
+        // fail too.
         let known = CaMark::of(&state);
         let ca_changed = async {
             while known.is_of(&credentials.node.state()) {
@@ -173,15 +174,15 @@ pub(crate) async fn renew_own(
     }
 }
 
-/// Whether `svid` was issued below the root of `state`, which stands in its chain, with all that
-/// hosts which were off verify it by.
+/// Returns whether the chain of `svid` contains the current root of `state` and all the
+/// cross-certificates that hosts which were offline need to verify it.
 fn is_of_now(svid: &Svid, state: &MeshState) -> bool {
     let Some(mesh) = &state.mesh else { return true };
     let shows = |want: &CertDer| svid.chain.iter().any(|cert| cert.as_ref() == want.0.as_slice());
     shows(&mesh.ca.root) && state.crosses_of_servers().iter().all(shows)
 }
 
-/// Renews once, if the state has a CA; what is wrong is logged, and tried again later.
+/// Makes one attempt to renew the certificate. Failures are logged and retried later.
 pub(crate) async fn renew(credentials: &Credentials) {
     let Credentials { svid, disk, .. } = credentials;
     let key = match disk.key() {
@@ -206,7 +207,7 @@ fn issue_own(
         credentials.issuer(&credentials.node.state()).map_err(|e| mesh_net::tls::describe(&e))?;
     let request = csr::csr_for(key).map_err(|e| e.to_string())?;
     let request = CsrKey::from_pem(&request).map_err(|e| e.to_string())?;
-    // by the others' time: they are to believe it
+    // Correct for clock skew, because the other hosts must accept the certificate.
     let now = credentials.clock_skew.mend(clock::now());
     let leaf = issuer.issue(id, &request, LEAF_LIFETIME, now);
     let leaf = leaf.map_err(|e| mesh_net::tls::describe(&e))?;
@@ -215,7 +216,7 @@ fn issue_own(
     Ok((svid, chain))
 }
 
-/// Runs a write to disk on a thread for blocking work; what is wrong is logged.
+/// Runs a disk write on a blocking thread and logs any error.
 async fn write<E>(write: impl FnOnce() -> Result<(), E> + Send + 'static)
 where
     E: std::error::Error + Send + Sync + 'static,

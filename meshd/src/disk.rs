@@ -1,12 +1,12 @@
-//! The data directory: which server this is, its key, and the last bundle it knew.
+//! The data directory: this server's identity, its key, and the last trust bundle it knew.
 //!
 //! ```text
-//! server.json   who this server is; written last, so that it stands for a finished init or join
+//! server.json   the server's identity; written last, so it marks a completed init or join
 //! server.key    its private key, PKCS#8 in DER, 0600
 //! server.pem    its certificate, its intermediate and the root
-//! roots.pem     the trust anchors
+//! roots.pem     the root CAs
 //! raft/         log and checkpoints
-//! flows/        what was called lately; made anew where it is missing
+//! flows/        recent flows; recreated if missing
 //! ```
 
 use std::path::{Path, PathBuf};
@@ -19,45 +19,45 @@ use mesh_net::tls::{self, Svid, SvidSource, TlsError, TrustStore};
 use mesh_raft::ServerIdentity;
 use zeroize::Zeroizing;
 
-/// Most bytes of any file here.
+/// The maximum size of an identity file in the data directory.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Why the data directory is of no use.
+/// The reason why the data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DiskError {
     /// A file cannot be read or written.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The directory cannot be made or listed.
+    /// The directory cannot be created, listed or modified.
     #[error("cannot {action} the data directory {}", path.display())]
     Directory {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
-        /// Which.
+        /// The affected path.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// Something is there already.
+    /// The directory already has content.
     #[error(
         "the data directory {} is not empty: this server was set up before, or half; start it with `meshd`, or, to begin anew, move the directory away",
         .0.display()
     )]
     NotEmpty(PathBuf),
-    /// Nothing is there yet.
+    /// The directory has not been set up yet.
     #[error(
         "the data directory {} holds no server: run `mesh init` on the first server, or `meshd join` on a further one",
         .0.display()
     )]
     NotSetUp(PathBuf),
-    /// A file that is not as this program writes it.
+    /// A file is not in the format that this program writes.
     #[error("{} is damaged: {why}; restore it from a backup, or remove this server and join it anew", path.display())]
     Damaged {
-        /// Which.
+        /// The path of the file.
         path: PathBuf,
-        /// What is wrong.
+        /// What is wrong with it.
         why: String,
     },
     /// The certificate or the bundle is not usable.
@@ -65,7 +65,7 @@ pub enum DiskError {
     Tls {
         /// The directory.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: Box<TlsError>,
     },
@@ -80,7 +80,7 @@ impl Disk {
         Self(root.to_owned())
     }
 
-    /// Lets everybody read a file that holds no secret.
+    /// Makes a file without secrets readable by all users.
     pub(crate) fn world_readable(path: &Path) -> Result<(), DiskError> {
         use std::os::unix::fs::PermissionsExt;
         let mode = fs::Permissions::from_mode(0o644);
@@ -91,10 +91,10 @@ impl Disk {
         })
     }
 
-    /// Makes the directory (0700) for a new server.
+    /// Creates the directory (mode 0700) for a new server.
     ///
     /// # Errors
-    /// [`DiskError::NotEmpty`] if a server, or anything else, is there.
+    /// `DiskError::NotEmpty` if it contains a server or anything else.
     pub(crate) fn create(&self) -> Result<(), DiskError> {
         use std::os::unix::fs::DirBuilderExt;
         let failed =
@@ -114,11 +114,12 @@ impl Disk {
         self.make_private()
     }
 
-    /// Shuts out all but its owner (0700): a mount point, or a directory made by hand, is open to
-    /// others. Blocks.
+    /// Restricts the directory to its owner (mode 0700), because a mount point or a manually
+    /// created directory is often open to others. Blocks the thread.
     ///
     /// # Errors
-    /// [`DiskError::Directory`] if it stays open, as somebody else's does.
+    /// `DiskError::Directory` if the mode cannot be changed, for example because another user owns
+    /// the directory.
     pub(crate) fn make_private(&self) -> Result<(), DiskError> {
         use std::os::unix::fs::PermissionsExt;
         let failed =
@@ -132,8 +133,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Gives what root has written to whom the data directory belongs: meshd runs as a user of its own.
-    /// Blocks.
+    /// Changes the owner of files written by root to the owner of the data directory, because meshd
+    /// runs as its own user. Blocks the thread.
     pub(crate) fn give_back(&self) -> Result<(), DiskError> {
         use std::os::unix::fs::MetadataExt;
         let failed = |path: &Path| {
@@ -141,14 +142,14 @@ impl Disk {
             move |source| DiskError::Directory { action: "give back", path, source }
         };
         if !rustix::process::geteuid().is_root() {
-            return Ok(()); // who is not root has written as himself
+            return Ok(()); // A non-root user has written the files under its own ID.
         }
         let owner = fs::metadata(&self.0).map_err(failed(&self.0))?;
         let below = |path: &Path| -> Result<Vec<PathBuf>, DiskError> {
             let entries = fs::read_dir(path).map_err(failed(path))?;
             entries.map(|entry| Ok(entry.map_err(failed(path))?.path())).collect()
         };
-        // the directory itself may be a link, and a file system of its own
+        // The directory itself may be a symlink or a separate file system.
         let mut left = below(&self.0)?;
         left.retain(|path| !path.ends_with("lost+found"));
         while let Some(path) = left.pop() {
@@ -164,17 +165,17 @@ impl Disk {
         Ok(())
     }
 
-    /// Where log and checkpoints are.
+    /// Returns the directory of the Raft log and checkpoints.
     pub(crate) fn raft(&self) -> PathBuf {
         self.0.join("raft")
     }
 
-    /// Where flows are.
+    /// Returns the directory of the flow store.
     pub(crate) fn flows(&self) -> PathBuf {
         self.0.join("flows")
     }
 
-    /// Keeps key, chain and roots of a new server; blocks.
+    /// Writes the key, chain and roots of a new server. Blocks the thread.
     pub(crate) fn write_identity(
         &self, key_pkcs8: &[u8], chain_pem: &str, roots_pem: &str,
     ) -> Result<(), DiskError> {
@@ -183,17 +184,17 @@ impl Disk {
         self.write_roots(roots_pem)
     }
 
-    /// Keeps a renewed certificate; blocks.
+    /// Writes a renewed certificate. Blocks the thread.
     pub(crate) fn write_chain(&self, chain_pem: &str) -> Result<(), DiskError> {
         Ok(files::write_atomic(&self.0.join(CHAIN), chain_pem.as_bytes())?)
     }
 
-    /// Keeps the trust anchors; blocks.
+    /// Writes the root CAs. Blocks the thread.
     pub(crate) fn write_roots(&self, roots_pem: &str) -> Result<(), DiskError> {
         Ok(files::write_atomic(&self.0.join(ROOTS), roots_pem.as_bytes())?)
     }
 
-    /// Keeps who this server is: the last step of init and join; blocks.
+    /// Writes this server's identity, as the last step of init and join. Blocks the thread.
     pub(crate) fn write_membership(&self, me: &ServerIdentity) -> Result<(), DiskError> {
         let path = self.0.join(MEMBERSHIP);
         let text = serde_json::to_vec_pretty(me)
@@ -202,10 +203,10 @@ impl Disk {
         self.give_back()
     }
 
-    /// Who this server is.
+    /// Reads this server's identity.
     ///
     /// # Errors
-    /// [`DiskError::NotSetUp`] before init or join.
+    /// `DiskError::NotSetUp` before init or join.
     pub(crate) fn membership(&self) -> Result<ServerIdentity, DiskError> {
         let path = self.0.join(MEMBERSHIP);
         let bytes = match files::read_bounded(&path, FILE_BYTES_MAX) {
@@ -219,19 +220,19 @@ impl Disk {
             .map_err(|error| DiskError::Damaged { path, why: error.to_string() })
     }
 
-    /// This server's private key: PKCS#8 in DER.
+    /// Reads this server's private key (PKCS#8 in DER).
     pub(crate) fn key(&self) -> Result<Zeroizing<Vec<u8>>, DiskError> {
         Ok(Zeroizing::new(files::read_key(&self.0.join(KEY), FILE_BYTES_MAX)?))
     }
 
-    /// This server's identity, which may have ended while it was off.
+    /// Reads this server's SVID, which may have expired while the server was down.
     pub(crate) fn svid(&self, key_pkcs8: &[u8]) -> Result<Arc<SvidSource>, DiskError> {
         let chain = self.text(CHAIN)?;
         let svid = Svid::from_pem(&chain, key_pkcs8).map_err(|source| self.tls(source))?;
         Ok(SvidSource::new(svid))
     }
 
-    /// The bundle as last known, without its deny list: that is in the state.
+    /// Reads the last known trust bundle. It has no deny list, because that is in the state.
     pub(crate) fn trust(&self, me: &ServerIdentity) -> Result<Arc<TrustStore>, DiskError> {
         let roots = tls::roots_from_pem(&self.text(ROOTS)?).map_err(|source| self.tls(source))?;
         let trust_domain = me.trust_domain.clone();
@@ -263,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_is_taken_once() {
+    fn data_directory_can_be_set_up_only_once() {
         let root = tempfile::tempdir().unwrap();
         let disk = Disk::new(&root.path().join("meshd"));
         assert!(matches!(disk.membership(), Err(DiskError::NotSetUp(_))));

@@ -42,22 +42,22 @@ use crate::query::Desk;
 /// The state that all agent streams share, and the subsystems that they pass agents' messages to.
 pub(crate) struct Distributor {
     pub(crate) node: Node,
-    /// Resources as bytes, shared by all streams. Derived.
+    /// Serialized resources, shared by all streams. Derived.
     pub(crate) cache: Cache,
-    /// The states that streams were served from lately. Ephemeral.
+    /// Recent states that streams were served from. Ephemeral.
     pub(crate) history: History,
-    /// Which streams a change concerns. Ephemeral.
+    /// The index of which streams each change affects. Ephemeral.
     pub(crate) subscribers: Subscribers,
-    /// How fast agents are let in.
+    /// The rate limit on new agent streams.
     pub(crate) admission: Gate,
     pub(crate) autopilot: Arc<Autopilot>,
     pub(crate) flows: Arc<Flows>,
     pub(crate) liveness: Arc<LivenessTracker>,
     pub(crate) queries: Arc<Desk>,
-    /// Who may let through how much of limits over the mesh, while this server leads. Ephemeral.
+    /// Each agent's quota of the global rate limits, while this server is the leader. Ephemeral.
     pub(crate) quota: Arc<Shares>,
     pub(crate) metrics: Metrics,
-    /// The agents' streams, awaited at the end.
+    /// The agent stream tasks, awaited on shutdown.
     pub(crate) streams: TaskTracker,
     /// Cancelled on shutdown.
     pub(crate) stop: CancellationToken,

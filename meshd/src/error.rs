@@ -1,4 +1,4 @@
-//! [`RunError`]: why a server does not start, or ended.
+//! The errors that prevent a server from starting or make it exit.
 
 use std::io;
 use std::path::PathBuf;
@@ -11,12 +11,12 @@ pub use crate::bind::ListenError;
 use crate::ca::KekError;
 pub use crate::disk::DiskError;
 
-/// Why a server does not start, or ended. Its text, its causes and [`RunError::remedy`] say what to
-/// do.
+/// The reason why a server did not start or has exited. The message, its causes and
+/// `RunError::remedy` say what to do.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RunError {
-    /// The data directory is of no use.
+    /// The data directory cannot be used.
     #[error(transparent)]
     Disk(#[from] DiskError),
     /// The key-encryption key cannot be read.
@@ -30,19 +30,19 @@ pub enum RunError {
     /// Raft cannot start.
     #[error("cannot take part in the cluster")]
     Open(#[from] Box<OpenError>),
-    /// It joined, and its certificate ended before any leader took it in.
+    /// The server joined, but its certificate expired before a leader admitted it.
     #[error(
         "this server joined more than a day ago and never got into the cluster, and its certificate has ended: stop it, empty the data directory {} and join with a new token",
         .0.display()
     )]
     NeverTakenIn(PathBuf),
-    /// Raft ended: mostly the disk is full or failing.
+    /// Raft stopped, usually because the disk is full or failing.
     #[error(transparent)]
     Node(#[from] NodeFailed),
-    /// A part of the server broke.
+    /// A background task of the server failed.
     #[error("a part of this server failed")]
     Task(#[source] TaskError<std::convert::Infallible>),
-    /// The state of the disk did not give a CA.
+    /// The state on disk did not yield a CA in time.
     #[error("the state on this server did not become readable within {0:?}")]
     NoState(std::time::Duration),
     /// A thread for blocking work failed.
@@ -54,12 +54,12 @@ pub enum RunError {
 }
 
 impl RunError {
-    /// What the process exits with: 74 (`EX_IOERR`) if the disk fails, else 1.
+    /// Returns the process exit code: 74 (`EX_IOERR`) if the disk failed, and 1 otherwise.
     pub fn exit_code(&self) -> u8 {
         if self.is_disk() { 74 } else { 1 }
     }
 
-    /// What to do about a disk that fails; other errors say it themselves.
+    /// Returns advice for a failing disk. Other errors include their advice in the message.
     pub fn remedy(&self) -> Option<&'static str> {
         self.is_disk().then_some(
             "look at the disk (`df`, `dmesg`): free some space or mend it, then start this server \
@@ -77,7 +77,7 @@ impl RunError {
 fn has_io_error(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut next = Some(error);
     while let Some(error) = next {
-        // The log shares its errors between those who wait for them.
+        // The log wraps its errors in `Arc` to share them between waiters.
         let shared = error.downcast_ref::<Arc<io::Error>>().map(Arc::as_ref);
         if let Some(io) = error.downcast_ref::<io::Error>().or(shared) {
             let kind = io.kind();

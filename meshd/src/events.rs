@@ -1,7 +1,8 @@
-//! [`Events`]: what happened in the mesh, as this server knows it, for who asks what went on.
+//! The in-memory event log: what happened in the mesh, as far as this server knows.
 //!
-//! State kind: *ephemeral*. Who changed what is in the audit log, and told from there after a start; how
-//! nodes and instances fared, who led, and whose certificates were refused is known since then.
+//! State kind: *ephemeral*. Changes by operators are in the audit log and are replayed from there
+//! after a restart. Node and instance health, leader changes and rejected certificates are only
+//! known since the process started.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -20,21 +21,21 @@ use mesh_raft::Node;
 
 use crate::state_changes::next_change;
 
-/// Events that are kept.
+/// The number of events retained.
 const EVENTS_MAX: usize = 10_000;
-/// Bytes of one text of them.
+/// The maximum size of one string in an event.
 const TEXT_BYTES_MAX: usize = 1024;
-/// Certificates that were refused of which is told, within this time: ten minutes.
+/// The maximum number of certificate rejections recorded per ten minutes.
 const REFUSED_MAX: usize = 20;
 const REFUSED_EVERY_MS: u64 = 600_000;
-/// Of how many people the audit log says within `TAP_DENIAL_EVERY_MS`, by each server, that they may not
-/// look at calls: once of each.
+/// The maximum number of principals whose denied taps each server audits within
+/// `TAP_DENIAL_EVERY_MS`, once per principal.
 const TAP_DENIALS_MAX: usize = 32;
 const TAP_DENIAL_EVERY_MS: u64 = 3_600_000;
-/// How often it is looked who leads.
+/// How often the current leader is checked.
 const LEADER_LOOK: Duration = Duration::from_millis(500);
 
-/// The last events.
+/// The most recent events.
 #[derive(Debug)]
 pub(crate) struct Events {
     me: ServerName,
@@ -44,16 +45,16 @@ pub(crate) struct Events {
 
 #[derive(Debug, Default)]
 struct Kept {
-    /// The number of the newest, counted from 1.
+    /// The number of the newest event, counted from 1.
     last: u64,
     events: VecDeque<Happened>,
-    /// When certificates were refused that were told of lately.
+    /// The times of recently recorded certificate rejections.
     refused: VecDeque<UnixMillis>,
-    /// The same of people who may not do what they asked for.
+    /// The times of recently recorded permission denials.
     denied: VecDeque<UnixMillis>,
-    /// Who wanted to look at calls, and when the audit log was told.
+    /// The principals that were denied a tap, and when that was written to the audit log.
     tap_denials: VecDeque<(UnixMillis, String)>,
-    /// Who led last, and in which term.
+    /// The last known leader and its term.
     led: Option<(ServerName, u64)>,
 }
 
@@ -62,7 +63,8 @@ impl Events {
         Self { me, since: clock::now(), kept: Mutex::default() }
     }
 
-    /// At most `max` events after the one numbered `after`: the newest, where nothing was read before.
+    /// Returns at most `max` events after the one numbered `after`. If `after` is 0, returns the
+    /// newest ones.
     pub(crate) fn after(&self, after: u64, max: usize) -> EventsAnswer {
         let kept = self.lock();
         let oldest = kept.last - kept.events.len() as u64;
@@ -78,8 +80,8 @@ impl Events {
         EventsAnswer { server: self.me.clone(), since: self.since, last, events }
     }
 
-    /// Somebody's certificate was refused at the API. Of many only some are told: strangers must not
-    /// push out the rest.
+    /// Records that the API rejected a certificate. This is rate-limited, so that unauthenticated
+    /// peers cannot push out other events.
     pub(crate) fn refused(&self, address: SocketAddr, why: &str) {
         let (now, mut kept) = (clock::now(), self.lock());
         if is_told(&mut kept.refused, now) {
@@ -88,7 +90,7 @@ impl Events {
         }
     }
 
-    /// Somebody known asked for what he may not do. Of many only some are told, too.
+    /// Records that an authenticated caller was denied. This is rate-limited too.
     pub(crate) fn denied(&self, by: &Principal, why: &str) {
         let (now, mut kept) = (clock::now(), self.lock());
         if *by != Principal::Anonymous && is_told(&mut kept.denied, now) {
@@ -96,8 +98,8 @@ impl Events {
         }
     }
 
-    /// Whether the audit log is to say that `by` may not look at calls: once in a while of each, so that
-    /// nobody pushes out what others did.
+    /// Returns whether a denied tap by `by` should be written to the audit log. This is
+    /// rate-limited per principal, so that no caller can push out the entries of others.
     pub(crate) fn is_tap_denial_told(&self, by: &Principal) -> bool {
         let (now, mut kept) = (clock::now(), self.lock());
         let (tap_denials, by) = (&mut kept.tap_denials, by.to_string());
@@ -110,7 +112,7 @@ impl Events {
         is_new
     }
 
-    /// Another server leads than was told last, or none does any more.
+    /// Records that the leader has changed, or that there is none.
     fn led(&self, leader: Option<&ServerName>, term: u64) {
         let now = clock::now();
         let mut kept = self.lock();
@@ -121,7 +123,7 @@ impl Events {
                 kept.led = next;
                 self.seen(now, what, leader.to_string(), format!("term {term}"))
             }
-            // a server that starts has to hear of one first
+            // A starting server has to learn of a leader before it can lose one.
             None if kept.led.is_none() => return,
             None => {
                 let text = "nothing can be written here; calls go on".to_owned();
@@ -131,7 +133,7 @@ impl Events {
         kept.push(event);
     }
 
-    /// What only this server saw.
+    /// Creates an event that only this server observed.
     fn seen(&self, at: UnixMillis, what: &str, subject: String, text: String) -> Event {
         let by = format!("server:{}", self.me);
         Event { at, revision: None, what: what.to_owned(), subject, by, text }
@@ -142,7 +144,8 @@ impl Events {
     }
 }
 
-/// Whether one more at `now` is told, after those `told` lately.
+/// Returns whether another event may be recorded at `now`, given the recent ones in `told`, and
+/// counts it if so.
 fn is_told(told: &mut VecDeque<UnixMillis>, now: UnixMillis) -> bool {
     while told.front().is_some_and(|at| now.since(*at) > REFUSED_EVERY_MS) {
         told.pop_front();
@@ -152,7 +155,7 @@ fn is_told(told: &mut VecDeque<UnixMillis>, now: UnixMillis) -> bool {
     some
 }
 
-/// `event` with texts of [`TEXT_BYTES_MAX`] at most.
+/// Truncates the strings of `event` to `TEXT_BYTES_MAX`.
 fn bounded(mut event: Event) -> Event {
     for text in [&mut event.subject, &mut event.text] {
         let mut end = TEXT_BYTES_MAX.min(text.len());
@@ -178,7 +181,7 @@ impl Kept {
     }
 }
 
-/// Notes what happens, until `stop`.
+/// Records events until `stop`.
 pub(crate) async fn run(log: Arc<Events>, node: Node, mut stop: Stop) -> Result<(), Infallible> {
     let mut changed = node.changed();
     let (mut known, mut led) = (Arc::new(MeshState::default()), None);
@@ -214,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_reads_on_misses_nothing_that_is_kept() {
+    fn paging_returns_every_retained_event() {
         let events = Events::new("ctl-1".parse().unwrap());
         assert_eq!((events.after(0, 9).last, events.after(7, 9).events.len()), (0, 0));
         for term in 1..=5 {
@@ -236,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_is_lost_and_found_is_told_apart_from_a_new_one() {
+    fn returning_leader_is_distinguished_from_a_new_one() {
         let (events, ctl) = (Events::new("ctl-1".parse().unwrap()), "ctl-2".parse().unwrap());
         for (leader, term) in
             [(None, 0), (Some(&ctl), 1), (None, 1), (Some(&ctl), 1), (Some(&ctl), 2)]
@@ -249,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_push_nothing_out() {
+    fn rejected_certificates_do_not_evict_other_events() {
         let events = Events::new("ctl-1".parse().unwrap());
         events.led(None, 1);
         events.led(Some(&"ctl-2".parse().unwrap()), 1);

@@ -46,37 +46,37 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use crate::metrics::Metrics;
 
 const SAVE_EVERY: Duration = Duration::from_secs(1);
-/// Of one message to another server, which has one report at least.
+/// The size limit of one replication message, which always holds at least one report.
 const TELL_BYTES: usize = 3 << 20;
 const TELL_MAX: Duration = Duration::from_secs(5);
 const TELL_AGAIN: Duration = Duration::from_secs(1);
-/// How long the other server waits for its disk: less than that.
+/// How long the receiving server waits for its disk, which is less than the replication timeout.
 const SAVED_MAX: Duration = Duration::from_secs(4);
-/// How long a server that is new waits to know the others.
+/// How long a new server waits to learn of the other servers.
 const JOINED_MAX: Duration = Duration::from_secs(10);
 
-/// Reports of agents that are connected to another server, in a call of that one.
+/// The RPC that replicates agents' reports from the server that received them.
 pub(crate) const CALL: &str = "flows";
 
-/// What a server knows of flows. *Ephemeral*, though it lasts on disk.
+/// The flows that a server knows. State kind: *ephemeral*, although they are persisted.
 #[derive(Debug)]
 pub(crate) struct Flows {
     kept: Mutex<Kept>,
     given: bootstrap::Given,
-    /// When this process began.
+    /// The start time of this process.
     began: UnixMillis,
-    /// What was on disk is read: nothing can be counted twice any more.
+    /// Whether the data on disk has been loaded, so that no report can be counted twice.
     ready: watch::Sender<bool>,
-    /// The last ticket that was given.
+    /// The last ticket issued.
     taken: watch::Sender<u64>,
-    /// The last one whose report is on disk.
+    /// The last ticket whose report is on disk.
     saved: watch::Sender<u64>,
-    /// The last one whose report every server has that answers.
+    /// The last ticket whose report every reachable server has.
     settled: watch::Sender<u64>,
 }
 
 impl Flows {
-    /// Knows nothing yet.
+    /// Creates an empty instance.
     pub(crate) fn new() -> Self {
         Self {
             kept: Mutex::default(),
@@ -89,11 +89,12 @@ impl Flows {
         }
     }
 
-    /// Counts what the agent of `node`, which is connected here, tells; returns once nothing of it
-    /// can be lost by the loss of one server. Cancel safe: what comes again is not counted again.
+    /// Counts reports from the agent of `node`, which is connected to this server. Returns once the
+    /// reports would survive the loss of one server. Cancel safe, because a repeated report is not
+    /// counted again.
     ///
     /// # Errors
-    /// What is wrong with a report, for the log.
+    /// A log message that says what is wrong with a report.
     pub(crate) async fn take(
         &self, state: &MeshState, node: &NodeName, reports: Vec<FlowReport1>,
     ) -> Result<Vec<FlowsTaken1>, String> {
@@ -111,7 +112,8 @@ impl Flows {
             }
             let mut kept = self.lock();
             kept.take(node, &report, now);
-            // also one that is known: who told this server of it may have lost it since
+            // Replicate duplicates too, because the server that first replicated the report may
+            // have lost it since.
             kept.tell(packed);
             taken.push(FlowsTaken1 { process: report.process, number: report.number });
         }
@@ -122,10 +124,10 @@ impl Flows {
         Ok(taken)
     }
 
-    /// Counts what another server was told; returns once it is on disk.
+    /// Counts reports that another server replicated, and returns once they are on disk.
     ///
     /// # Errors
-    /// Why not, for the log of that server.
+    /// A message for the other server's log.
     pub(crate) async fn told(&self, body: &[u8]) -> Result<Bytes, String> {
         let told = async {
             reach(&self.ready, |ready| *ready).await;
@@ -145,12 +147,12 @@ impl Flows {
         timeout(SAVED_MAX, told).await.map_err(|_| format!("not on disk within {SAVED_MAX:?}"))?
     }
 
-    /// `other` is about to take over what a server knows.
+    /// Notes that `other` is about to bootstrap its flows from a peer.
     pub(crate) fn expect(&self, other: &ServerName) {
         self.lock().expect(other);
     }
 
-    /// Says what is settled now.
+    /// Publishes the highest ticket that is both on disk and replicated.
     fn settle(&self) {
         let settled = self.lock().told_to_all().min(*self.saved.borrow());
         self.settled.send_if_modified(|before| {
@@ -165,13 +167,14 @@ impl Flows {
     }
 }
 
-/// Waits for a value that `is_it`. Cancel safe.
+/// Waits for a value that satisfies `is_it`. Cancel safe.
 async fn reach<T>(cell: &watch::Sender<T>, is_it: impl FnMut(&T) -> bool) {
-    // it cannot be closed: its sender is borrowed
+    // The channel cannot close, because its sender is borrowed.
     let _ = cell.subscribe().wait_for(is_it).await;
 }
 
-/// Whether the agent of `node` may speak of a flow: it sees calls of what it hosts, and by it.
+/// Returns whether the agent of `node` may report this flow. An agent only sees traffic to and from
+/// what it hosts.
 fn is_own(state: &MeshState, node: &NodeName, key: &FlowKey) -> bool {
     let hosts = |name: &str| match name.strip_prefix("node:") {
         Some(name) => name == node.as_str(),
@@ -181,22 +184,23 @@ fn is_own(state: &MeshState, node: &NodeName, key: &FlowKey) -> bool {
             service.zip(policy).is_some_and(|(service, policy)| policy.allows(&service))
         }
     };
-    // who is not known, or was too rare to be told apart, is nobody that it could speak for
+    // A source that is unknown, or too rare to be listed separately, is not an identity that the
+    // agent could impersonate.
     let nobody = |name: &str| matches!(name, "unknown" | mesh_core::flow::OTHER);
     hosts(&key.dst) || hosts(&key.src) || nobody(&key.src)
 }
 
-/// Keeps what is known on disk, and tells the other servers; until `stop`.
+/// Persists flows and replicates them to the other servers, until `stop`.
 pub(crate) async fn run(
     flows: Arc<Flows>, node: Node, metrics: Metrics, dir: PathBuf, mut stop: Stop,
 ) -> Result<(), Infallible> {
-    // what is begun is of no use to who stops
+    // On shutdown, abandon the startup work.
     let mut store = tokio::select! {
         store = begin(&flows, &node, &dir) => store,
         () = stop.requested() => return Ok(()),
     };
     let mut telling = Telling::default();
-    // first, or what comes now would not be kept for the others
+    // Do this first, or reports that arrive now would not be queued for the other servers.
     telling.meet(&flows, &node);
     flows.ready.send_replace(true);
     let mut ticks = interval(SAVE_EVERY);
@@ -222,12 +226,12 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Begins with what is on disk, or else with what another server knows. `None` if there is no disk to
-/// write to.
+/// Loads the flows from disk, or else bootstraps them from another server. Returns `None` if there
+/// is no writable store.
 async fn begin(flows: &Flows, node: &Node, dir: &Path) -> Option<Store> {
     let (mut store, mut kept) = load(dir).await;
     if kept.is_new() {
-        // one that has just joined does not know yet who the others are
+        // A server that has just joined does not know the other servers yet.
         let mut changed = node.changed();
         let joined = changed.wait_for(|_| node.state().mesh.is_some());
         let _: Result<_, _> = timeout(JOINED_MAX, joined).await;
@@ -241,7 +245,7 @@ async fn begin(flows: &Flows, node: &Node, dir: &Path) -> Option<Store> {
     store
 }
 
-/// Reads what is on disk; there is no store if there is no disk to write to.
+/// Loads the flows from disk. The store is `None` if the disk is not writable.
 async fn load(dir: &Path) -> (Option<Store>, Kept) {
     let why = match Store::open(dir).await {
         Ok((store, pairs)) => match Kept::load(&pairs) {
@@ -256,7 +260,7 @@ async fn load(dir: &Path) -> (Option<Store>, Kept) {
     (renew(dir, &why).await, Kept::default())
 }
 
-/// An empty store in place of one that is of no use.
+/// Replaces an unusable store with an empty one.
 async fn renew(dir: &Path, why: &StoreError) -> Option<Store> {
     let found = Chain(why).to_string();
     tracing::warn!(why = found, dir = %dir.display(), "flows on disk are of no use: they begin anew");
@@ -274,7 +278,7 @@ async fn renew(dir: &Path, why: &StoreError) -> Option<Store> {
     opened.map_err(failed).ok()
 }
 
-/// Writes what changed. A store that takes it no more is made anew from memory, once at a time.
+/// Writes the changes. If the store fails, it is recreated from memory, at most once per call.
 async fn save(flows: &Flows, store: &mut Option<Store>, dir: &Path) {
     let (changes, ticket) = {
         let mut kept = flows.lock();
@@ -302,7 +306,7 @@ async fn save(flows: &Flows, store: &mut Option<Store>, dir: &Path) {
     flows.settle();
 }
 
-/// Writes `all` to a store that is new; one that does not even take that is given up.
+/// Writes `all` to a new store. If that fails too, the store is abandoned.
 async fn write_all(all: Result<Vec<Write>, PackError>, store: &mut Option<Store>) {
     let (Ok(all), Some(open)) = (all, store.take()) else { return };
     match open.save(all).await {
@@ -314,13 +318,13 @@ async fn write_all(all: Result<Vec<Write>, PackError>, store: &mut Option<Store>
     }
 }
 
-/// The other servers.
+/// Returns the names of the other servers.
 fn others(node: &Node) -> BTreeSet<ServerName> {
     let state = node.state();
     state.servers.keys().filter(|name| **name != *node.name()).cloned().collect()
 }
 
-/// A task for each other server, which tells it what agents told this one.
+/// One task per peer server, which replicates the reports that agents sent to this one.
 #[derive(Default)]
 struct Telling {
     tasks: JoinSet<()>,
@@ -328,7 +332,7 @@ struct Telling {
 }
 
 impl Telling {
-    /// Follows who the other servers are.
+    /// Starts and stops tasks to match the current set of peers.
     fn meet(&mut self, flows: &Arc<Flows>, node: &Node) {
         let names = others(node);
         if self.others.len() == names.len() && self.others.iter().all(|(n, _)| names.contains(n)) {
@@ -352,7 +356,7 @@ impl Telling {
     }
 }
 
-/// Tells `other` what it does not know yet, for good.
+/// Sends `other` the reports that it does not have yet. Runs until aborted.
 async fn tell(flows: Arc<Flows>, node: Node, other: ServerName) {
     let mut taken = flows.taken.subscribe();
     loop {

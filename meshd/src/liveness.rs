@@ -30,23 +30,24 @@ use crate::clock_skew::Off;
 /// Tracks which agents are alive and which server each one is connected to.
 pub(crate) struct LivenessTracker {
     pub(crate) node: Node,
-    /// What agents report. Ephemeral.
+    /// Status reported by agents. Ephemeral.
     pub(crate) agents: Arc<Agents>,
-    /// How agents spread over the servers. Ephemeral.
+    /// The distribution of agents over the servers. Ephemeral.
     pub(crate) balance: Balance,
-    /// What leases go by.
+    /// The lease settings.
     pub(crate) rules: Rules,
-    /// After how long a silence the leader forgets what a node hosts, in milliseconds; none never.
+    /// How long a node may miss heartbeats before the leader deregisters its instances, in
+    /// milliseconds. `None` means never.
     pub(crate) forget_after: Option<u64>,
     pub(crate) clock_skew: Arc<Off>,
 }
 
-/// Milliseconds of this process's own steady clock.
+/// A time in milliseconds on this process's monotonic clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Tick(pub(crate) u64);
 
 impl Tick {
-    /// Milliseconds from `earlier`; 0 if it is later.
+    /// Returns the milliseconds since `earlier`, or 0 if `earlier` is later.
     pub(crate) fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }

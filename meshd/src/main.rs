@@ -1,4 +1,4 @@
-//! The daemon: arguments, logs, signals and the exit code.
+//! The `meshd` binary: arguments, logging, signals and the exit code.
 
 use std::process::ExitCode;
 
@@ -10,13 +10,14 @@ use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-/// A write takes and frees some hundred small pieces, on several threads and all over a large heap
-/// (docs/decisions/0020-durable-writes.md).
+/// A write allocates and frees a few hundred small objects, on several threads and across a large
+/// heap (docs/internals/decisions/0020-durable-writes.md).
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    // The CA's keys are in memory in plain: no core dump may take them to a disk, whatever the limits.
+    // The CA keys are unencrypted in memory, so prevent core dumps regardless of the resource
+    // limits.
     if let Err(error) = set_dumpable_behavior(DumpableBehavior::NotDumpable) {
         eprintln!("meshd: core dumps cannot be switched off: {error}");
     }
@@ -24,7 +25,7 @@ fn main() -> ExitCode {
     let action = match meshd::args::read(std::env::args_os(), &host) {
         Ok(action) => action,
         Err(ArgsError::Usage(error)) => {
-            // The terminal is gone if this fails: nobody to tell.
+            // If printing fails, there is nowhere to report it.
             let _ = error.print();
             return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(1));
         }
@@ -85,7 +86,7 @@ async fn serve(config: meshd::Config) -> Result<(), RunError> {
     let watched = async move {
         match (signal(SignalKind::terminate()), signal(SignalKind::interrupt())) {
             (Ok(mut terminate), Ok(mut interrupt)) => {
-                // Cancel safe, both.
+                // Both are cancel safe.
                 tokio::select! {
                     _ = terminate.recv() => {}
                     _ = interrupt.recv() => {}
@@ -98,7 +99,7 @@ async fn serve(config: meshd::Config) -> Result<(), RunError> {
         }
         std::future::pending::<()>().await;
     };
-    // The watcher never ends by itself; neither does the watchdog once it is on.
+    // Neither the signal future nor the watchdog future ever completes.
     tokio::select! {
         ended = meshd::run(config, deps) => ended,
         () = watched => Ok(()),
@@ -106,13 +107,13 @@ async fn serve(config: meshd::Config) -> Result<(), RunError> {
     }
 }
 
-/// Feeds systemd's watchdog for as long as this runtime turns.
+/// Pings the systemd watchdog for as long as this runtime makes progress.
 async fn feed() {
     mesh_net::notify::watchdog(async || true).await;
     std::future::pending().await
 }
 
-/// `EX_CONFIG`: a setting is wrong, and stays so until somebody changes it.
+/// `EX_CONFIG`: a setting is invalid, so restarting will not help.
 const EXIT_CONFIG: u8 = 78;
 
 fn fail(error: &(dyn std::error::Error + 'static), code: u8) -> ExitCode {

@@ -1,4 +1,5 @@
-//! What a server counts. Labels come from names of ours only, never from the wire.
+//! The server's Prometheus metrics. Label values only come from the server's own names, never from
+//! the wire.
 
 use std::sync::atomic::AtomicU64;
 
@@ -18,29 +19,29 @@ use prometheus_client::registry::Registry;
 pub(crate) struct Metrics {
     requests: Family<RequestLabels, Counter>,
     request_seconds: Histogram,
-    /// Agents' streams open now.
+    /// The number of open agent streams.
     pub(crate) streams: Gauge,
-    /// Agents that were told to come back later, because too many came at once.
+    /// Agents that were asked to reconnect later because too many connected at once.
     pub(crate) streams_refused: Counter,
-    /// Agents that were asked to go to a server with fewer.
+    /// Agents that were redirected to another server.
     streams_moved: Counter,
     /// Seconds from the commit of a change to an agent's acknowledgement of it.
     pub(crate) propagation: Histogram,
     /// Batches sent to agents.
     pub(crate) batches: Counter,
-    /// Batches that agents refused.
+    /// Batches that agents rejected.
     pub(crate) nacks: Counter,
-    /// Connections to the API open now.
+    /// The number of open API connections.
     pub(crate) connections: Gauge,
-    /// Connections refused because there were too many.
+    /// Connections rejected because of the connection limit.
     pub(crate) connections_refused: Counter,
     backup_time: Gauge,
     backup_bytes: Gauge,
     /// Scheduled backups that failed.
     pub(crate) backups_failed: Counter,
-    /// Sums of flows in memory.
+    /// The number of flow totals in memory.
     pub(crate) flows: Gauge,
-    /// Servers whose state is not the leader's after the same entry; told by the leader.
+    /// Servers whose state differs from the leader's at the same log index. Set by the leader.
     pub(crate) parted: Gauge,
     issued: Family<RoleLabels, Counter>,
     ca_ends: Family<CertificateLabels, Gauge>,
@@ -48,7 +49,7 @@ pub(crate) struct Metrics {
     ca_waiting: Gauge,
     clock_off: Gauge<f64, AtomicU64>,
     admin_token_end: Gauge,
-    /// Agents' certificates that should have been renewed long ago; told by the leader.
+    /// Agent certificates whose renewal is long overdue. Set by the leader.
     pub(crate) leaves_late: Gauge,
     leader: Gauge,
     applied: Gauge,
@@ -80,7 +81,7 @@ struct LivenessLabels {
 }
 
 impl Metrics {
-    /// Registers them all.
+    /// Creates and registers all metrics.
     pub(crate) fn new(registry: &mut Registry) -> Self {
         let metrics = Self {
             requests: Family::default(),
@@ -233,52 +234,52 @@ impl Metrics {
         metrics
     }
 
-    /// Takes in a backup that was made.
+    /// Records a successful backup.
     pub(crate) fn backed_up(&self, at: UnixMillis, bytes: u64) {
         let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         self.backup_time.set(number(at.0 / 1000));
         self.backup_bytes.set(number(bytes));
     }
 
-    /// Counts an agent that was sent to another server, or told to come back later.
+    /// Counts an agent that was redirected to another server or asked to reconnect later.
     pub(crate) fn redirected(&self, elsewhere: bool) {
         if elsewhere { &self.streams_moved } else { &self.streams_refused }.inc();
     }
 
-    /// Counts one answered request.
+    /// Counts one completed request.
     pub(crate) fn answered(&self, route: RouteId, code: u16) {
         let labels = RequestLabels { route: format!("{route:?}"), code: u32::from(code) };
         self.requests.get_or_create(&labels).inc();
     }
 
-    /// Times one answered request.
+    /// Records the duration of one request.
     pub(crate) fn took(&self, seconds: f64) {
         self.request_seconds.observe(seconds);
     }
 
-    /// Counts a leaf issued to a `role`.
+    /// Counts a leaf certificate issued for `role`.
     pub(crate) fn issued(&self, role: CaRole) {
         self.issued.get_or_create(&RoleLabels { role: role.as_str() }).inc();
     }
 
-    /// The CA's certificate `what` ends at `end`.
+    /// Sets the expiry time of the certificate `what`.
     pub(crate) fn ca_ends(&self, what: &'static str, end: UnixMillis) {
         let seconds = i64::try_from(end.0 / 1000).unwrap_or(i64::MAX);
         self.ca_ends.get_or_create(&CertificateLabels { certificate: what }).set(seconds);
     }
 
-    /// This host's clock is off by `off_ms`, ahead if positive.
+    /// Sets this host's clock skew. Positive means ahead.
     pub(crate) fn clock_off(&self, off_ms: i64) {
         self.clock_off.set(off_ms as f64 / 1000.0);
     }
 
-    /// The last of the admins' tokens ends at `end`.
+    /// Sets the expiry time of the last admin token.
     pub(crate) fn admin_token_ends(&self, end: Option<UnixMillis>) {
         let seconds = end.map_or(0, |end| i64::try_from(end.0 / 1000).unwrap_or(i64::MAX));
         self.admin_token_end.set(seconds);
     }
 
-    /// A rotation is in `phase`, and waits for so many nodes.
+    /// Sets the rotation phase and the number of nodes that the rotation is waiting for.
     pub(crate) fn ca_rotation(&self, phase: Option<&str>, waiting: usize) {
         self.ca_phase.set(match phase {
             None => 0,
@@ -289,7 +290,7 @@ impl Metrics {
         self.ca_waiting.set(i64::try_from(waiting).unwrap_or(i64::MAX));
     }
 
-    /// Counts nodes by whether they live.
+    /// Sets the node counts by liveness.
     pub(crate) fn nodes(&self, all: impl Iterator<Item = Liveness>) {
         let mut counts = [(Liveness::Alive, 0), (Liveness::Suspect, 0), (Liveness::Gone, 0)];
         for found in all {
@@ -305,7 +306,7 @@ impl Metrics {
         }
     }
 
-    /// Takes in what Raft says now, and whether there is a leader that counts.
+    /// Updates the Raft gauges, including whether there is a leader with a quorum.
     pub(crate) fn raft(&self, metrics: &mesh_raft::Metrics, has_leader: bool) {
         self.has_leader.set(i64::from(has_leader));
         let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);

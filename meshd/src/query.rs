@@ -25,15 +25,15 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// For an answer that has an end: less than a client waits.
+/// The timeout of a non-streaming query, which is shorter than the client's.
 const DOCUMENT_MAX: Duration = Duration::from_secs(8);
 
 /// Routes each query to the agent's stream, on this server or on another one.
 pub(crate) struct QueryRouter {
     pub(crate) node: Node,
-    /// Questions to agents, and who waits for the answers. Ephemeral.
+    /// Pending queries to agents and their waiters. Ephemeral.
     pub(crate) dispatcher: Arc<Desk>,
-    /// Answers that other servers fetch. Ephemeral.
+    /// Query responses held for other servers to fetch. Ephemeral.
     pub(crate) forwarded: Held,
     /// The tasks of running queries, awaited on shutdown.
     pub(crate) tasks: TaskTracker,
@@ -41,24 +41,24 @@ pub(crate) struct QueryRouter {
     pub(crate) stop: CancellationToken,
 }
 
-/// Why a question has no answer.
+/// The reason why a query got no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NoAnswer {
-    /// No server that answers has a stream of that agent.
+    /// No reachable server has a stream from that agent.
     #[error("its agent is away: no server has a stream of it{}", unheard(.0))]
     Away(Vec<ServerName>),
-    /// Too much is asked already.
+    /// Too many queries are already pending.
     #[error("{0}")]
     Crowded(String),
-    /// The agent says no, or went away before it had said all.
+    /// The agent rejected the query, or disconnected before it finished responding.
     #[error("its agent gave no answer: {0}")]
     Failed(String),
-    /// It took too long.
+    /// The query timed out.
     #[error("its agent gave no answer within {0:?}")]
     Late(Duration),
 }
 
-/// Who could not say whether it has one.
+/// Formats the servers that could not say whether they hold the stream.
 fn unheard(servers: &[ServerName]) -> String {
     if servers.is_empty() {
         return String::new();
@@ -67,10 +67,12 @@ fn unheard(servers: &[ServerName]) -> String {
     format!(" ({} did not answer)", names.join(", "))
 }
 
-/// Asks the agent of `node`, wherever its stream is. Whoever drops the answer waits no more.
+/// Queries the agent of `node` through whichever server holds its stream. Dropping the response
+/// cancels the query.
 ///
 /// # Errors
-/// [`NoAnswer::Away`] and [`NoAnswer::Crowded`]: what the agent says itself comes as parts.
+/// `QueryError::Away` and `QueryError::Crowded`. Errors from the agent itself arrive as response
+/// parts.
 pub(crate) async fn ask(
     router: &Arc<QueryRouter>, node: &NodeName, question: Question, time: Duration,
 ) -> Result<Answer, NoAnswer> {
@@ -80,10 +82,10 @@ pub(crate) async fn ask(
     }
 }
 
-/// The whole answer to a question that has an end.
+/// Runs a non-streaming query and returns the complete response.
 ///
 /// # Errors
-/// [`NoAnswer`].
+/// Any `QueryError`.
 pub(crate) async fn document(
     router: &Arc<QueryRouter>, node: &NodeName, question: Question,
 ) -> Result<Bytes, NoAnswer> {

@@ -11,7 +11,7 @@ use tokio::net::TcpListener;
 use crate::config::Config;
 use crate::disk::Disk;
 
-/// What the Raft node is made of.
+/// Builds the inputs of the Raft node.
 pub(crate) fn parts(
     config: &Config, disk: &Disk, identity: ServerIdentity, listener: TcpListener,
     svid: &Arc<SvidSource>, trust: &Arc<TrustStore>,

@@ -26,7 +26,8 @@ pub(crate) struct RpcTargets {
     pub(crate) quota: Arc<Shares>,
 }
 
-/// Answers the other servers. Weak, because the server owns the Raft node that holds this.
+/// Handles RPCs from the other servers. The reference is weak because the server owns the Raft node
+/// that holds this handler.
 pub(crate) struct App(pub(crate) Weak<RpcTargets>);
 
 impl AppHandler for App {

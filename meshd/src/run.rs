@@ -1,4 +1,4 @@
-//! Assembles a server and runs it: the only file that knows every part.
+//! Assembles and runs a server. This is the only module that depends on every component.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -38,23 +38,24 @@ use crate::raft_parts::parts;
 use crate::rpc::{App, RpcTargets};
 
 const HAND_OVER_MAX: Duration = Duration::from_secs(5);
-/// The API drains for less than this.
+/// The API's drain timeout is shorter than this.
 const STOP_MAX: Duration = Duration::from_secs(5);
 const STREAMS_MAX: Duration = Duration::from_secs(2);
 
-/// What a server gets from outside.
+/// The external dependencies of a server.
 pub struct Deps {
-    /// Where it registers its metrics.
+    /// The registry for the server's metrics.
     pub registry: Arc<Mutex<Registry>>,
-    /// Tells it to stop.
+    /// Cancelled to stop the server.
     pub shutdown: CancellationToken,
-    /// Tells the time that commands are stamped with.
+    /// The clock used to timestamp commands.
     pub clock: Clock,
-    /// Whether to tell systemd how it goes.
+    /// Whether to report status to systemd.
     pub notify: bool,
-    /// Where it gets the API's port from.
+    /// The source of the API's listening socket.
     pub listeners: Listeners,
-    /// The highest feature level to speak: [`FEATURE_LEVEL`], or less to stand for an older release.
+    /// The highest supported feature level: `FEATURE_LEVEL`, or a lower one to simulate an older
+    /// release.
     pub level: u32,
 }
 
@@ -71,15 +72,15 @@ impl Default for Deps {
     }
 }
 
-/// Runs a server that was set up before, until it is told to stop or fails.
+/// Runs an initialised server until it is shut down or fails.
 ///
 /// # Errors
-/// [`RunError`].
+/// `RunError`.
 pub async fn run(config: Config, deps: Deps) -> Result<(), RunError> {
     start(config, deps).await?.wait().await
 }
 
-/// A server that serves.
+/// A running server.
 pub struct Running {
     server: Arc<Server>,
     /// Keeps RPCs served: the Raft node holds only a weak reference.
@@ -91,10 +92,10 @@ pub struct Running {
     api: SocketAddr,
 }
 
-/// Starts a server that was set up before; when this returns, its ports are open.
+/// Starts an initialised server. Its ports are open when this returns.
 ///
 /// # Errors
-/// [`RunError`]; nothing runs then.
+/// `RunError`, in which case nothing is left running.
 pub async fn start(config: Config, deps: Deps) -> Result<Running, RunError> {
     let disk = Disk::new(&config.data_dir);
     let (me, svid, trust, kek) = {
@@ -106,14 +107,14 @@ pub async fn start(config: Config, deps: Deps) -> Result<Running, RunError> {
     let listener = Listener::bind(config.api, &deps.listeners, &svid, &trust, connections);
     let listener = listener.await.map_err(Box::new)?;
     let api = listener.address().unwrap_or(config.api);
-    // Join is Resume for a server that is a member, and waits for the leader otherwise.
+    // `Start::Join` resumes if the server is already a member, and otherwise waits for the leader.
     let mut parts = parts(&config, &disk, me, raft_listener, &svid, &trust);
     parts.options.level = deps.level;
     parts.clock = Arc::clone(&deps.clock);
     let node = Node::open(Start::Join, parts).await.map_err(Box::new)?;
     let is_ended = (deps.clock)() > svid.current().not_after;
     if is_ended && matches!(node.is_initialised().await, Ok(false)) {
-        // The leader would not even shake hands with it, and it has no CA to renew by.
+        // The leader would reject the TLS handshake, and this server has no CA with which to renew.
         let _ = node.shutdown().await;
         return Err(RunError::NeverTakenIn(config.data_dir));
     }
@@ -130,7 +131,7 @@ pub async fn start(config: Config, deps: Deps) -> Result<Running, RunError> {
     let rpc = rpc_targets(&server);
     server.node.set_app(Arc::new(App(Arc::downgrade(&rpc))));
     if clock::now() >= svid.current().half_life() && server.node.state().mesh.is_some() {
-        // It was off for long: others would not even shake hands with the old certificate.
+        // The server was down for a long time, so its peers may reject the old certificate.
         credentials::renew(&server.credentials).await;
     }
     let tasks = spawn(&server, listener);
@@ -145,15 +146,15 @@ pub async fn start(config: Config, deps: Deps) -> Result<Running, RunError> {
 }
 
 impl Running {
-    /// Where the API listens: the port that the system chose, if the config asked for 0.
+    /// Returns the API's address, with the actual port if port 0 was configured.
     pub fn api(&self) -> SocketAddr {
         self.api
     }
 
-    /// Waits until the server is told to stop, or fails; then stops it.
+    /// Waits for a shutdown request or a failure, and then stops the server.
     ///
     /// # Errors
-    /// [`RunError`] if it failed, or did not stop well.
+    /// `RunError` if the server failed or did not stop cleanly.
     pub async fn wait(mut self) -> Result<(), RunError> {
         let failed = self.server.node.failed();
         // All branches are cancel safe.
@@ -171,7 +172,7 @@ impl Running {
         &self.server
     }
 
-    /// Hands leadership over, lets requests and streams end, closes the log.
+    /// Transfers leadership, drains requests and streams, and closes the log.
     async fn stop(self) -> Result<(), RunError> {
         let Self { server, tasks, notify, listeners, .. } = self;
         if notify {
@@ -179,13 +180,14 @@ impl Running {
         }
         tracing::info!(server = %server.node.name(), "stopping");
         if server.node.is_leader() && server.node.members().iter().filter(|m| m.voter).count() > 1 {
-            // While this server still answers, so that no write falls between two leaders.
+            // Transfer while this server is still serving, so that no write fails for lack of a
+            // leader.
             let handed = tokio::time::timeout(HAND_OVER_MAX, server.node.transfer(None)).await;
             if !matches!(handed, Ok(Ok(()))) {
                 tracing::warn!("leadership was not handed over");
             }
         }
-        // Who comes from now on waits for the next process.
+        // New connections wait for the next process.
         listeners.leave();
         server.stop.cancel();
         let streams = &server.distributor.streams;
@@ -197,7 +199,7 @@ impl Running {
         let closed = server.node.shutdown().await;
         match tasks {
             Ok(()) => {}
-            // Cut off, and so stopped.
+            // The slow tasks were aborted, so they have stopped.
             Err(error @ TaskError::Slow { .. }) => tracing::warn!(%error, "slow to stop"),
             Err(error @ (TaskError::Failed { .. } | TaskError::Panicked { .. })) => {
                 return Err(RunError::Task(error));
@@ -207,7 +209,7 @@ impl Running {
     }
 }
 
-/// Complains if others look for this server where it is no more.
+/// Logs an error if the configured addresses differ from those that the cluster has on record.
 fn check_addresses(node: &Node, config: &Config) {
     let state = node.state();
     let record = state.servers.get(node.name()).filter(|record| record.id == node.id());
@@ -216,8 +218,8 @@ fn check_addresses(node: &Node, config: &Config) {
     }
 }
 
-/// What to do if the settings name other addresses than the record, which only a join and a recovery
-/// write.
+/// Returns advice for the operator if the configured addresses differ from the record, which only a
+/// join or a recovery updates.
 fn moved(record: &ServerRecord, config: &Config) -> Option<String> {
     let pairs = [
         ("raft_address", &config.raft_address, &record.raft_address),
@@ -241,7 +243,8 @@ type Read = (ServerIdentity, Arc<SvidSource>, Arc<TrustStore>, Kek);
 
 fn read_disk(disk: &Disk, config: &Config) -> Result<Read, RunError> {
     let me = disk.membership()?;
-    // only now: a directory that holds no server may be anybody's
+    // Change permissions only after that check: a directory without a server in it may belong to
+    // something else.
     disk.make_private()?;
     let svid = disk.svid(&disk.key()?)?;
     let trust = disk.trust(&me)?;
@@ -383,7 +386,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_that_moved_says_what_to_do() {
+    fn address_mismatch_gives_advice() {
         let config = Config::new("ctl-2".parse().unwrap(), "/data".into(), "10.0.0.2");
         let record = |raft: &str, api: &str| ServerRecord {
             name: config.name.clone(),

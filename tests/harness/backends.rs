@@ -1,4 +1,4 @@
-//! Applications that were not written here: nginx and redis.
+//! Third-party applications used as backends: nginx and redis.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -10,12 +10,12 @@ use crate::eventually;
 use crate::net::Host;
 use crate::process::Process;
 
-/// An address on the host's own loopback.
+/// Returns a loopback address with `port`.
 pub fn local(port: u16) -> SocketAddr {
     ([127, 0, 0, 1], port).into()
 }
 
-/// nginx on `host`, answering every GET with its name and keeping no log of requests.
+/// Starts nginx on `host`. It responds to every GET with `name` and has no access log.
 ///
 /// # Panics
 /// If it does not listen within 10 s.
@@ -23,11 +23,11 @@ pub fn nginx(host: &Host, dir: &Path, name: &str, port: u16) -> Process {
     nginx_that(host, dir, port, "off", name)
 }
 
-/// nginx on `host`, answering every GET with its name, the request and the caller it was told of, and
-/// logging requests to `access.log` in `dir`.
+/// Starts nginx on `host`. It responds to every GET with `name`, the request URI and the caller
+/// header, and logs requests to `access.log` in `dir`.
 ///
 /// # Panics
-/// As [`nginx`].
+/// See `nginx`.
 pub fn nginx_that_tells(host: &Host, dir: &Path, name: &str, port: u16) -> Process {
     let answer = format!("{name} $request_uri $http_x_mesh_caller $http_x_marker");
     nginx_that(host, dir, port, path(&dir.join("access.log")), &answer)
@@ -51,7 +51,7 @@ fn nginx_that(host: &Host, dir: &Path, port: u16, log: &str, answer: &str) -> Pr
     process
 }
 
-/// redis on `host`, keeping nothing on disk.
+/// Starts redis on `host` without persistence.
 ///
 /// # Panics
 /// If it does not listen within 10 s.

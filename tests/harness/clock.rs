@@ -1,5 +1,5 @@
-//! A wall clock that a test moves ahead for every process of a mesh, by libfaketime. Monotonic
-//! time, and with it every timeout, stays what it is.
+//! A fake wall clock for all processes of a mesh, implemented with libfaketime. Monotonic time, and
+//! therefore every timeout, is unaffected.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use crate::net::Net;
 
-/// The clock of one mesh; it never falls but by [`Clock::jump`] and [`Clock::drift`].
+/// The wall clock of one mesh. Only `Clock::jump` and `Clock::drift` can set it back.
 #[derive(Debug)]
 pub struct Clock {
     home: TempDir,
@@ -17,11 +17,11 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// A clock for what is started on the hosts of `net` from now on; nothing where libfaketime is
-    /// not installed.
+    /// Installs a clock for all processes subsequently started on the hosts of `net`. Returns
+    /// `None` if libfaketime is not installed.
     ///
     /// # Panics
-    /// If there is no room for its file.
+    /// If its file cannot be created.
     pub fn install(net: &mut Net) -> Option<Self> {
         let library = library()?;
         let home = tempfile::tempdir().expect("temporary folder");
@@ -31,7 +31,7 @@ impl Clock {
         let text = |path: &Path| path.to_str().expect("a path in UTF-8").to_owned();
         net.set_env("LD_PRELOAD", &text(&library));
         net.set_env("FAKETIME_TIMESTAMP_FILE", &text(&file));
-        // Read at each look, so that all processes have the same time.
+        // Reread the file on every clock access, so that all processes see the same time.
         net.set_env("FAKETIME_NO_CACHE", "1");
         net.set_env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
         net.set_env("FAKETIME_DISABLE_SHM", "1");
@@ -39,7 +39,7 @@ impl Clock {
         Some(clock)
     }
 
-    /// Moves it ahead.
+    /// Advances the clock.
     ///
     /// # Panics
     /// If its file cannot be written.
@@ -48,7 +48,7 @@ impl Clock {
         self.write();
     }
 
-    /// Sets it apart from this machine's by so many seconds: it may jump back, too.
+    /// Sets the clock's offset from real time, which may be negative.
     ///
     /// # Panics
     /// If its file cannot be written.
@@ -56,7 +56,7 @@ impl Clock {
         self.put(&format!("{seconds:+}"));
     }
 
-    /// Has it run at `rate` times the true speed, counted from the start of each process.
+    /// Makes the clock run at `rate` times real speed, counted from the start of each process.
     ///
     /// # Panics
     /// If its file cannot be written.
@@ -64,7 +64,7 @@ impl Clock {
         self.put(&format!("+0 x{rate}"));
     }
 
-    /// How far it is ahead of this machine's.
+    /// Returns how far the clock has been advanced.
     pub fn ahead(&self) -> Duration {
         self.ahead
     }
@@ -73,7 +73,7 @@ impl Clock {
         self.home.path().join("clock")
     }
 
-    /// In one step: somebody reads it at any time.
+    /// Replaces the file atomically, because a process may read it at any time.
     fn write(&self) {
         self.put(&format!("+{}", self.ahead.as_secs()));
     }
@@ -85,7 +85,7 @@ impl Clock {
     }
 }
 
-/// Where Debian and others put it: `/usr/lib/TRIPLET/faketime`.
+/// Finds libfaketime in `/usr/lib/TRIPLET/faketime`, where Debian and others install it.
 fn library() -> Option<PathBuf> {
     let folders = fs::read_dir("/usr/lib").ok()?.flatten().map(|entry| entry.path());
     let mut files = folders.map(|folder| folder.join("faketime/libfaketimeMT.so.1"));

@@ -17,29 +17,29 @@ use crate::process::{Process, Ran, binary, output};
 use crate::systemd_unit::Unit;
 use crate::{eventually, http, within};
 
-/// A mesh; all of it ends when this is dropped.
+/// A test mesh. Dropping it stops all of its processes.
 #[derive(Debug)]
 pub struct Mesh {
-    // Processes before the network and the folders that they use.
+    // Fields are dropped in order: the processes must go before their directories and network.
     agents: Vec<Agent>,
     servers: Vec<Server>,
     home: TempDir,
     /// The hosts.
     pub net: Net,
-    /// The file of the passphrase that servers added from now on seal their key-encryption key by.
+    /// The passphrase file with which subsequently added servers seal their key-encryption key.
     pub passphrase: Option<PathBuf>,
 }
 
 /// One control server.
 #[derive(Debug)]
 pub struct Server {
-    /// Its host.
+    /// The server's host.
     pub host: Host,
-    /// Its folder: settings, key-encryption key, `data`, `log`.
+    /// The directory with its configuration, key-encryption key, `data` and `log`.
     pub dir: PathBuf,
-    /// Its process, if it was started.
+    /// The process, if it has been started.
     pub process: Option<Process>,
-    /// What it tells the service manager.
+    /// Its sd_notify messages.
     pub notify: Option<Notify>,
     passphrase: Option<PathBuf>,
 }
@@ -47,35 +47,37 @@ pub struct Server {
 /// One agent.
 #[derive(Debug)]
 pub struct Agent {
-    /// Its host.
+    /// The agent's host.
     pub host: Host,
-    /// Its folder: settings, `services.d`, `data`, `agent.sock`, `log`.
+    /// The directory with its configuration, `services.d`, `data`, `agent.sock` and `log`.
     pub dir: PathBuf,
-    /// Its process, if it was started.
+    /// The process, if it has been started.
     pub process: Option<Process>,
-    /// What it tells the service manager.
+    /// Its sd_notify messages.
     pub notify: Option<Notify>,
-    /// In place of both, if a service manager runs it.
+    /// Replaces `process` and `notify` if the agent runs under a simulated systemd.
     pub unit: Option<Unit>,
 }
 
 impl Mesh {
-    /// A mesh without servers yet.
+    /// Creates a mesh without servers.
     ///
     /// # Panics
-    /// If there is no room for its files.
+    /// If its directory cannot be created.
     pub fn new(net: Net) -> Self {
         let home = tempfile::tempdir().expect("temporary folder");
-        // Other users reach their sockets, and are refused there.
+        // Other users must be able to reach the sockets, so that tests can check that they are
+        // denied.
         let open = fs::Permissions::from_mode(0o755);
         fs::set_permissions(home.path(), open).expect("temporary folder");
         Self { agents: Vec::new(), servers: Vec::new(), home, net, passphrase: None }
     }
 
-    /// A mesh with a server on each host named, the first by `mesh init`, the others by token.
+    /// Starts a mesh with a server on each named host. The first runs `mesh init` and the others
+    /// join with a token.
     ///
     /// # Panics
-    /// If anything of that fails.
+    /// If any step fails.
     pub fn start(net: Net, servers: &[&str]) -> Self {
         let mut mesh = Self::new(net);
         for name in servers {
@@ -84,10 +86,10 @@ impl Mesh {
         mesh
     }
 
-    /// Sets a further server up and starts it.
+    /// Sets up and starts another server.
     ///
     /// # Panics
-    /// If that fails.
+    /// If any step fails.
     pub fn add_server(&mut self, name: &str) {
         let dir = self.folder(name);
         let server = Server::new(self.net.host(name).clone(), dir, self.passphrase.clone());
@@ -114,10 +116,10 @@ impl Mesh {
         self.wait_server(name);
     }
 
-    /// Waits until a server says that it is ready.
+    /// Waits until a server reports that it is ready.
     ///
     /// # Panics
-    /// If it does not within 20 s.
+    /// If it is not ready within 20 s.
     pub fn wait_server(&self, name: &str) {
         let server = self.server(name);
         let url = format!("https://{}/v1/ready", server.api());
@@ -129,11 +131,11 @@ impl Mesh {
         assert!(waited.is_some(), "server {name} does not get ready:\n{}", log_of(&server.dir));
     }
 
-    /// Joins `host` as a node that may host `services`, declares `files` there, starts its agent,
-    /// and waits until it is ready.
+    /// Enrolls `host` as a node that may host `services`, writes `files` as its host file, starts
+    /// its agent and waits until it is ready.
     ///
     /// # Panics
-    /// If that fails.
+    /// If any step fails.
     pub fn add_agent(&mut self, host: &str, services: &str, files: &str) {
         let token = self.token(&["--node", host, "--service", services]);
         self.prepare_agent(host, &token, files);
@@ -141,16 +143,16 @@ impl Mesh {
         self.wait_ready(host);
     }
 
-    /// The text of a new token.
+    /// Creates a token and returns it.
     ///
     /// # Panics
-    /// If none is made.
+    /// If the command fails.
     pub fn token(&self, what: &[&str]) -> String {
         let ran = self.cli(&[&["token", "create"], what].concat()).good();
         ran.stdout.trim().to_owned()
     }
 
-    /// Sets an agent up on `host` that will join by `token`, and declares `files` there.
+    /// Configures an agent on `host` to join with `token`, and writes `files` as its host file.
     ///
     /// # Panics
     /// If its files cannot be written.
@@ -179,10 +181,10 @@ impl Mesh {
         self.agents[self.agents.len() - 1].give_token(token);
     }
 
-    /// Waits until an agent says that it is ready.
+    /// Waits until an agent reports that it is ready.
     ///
     /// # Panics
-    /// If it does not within 20 s.
+    /// If it is not ready within 20 s.
     pub fn wait_ready(&self, host: &str) {
         let agent = self.agent(host);
         let admin: SocketAddr = ([127, 0, 0, 1], 7302).into();
@@ -202,7 +204,7 @@ impl Mesh {
         self.servers.iter().find(|server| server.host.name == name).expect("a server there")
     }
 
-    /// The server on `name`, to change it.
+    /// Returns the server on `name` mutably.
     ///
     /// # Panics
     /// If there is none.
@@ -210,7 +212,7 @@ impl Mesh {
         self.servers.iter_mut().find(|server| server.host.name == name).expect("a server there")
     }
 
-    /// Kills a server that was removed, and counts on it no more.
+    /// Kills a removed server and stops tracking it.
     pub fn forget_server(&mut self, name: &str) {
         self.servers.retain(|server| server.host.name != name);
     }
@@ -228,7 +230,7 @@ impl Mesh {
         self.agents.iter().find(|agent| agent.host.name == host).expect("an agent there")
     }
 
-    /// The agent on `host`, to change it.
+    /// Returns the agent on `host` mutably.
     ///
     /// # Panics
     /// If there is none.
@@ -236,10 +238,10 @@ impl Mesh {
         self.agents.iter_mut().find(|agent| agent.host.name == host).expect("an agent there")
     }
 
-    /// A folder of its own for `name`, on no other host.
+    /// Creates and returns a separate directory for `name`.
     ///
     /// # Panics
-    /// If it cannot be made.
+    /// If it cannot be created.
     pub fn folder(&self, name: &str) -> PathBuf {
         let dir = self.home.path().join(name);
         fs::create_dir_all(&dir).expect("folder");
@@ -261,7 +263,7 @@ impl Mesh {
         Operator { host: host.clone(), ..self.operator() }.cli(args)
     }
 
-    /// Who runs `mesh` on the first server's host with the admin token.
+    /// Returns an operator that runs `mesh` on the first server's host with the admin token.
     pub fn operator(&self) -> Operator {
         let servers = self.servers.iter().map(Server::api).collect();
         Operator { host: self.servers[0].host.clone(), servers, token: self.admin_token() }
@@ -276,10 +278,10 @@ impl Mesh {
         serde_json::from_str(&ran.stdout).unwrap_or_else(|why| panic!("{args:?}: {why}: {ran:?}"))
     }
 
-    /// Puts `text` in force as the policy file `name`.
+    /// Applies `text` as the policy file `name`.
     ///
     /// # Panics
-    /// If it is refused.
+    /// If it is rejected.
     pub fn apply(&self, name: &str, text: &str) -> Ran {
         let file = self.home.path().join(name);
         fs::write(&file, text).expect("policy file");
@@ -305,7 +307,7 @@ impl Mesh {
         assert!(waited.is_some(), "{agents} agents are not synced: {last:#?}");
     }
 
-    /// Waits until every server has the same state at the same revision, by its own word.
+    /// Waits until every server reports the same revision and state hash.
     ///
     /// # Panics
     /// If that takes over 20 s.
@@ -324,7 +326,7 @@ impl Mesh {
         assert!(waited.is_some(), "the servers' states differ: {last:#}\n{}", self.last_words());
     }
 
-    /// The ends of the servers' logs.
+    /// Returns the last lines of each server's log.
     pub fn last_words(&self) -> String {
         let end = |server: &Server| {
             let log = log_of(&server.dir);
@@ -335,7 +337,7 @@ impl Mesh {
         self.servers.iter().map(end).collect()
     }
 
-    /// The leader, as the servers say.
+    /// Returns the leader that the servers report.
     ///
     /// # Panics
     /// If there is none within 10 s.
@@ -396,7 +398,8 @@ impl Server {
         let mut command = self.host.mesh("mesh");
         command.args(["init", "--token-out", path(admin_token), "--config", path(&self.config())]);
         if let Ok(own) = fs::read_to_string(self.config()) {
-            // it takes no flags beside a file that a test has put there
+            // `mesh init` accepts no setting flags if the test has already written a configuration
+            // file.
             fs::write(self.config(), self.settings_text() + &own).expect("meshd.toml");
         } else {
             for (key, value) in self.settings() {
@@ -427,14 +430,14 @@ impl Agent {
         self.start_command(self.host.mesh("mesh-agent"));
     }
 
-    /// Starts its process by a `command` that ends in the agent's binary.
+    /// Starts the process with a `command` whose last argument is the agent's binary.
     pub fn start_command(&mut self, mut command: Command) {
         command.arg("--config").arg(self.dir.join("agent.toml"));
         self.notify = Some(Notify::bind(&self.dir, &mut command));
         self.process = Some(Process::start(command, &self.dir.join("log")));
     }
 
-    /// Starts it by the binary at `program`, as systemd does.
+    /// Starts the binary at `program` as systemd would.
     pub fn start_unit(&mut self, program: &Path) {
         let mut command = self.host.command(path(program));
         command.arg("--config").arg(self.dir.join("agent.toml"));
@@ -446,7 +449,7 @@ impl Agent {
         self.process = None;
     }
 
-    /// Puts a join token where it will look for one.
+    /// Writes the agent's join token file.
     ///
     /// # Panics
     /// If it cannot be written.
@@ -463,7 +466,7 @@ impl Agent {
     pub fn local_cli(&self, uid: Option<u32>, args: &[&str]) -> Ran {
         let mut command = match uid {
             Some(uid) => {
-                // Where Cargo puts it may be out of reach for others.
+                // Other users may not have access to Cargo's target directory.
                 let copy = self.dir.join("mesh");
                 fs::copy(binary("mesh"), &copy).expect("copy of mesh");
                 self.host.command_as(uid, path(&copy))
@@ -474,10 +477,10 @@ impl Agent {
         output(command, Duration::from_secs(20))
     }
 
-    /// A page of its admin listener.
+    /// Fetches `page` from the agent's admin listener.
     ///
     /// # Panics
-    /// If it does not answer.
+    /// If the request fails.
     pub fn admin(&self, page: &str) -> String {
         let admin: SocketAddr = ([127, 0, 0, 1], 7302).into();
         self.host.run(|| http::get(admin, "localhost", page)).expect("admin page").body
@@ -488,7 +491,7 @@ fn log_of(dir: &Path) -> String {
     fs::read_to_string(dir.join("log")).unwrap_or_default()
 }
 
-/// A path that the tests made, as text.
+/// Converts a test path to a string.
 ///
 /// # Panics
 /// If it is not UTF-8.

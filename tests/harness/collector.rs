@@ -1,4 +1,4 @@
-//! A collector of OpenTelemetry, by its own types.
+//! A mock OpenTelemetry collector that decodes requests with the upstream protobuf types.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -17,7 +17,7 @@ use prost::Message;
 
 use crate::net::Host;
 
-/// A span, and the service that it was told of.
+/// A received span and its service.
 #[derive(Clone, Debug)]
 pub struct Told {
     /// The resource's `service.name`.
@@ -26,7 +26,7 @@ pub struct Told {
     pub span: Span,
 }
 
-/// A running collector, until dropped.
+/// A running collector, stopped on drop.
 #[derive(Debug)]
 pub struct Collector {
     host: Host,
@@ -44,10 +44,10 @@ struct Shared {
 }
 
 impl Collector {
-    /// One on the port for OTLP over HTTP of `host`'s address.
+    /// Starts a collector on the OTLP/HTTP port of `host`.
     ///
     /// # Panics
-    /// If the port is taken.
+    /// If the port is in use.
     pub fn start(host: &Host) -> Self {
         let address = SocketAddr::new(host.ip, 4318);
         let listener = host.run(|| TcpListener::bind(address)).expect("a free port");
@@ -57,35 +57,35 @@ impl Collector {
         Self { host: host.clone(), address, shared, thread: Some(thread) }
     }
 
-    /// Its URL, as settings have it.
+    /// Returns the URL to configure as the collector's endpoint.
     pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    /// What it was told so far.
+    /// Returns the spans received so far.
     ///
     /// # Panics
-    /// If one of its threads did.
+    /// If a collector thread panicked.
     pub fn told(&self) -> Vec<Told> {
         self.shared.told.lock().expect("no panic").clone()
     }
 
-    /// The log records that it was told so far.
+    /// Returns the log records received so far.
     ///
     /// # Panics
-    /// If one of its threads did.
+    /// If a collector thread panicked.
     pub fn logged(&self) -> Vec<LogRecord> {
         self.shared.logged.lock().expect("no panic").clone()
     }
 
-    /// From now on it takes requests and answers none.
+    /// Makes the collector accept requests without responding.
     pub fn stall(&self) {
         self.shared.stalls.store(true, Ordering::Relaxed);
     }
 }
 
 impl Told {
-    /// The text or number of an attribute, as text.
+    /// Returns a string or integer attribute as a string.
     pub fn attribute(&self, key: &str) -> Option<String> {
         text(self.span.attributes.iter().find(|pair| pair.key == key)?)
     }
@@ -94,7 +94,7 @@ impl Told {
 impl Drop for Collector {
     fn drop(&mut self) {
         self.shared.stops.store(true, Ordering::Relaxed);
-        // wakes the one that accepts
+        // Wake the accept loop.
         let _woken = self.host.run(|| TcpStream::connect(self.address));
         if let Some(thread) = self.thread.take() {
             let _ended = thread.join();
@@ -137,7 +137,7 @@ fn serve(listener: &TcpListener, shared: &Shared) {
             if shared.stops.load(Ordering::Relaxed) {
                 return;
             }
-            // so that a connection at rest does not keep it from ending
+            // Use a read timeout, so that an idle connection does not block shutdown.
             let _set = stream.set_read_timeout(Some(Duration::from_millis(200)));
             scope.spawn(move || answer_each(BufReader::new(stream), shared));
         }
@@ -149,7 +149,7 @@ fn answer_each(mut stream: BufReader<TcpStream>, shared: &Shared) {
         match stream.fill_buf() {
             Ok([]) => return,
             Ok(_) => {}
-            // nothing came yet
+            // No data has arrived yet.
             Err(_) => continue,
         }
         let Some((path, body)) = request(&mut stream) else { return };
@@ -168,7 +168,7 @@ fn answer_each(mut stream: BufReader<TcpStream>, shared: &Shared) {
     }
 }
 
-/// The path of the next request, and its body.
+/// Reads the next request and returns its path and body.
 fn request(stream: &mut BufReader<TcpStream>) -> Option<(String, Vec<u8>)> {
     let (mut line, mut length) = (String::new(), 0);
     stream.read_line(&mut line).ok()?;

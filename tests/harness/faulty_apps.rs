@@ -1,4 +1,4 @@
-//! Applications that fail in ways that no sound one can be made to.
+//! Test applications that fail in ways that a real server cannot be configured to.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -11,26 +11,26 @@ use crate::backends::local;
 use crate::net::Host;
 use crate::within;
 
-/// What becomes of each request.
+/// How the application handles each request.
 #[derive(Clone, Copy, Debug)]
 pub enum Does {
-    /// An answer with this status at once.
+    /// Responds immediately with this status.
     Answer(u16),
-    /// None ever.
+    /// Never responds.
     Hang,
-    /// Half of an answer; then the connection is reset.
+    /// Sends half of a response and then resets the connection.
     Cut,
-    /// An answer after `takes`, for so many requests at a time: the others wait, and whoever left
-    /// meanwhile is served all the same.
+    /// Responds after `takes`, handling `at_once` requests at a time. The rest wait, and are
+    /// processed even if their client has disconnected.
     Work {
-        /// How long one takes.
+        /// The processing time of one request.
         takes: Duration,
-        /// How many are served at a time.
+        /// The number of requests processed concurrently.
         at_once: u32,
     },
 }
 
-/// A running application, until dropped.
+/// A running application, stopped on drop.
 #[derive(Debug)]
 pub struct App {
     host: Host,
@@ -48,12 +48,12 @@ struct Shared {
 }
 
 impl App {
-    /// An application on `port` of `host`'s loopback that does so.
+    /// Starts an application with the given behavior on `port` of the loopback interface of `host`.
     ///
     /// # Panics
-    /// If the port is taken, and stays so.
+    /// If the port stays in use.
     pub fn start(host: &Host, port: u16, does: Does) -> Self {
-        // of a server that was just killed, a worker may hold it for a moment
+        // A worker of a server that was just killed may hold the port briefly.
         let bind = || host.run(|| TcpListener::bind(local(port))).ok();
         let listener = within(Duration::from_secs(5), bind).expect("a free port");
         let shared = Arc::new(Shared::default());
@@ -62,7 +62,7 @@ impl App {
         Self { host: host.clone(), port, shared, thread: Some(thread) }
     }
 
-    /// How many requests came.
+    /// Returns the number of requests received.
     pub fn asked(&self) -> u64 {
         self.shared.asked.load(Ordering::Relaxed)
     }
@@ -71,7 +71,7 @@ impl App {
 impl Drop for App {
     fn drop(&mut self) {
         self.shared.stops.store(true, Ordering::Relaxed);
-        // wakes the one that accepts
+        // Wake the accept loop.
         let _woken = self.host.run(|| TcpStream::connect(local(self.port)));
         if let Some(thread) = self.thread.take() {
             let _ended = thread.join();
@@ -87,14 +87,15 @@ fn serve(listener: &TcpListener, shared: &Shared, does: Does) {
             if shared.stops.load(Ordering::Relaxed) {
                 break;
             }
-            // one that is to be reset must have no copy: only the last one's end is an end
+            // Do not clone a socket that will be reset, because only closing its last descriptor
+            // has an effect.
             if !matches!(does, Does::Cut) {
                 open.extend(stream.try_clone());
             }
             scope.spawn(move || answer_each(stream, shared, does));
         }
         for stream in open {
-            // most are closed already
+            // Most of them are already closed.
             let _closed = stream.shutdown(Shutdown::Both);
         }
     });
@@ -113,7 +114,7 @@ fn answer_each(mut stream: TcpStream, shared: &Shared, does: Does) {
             }
             Does::Cut => {
                 let half = stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 8\r\n\r\nhalf");
-                // so that it arrives before the reset, which would take it back
+                // Let the data arrive before the reset, which would discard it.
                 std::thread::sleep(Duration::from_millis(20));
                 let linger = Some(Duration::ZERO);
                 let _reset =
@@ -132,7 +133,7 @@ fn answer_each(mut stream: TcpStream, shared: &Shared, does: Does) {
     }
 }
 
-/// Reads the head of a request without a body; whether one came.
+/// Reads the headers of a request without a body. Returns whether there was one.
 fn asks(reading: &mut impl BufRead) -> bool {
     let mut line = String::new();
     loop {

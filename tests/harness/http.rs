@@ -1,4 +1,4 @@
-//! A small blocking HTTP/1.1 client, so that tests see exactly what was answered on which
+//! A small blocking HTTP/1.1 client that lets tests see exactly which response arrived on which
 //! connection.
 
 use std::collections::BTreeMap;
@@ -13,22 +13,22 @@ pub struct Connection {
     host: String,
 }
 
-/// An answer, read whole.
+/// A complete response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
     /// The status code.
     pub status: u16,
-    /// Names in lower case; the last value of each.
+    /// The headers by lowercase name, with the last value of each.
     pub headers: BTreeMap<String, String>,
     /// The body.
     pub body: String,
 }
 
 impl Connection {
-    /// Connects to `address`; requests will be for `host`.
+    /// Connects to `address`. Requests use `host` as their Host header.
     ///
     /// # Errors
-    /// Those of the socket.
+    /// Socket errors.
     pub fn open(address: SocketAddr, host: &str) -> io::Result<Self> {
         let stream = TcpStream::connect_timeout(&address, Duration::from_secs(5))?;
         stream.set_read_timeout(Some(Duration::from_secs(20)))?;
@@ -36,18 +36,18 @@ impl Connection {
         Ok(Self { stream: BufReader::new(stream), host: host.to_owned() })
     }
 
-    /// Sends a GET and reads the answer; the connection stays open.
+    /// Sends a GET and reads the response, keeping the connection open.
     ///
     /// # Errors
-    /// Those of the socket, or an answer that is no HTTP/1.1.
+    /// Socket errors, or a response that is not valid HTTP/1.1.
     pub fn get(&mut self, path: &str) -> io::Result<Answer> {
         self.send("GET", path, &[], "")
     }
 
-    /// Sends a request and reads the answer.
+    /// Sends a request and reads the response.
     ///
     /// # Errors
-    /// As [`Self::get`].
+    /// See `Self::get`.
     pub fn send(
         &mut self, method: &str, path: &str, headers: &[(&str, &str)], body: &str,
     ) -> io::Result<Answer> {
@@ -111,10 +111,10 @@ impl Connection {
     }
 }
 
-/// One request on a connection of its own.
+/// Sends one GET on a new connection.
 ///
 /// # Errors
-/// As [`Connection::get`].
+/// See `Connection::get`.
 pub fn get(address: SocketAddr, host: &str, path: &str) -> io::Result<Answer> {
     Connection::open(address, host)?.get(path)
 }

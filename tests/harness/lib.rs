@@ -1,7 +1,7 @@
-//! The harness of the system tests: hosts in network namespaces, real processes, plain clients.
+//! The system test harness: hosts in network namespaces, real processes and simple clients.
 //!
-//! Nothing here sleeps for a fixed time to be lucky: [`eventually`] polls to a deadline. Every
-//! process is ended by its pid when its handle is dropped.
+//! Tests do not rely on fixed sleeps; `eventually` polls until a deadline. Every process is killed
+//! by its pid when its handle is dropped.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
@@ -27,16 +27,16 @@ pub mod wal;
 
 use std::time::{Duration, Instant};
 
-/// Polls `look` until it gives a value; panics with `what` at the deadline.
+/// Polls `look` until it returns a value.
 ///
 /// # Panics
-/// If the deadline passes.
+/// Panics with `what` if the deadline passes.
 #[track_caller]
 pub fn eventually<T>(what: &str, limit: Duration, look: impl FnMut() -> Option<T>) -> T {
     within(limit, look).unwrap_or_else(|| panic!("not within {limit:?}: {what}"))
 }
 
-/// Polls `look` until it gives a value, or `None` at the deadline.
+/// Polls `look` until it returns a value. Returns `None` at the deadline.
 pub fn within<T>(limit: Duration, mut look: impl FnMut() -> Option<T>) -> Option<T> {
     let deadline = Instant::now() + limit;
     loop {
@@ -50,7 +50,7 @@ pub fn within<T>(limit: Duration, mut look: impl FnMut() -> Option<T>) -> Option
     }
 }
 
-/// What a test needs beyond Rust.
+/// An external requirement of a test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Needs {
     /// Root, for network namespaces.
@@ -59,10 +59,10 @@ pub enum Needs {
     Program(&'static str),
 }
 
-/// Whether every need is met; prints why the test is skipped if not.
+/// Returns whether all requirements are met. If not, prints why the test is skipped.
 ///
 /// # Panics
-/// If a need is not met and `MESH_TESTS_REQUIRE=all`: then nothing may be skipped.
+/// If a requirement is missing and `MESH_TESTS_REQUIRE=all` forbids skipping.
 pub fn has(needs: &[Needs]) -> bool {
     let missing: Vec<String> = needs
         .iter()

@@ -1,4 +1,5 @@
-//! Load at a fixed rate over kept connections, every failure kept with its reason.
+//! Generates load at a fixed rate over keep-alive connections and records each failure with its
+//! reason.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,18 +10,18 @@ use std::time::{Duration, Instant};
 use crate::http::Connection;
 use crate::net::Host;
 
-/// What a load saw.
+/// The results of a load run.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
-    /// Answers with status 200.
+    /// The number of responses with status 200.
     pub ok: u64,
-    /// Everything else: when, and what.
+    /// The time and description of every other outcome.
     pub failed: Vec<(Duration, String)>,
-    /// The slowest answer.
+    /// The highest latency.
     pub slowest: Duration,
 }
 
-/// A running load.
+/// A running load generator.
 #[derive(Debug)]
 pub struct Load {
     stop: Arc<AtomicBool>,
@@ -29,8 +30,8 @@ pub struct Load {
 }
 
 impl Load {
-    /// Sends `rate` GETs of `path` per second from `host` to `address` over `connections` kept
-    /// connections, until stopped.
+    /// Sends `rate` GETs of `path` per second from `host` to `address` over `connections`
+    /// keep-alive connections, until stopped.
     pub fn start(
         host: &Host, address: SocketAddr, path: &str, rate: u32, connections: u32,
     ) -> Self {
@@ -51,7 +52,7 @@ impl Load {
         Self { stop, seen, threads }
     }
 
-    /// What was seen so far.
+    /// Returns the results so far.
     ///
     /// # Panics
     /// If a load thread panicked.
@@ -59,7 +60,7 @@ impl Load {
         self.seen.lock().expect("load thread").clone()
     }
 
-    /// Stops, and says what was seen.
+    /// Stops the load and returns the results.
     ///
     /// # Panics
     /// If a load thread panicked.

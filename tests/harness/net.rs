@@ -1,4 +1,4 @@
-//! Hosts in network namespaces on one bridge: `10.88.0.0/24`, reachable from nowhere else.
+//! Hosts in network namespaces on one isolated bridge, `10.88.0.0/24`.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsFd;
@@ -38,10 +38,10 @@ fn ip(args: &[&str]) {
 }
 
 impl Net {
-    /// A bridge with one host for each name, in order from `10.88.0.1`.
+    /// Creates a bridge with one host per name, numbered from `10.88.0.1`.
     ///
     /// # Panics
-    /// Without root, or if a namespace cannot be made.
+    /// Without root, or if a namespace cannot be created.
     pub fn new(names: &[&str]) -> Self {
         let id = format!("mt{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let switch = format!("{id}-sw");
@@ -60,7 +60,7 @@ impl Net {
         let (switch, namespace) = (format!("{}-sw", self.id), format!("{}-{name}", self.id));
         let (address, port) = (Ipv4Addr::new(10, 88, 0, number), format!("v{number}"));
         ip(&["netns", "add", &namespace]);
-        // tests have no time to watch a newcomer for long
+        // Shorten autopilot's stabilization time for new servers, to keep tests fast.
         let env = vec![("MESHD_AUTOPILOT_STABLE_AFTER".to_owned(), "500ms".to_owned())];
         let host = Host { name: name.to_owned(), ip: address.into(), namespace, env };
         let inside = host.namespace.clone();
@@ -81,28 +81,30 @@ impl Net {
         self.hosts.iter().find(|host| host.name == name).expect("a host of this net")
     }
 
-    /// Gives `name` to the environment of the mesh's own processes on all hosts taken from now on.
+    /// Sets an environment variable for the mesh's processes. Hosts that were cloned earlier are
+    /// unaffected.
     pub fn set_env(&mut self, name: &str, value: &str) {
         for host in &mut self.hosts {
             host.env.push((name.to_owned(), value.to_owned()));
         }
     }
 
-    /// A command that runs where all traffic between hosts passes.
+    /// Returns a command that runs in the bridge's namespace, which all traffic between hosts
+    /// crosses.
     pub fn on_switch(&self, program: &str) -> Command {
         in_namespace(&format!("{}-sw", self.id), program)
     }
 
-    /// Cuts or plugs the cable of the host called `name`.
+    /// Sets the link of the host `name` up or down.
     pub fn link(&self, name: &str, up: bool) {
         let state = if up { "up" } else { "down" };
         ip(&["-n", &format!("{}-sw", self.id), "link", "set", &self.port(name), state]);
     }
 
-    /// Has `to` drop what comes from `from`, without a word; the other way stays open.
+    /// Makes `to` silently drop packets from `from`. The other direction stays open.
     ///
     /// # Panics
-    /// If nftables cannot do it.
+    /// If nftables fails.
     pub fn block(&self, from: &str, to: &str) {
         let source = self.host(from).ip;
         let table = format!(
@@ -115,7 +117,7 @@ impl Net {
         assert_eq!(code, Some(0), "nft {table}: {output}");
     }
 
-    /// Cuts each of `these` off from each of `those`, both ways and without a word.
+    /// Partitions `these` from `those` by silently dropping packets in both directions.
     pub fn part(&self, these: &[&str], those: &[&str]) {
         for one in these {
             for other in those {
@@ -130,16 +132,17 @@ impl Net {
         for host in &self.hosts {
             let mut nft = host.command("nft");
             nft.args(["delete", "table", "inet", "cut"]);
-            // most have none
+            // Most hosts have no such table, so ignore errors.
             let _result = run(nft, Duration::from_secs(10));
         }
     }
 
-    /// Makes the cable of the host called `name` bad, both ways: slow by `delay_ms` where the kernel
-    /// has netem, and losing `loss_permille` of a thousand packets. Whether it is slow.
+    /// Degrades the link of the host `name` in both directions: drops `loss_permille` of every
+    /// thousand packets and, if the kernel has netem, adds `delay_ms`. Returns whether the delay
+    /// was applied.
     ///
     /// # Panics
-    /// If neither netem nor nftables can do it.
+    /// If both netem and nftables fail.
     pub fn worsen(&self, name: &str, delay_ms: u64, loss_permille: u64) -> bool {
         let (loss, rest) = (loss_permille / 10, loss_permille % 10);
         let (delay, jitter) = (format!("{delay_ms}ms"), format!("{}ms", delay_ms / 4));
@@ -163,10 +166,10 @@ impl Net {
         slow
     }
 
-    /// Lets `kbit` a second through the cable of the host called `name`, each way.
+    /// Limits the link of the host `name` to `kbit` kbit/s in each direction.
     ///
     /// # Panics
-    /// If the kernel cannot do it.
+    /// If the kernel does not support it.
     pub fn narrow(&self, name: &str, kbit: u32) {
         let rate = format!("{kbit}kbit");
         for (mut tc, device) in self.cable(name) {
@@ -177,11 +180,11 @@ impl Net {
         }
     }
 
-    /// Makes the cable of the host called `name` good again.
+    /// Removes any delay, loss or bandwidth limit from the link of the host `name`.
     pub fn repair(&self, name: &str) {
         for (mut tc, device) in self.cable(name) {
             tc.args(["qdisc", "del", "dev", &device, "root"]);
-            // one of the two is there
+            // Only one of the qdisc and the nftables table exists, so ignore errors.
             let _result = run(tc, Duration::from_secs(10));
         }
         let mut nft = self.host(name).command("nft");
@@ -189,7 +192,7 @@ impl Net {
         let _result = run(nft, Duration::from_secs(10));
     }
 
-    /// `tc` at both ends of a host's cable, with the end's name.
+    /// Returns a `tc` command and the device name for each end of a host's link.
     fn cable(&self, name: &str) -> [(Command, String); 2] {
         [
             (self.on_switch("tc"), self.port(name)),
@@ -197,7 +200,7 @@ impl Net {
         ]
     }
 
-    /// The switch's end of a host's cable.
+    /// Returns the bridge-side device of a host's link.
     fn port(&self, name: &str) -> String {
         let at = self.hosts.iter().position(|host| host.name == name).expect("a host");
         format!("v{}", at + 1)
@@ -216,7 +219,7 @@ impl Drop for Net {
 }
 
 fn in_namespace(namespace: &str, program: &str) -> Command {
-    // Not `ip netns exec`: that hides the cgroup tree below a new /sys.
+    // `ip netns exec` would hide the cgroup tree under a new /sys.
     let mut command = Command::new("nsenter");
     command.args([&format!("--net=/run/netns/{namespace}"), program]);
     command
@@ -228,10 +231,10 @@ impl Host {
         in_namespace(&self.namespace, program)
     }
 
-    /// A command of the mesh's own, with the environment that such processes have there.
+    /// Returns a command for one of the mesh's binaries, with this host's environment.
     ///
     /// # Panics
-    /// If it was not built.
+    /// If the binary has not been built.
     pub fn mesh(&self, name: &str) -> Command {
         let program = binary(name);
         let mut command = self.command(program.to_str().expect("a path in UTF-8"));
@@ -247,7 +250,8 @@ impl Host {
         command
     }
 
-    /// Runs `work` on a thread of this host: sockets it makes are the host's.
+    /// Runs `work` on a thread in this host's network namespace, so that its sockets belong to the
+    /// host.
     ///
     /// # Panics
     /// If the namespace cannot be entered, or `work` panics.

@@ -1,4 +1,4 @@
-//! The service manager's end of sd_notify: what a process says of itself.
+//! The systemd side of sd_notify, which receives a process's status messages.
 
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::within;
 
-/// Collects what one process says.
+/// Collects the sd_notify messages of one process.
 #[derive(Debug)]
 pub struct Notify {
     said: Arc<Mutex<Vec<String>>>,
@@ -19,13 +19,13 @@ pub struct Notify {
 }
 
 impl Notify {
-    /// A socket in `dir` that `command` will be told of.
+    /// Binds a socket in `dir` and sets it as the `NOTIFY_SOCKET` of `command`.
     ///
     /// # Panics
     /// If it cannot be bound.
     pub fn bind(dir: &Path, command: &mut Command) -> Self {
         let path = dir.join("notify");
-        // of an earlier process
+        // Remove the socket of an earlier process.
         let _gone = std::fs::remove_file(&path);
         let socket = UnixDatagram::bind(&path).expect("notify socket");
         socket.set_read_timeout(Some(LOOK_EVERY)).expect("notify socket");
@@ -33,28 +33,28 @@ impl Notify {
         let (said, stop) = (Arc::new(Mutex::default()), Arc::new(AtomicBool::new(false)));
         let reader = {
             let (said, stop) = (Arc::clone(&said), Arc::clone(&stop));
-            // At all times, as a service manager does: a full socket is another test.
+            // Read continuously, as systemd does. A separate test covers a full socket.
             std::thread::spawn(move || read(&socket, &said, &stop))
         };
         Self { said, stop, reader: Some(reader) }
     }
 
-    /// Every line said so far, in order.
+    /// Returns the lines received so far, in order.
     ///
     /// # Panics
-    /// If a thread panicked here before.
+    /// If the reader thread panicked.
     pub fn said(&self) -> Vec<String> {
         self.said.lock().expect("said").clone()
     }
 
-    /// Whether it said that it is ready, and later that it stops.
+    /// Returns whether the process sent `READY=1` and later `STOPPING=1`.
     pub fn ready_then_stopping(&self) -> bool {
         let look = || {
             let said = self.said();
             let at = |line: &str| said.iter().position(|one| one == line);
             at("READY=1").zip(at("STOPPING=1")).map(|(ready, stopping)| ready < stopping)
         };
-        // the last words of one that ended may still be under way to the reader
+        // The reader may not have received the last message of an exited process yet.
         within(Duration::from_secs(1), look) == Some(true)
     }
 }
@@ -63,7 +63,7 @@ impl Drop for Notify {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(reader) = self.reader.take() {
-            // it can only have panicked, which was shown
+            // A panic in the reader has already been printed.
             let _ended = reader.join();
         }
     }

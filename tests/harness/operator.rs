@@ -1,4 +1,4 @@
-//! An operator: runs `mesh` against the servers, from any thread, while the mesh changes.
+//! Runs the `mesh` CLI against the servers, from any thread, while the mesh changes.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,14 +8,14 @@ use serde_json::Value;
 use crate::net::Host;
 use crate::process::{Ran, output};
 
-/// Where the servers are and the token to show them.
+/// The server addresses and the token with which to run `mesh`.
 #[derive(Clone, Debug)]
 pub struct Operator {
-    /// Where it sits.
+    /// The host on which commands run.
     pub host: Host,
     /// The servers' addresses, in the order in which they are tried.
     pub servers: Vec<String>,
-    /// The file of its token.
+    /// The token file.
     pub token: PathBuf,
 }
 

@@ -1,4 +1,4 @@
-//! Processes of a test: started with a log file, ended by pid.
+//! Test processes, which log to a file and are killed by pid.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -14,16 +14,17 @@ pub struct Process {
     log: PathBuf,
 }
 
-/// A binary of the mesh: in the folder that `MESH_TESTS_BIN` names, or as Cargo built it.
+/// Returns the path of a mesh binary, in the directory `MESH_TESTS_BIN` or else Cargo's target
+/// directory.
 ///
 /// # Panics
-/// If it is not there (`cargo build --workspace` first).
+/// If it does not exist (run `cargo build --workspace` first).
 pub fn binary(name: &str) -> PathBuf {
     let given = std::env::var_os("MESH_TESTS_BIN").map(PathBuf::from);
     let folder = given.unwrap_or_else(|| {
         let own = std::env::current_exe().expect("the test's own path");
         let folder = own.parent().expect("target/PROFILE");
-        // tests lie in `deps` below it
+        // Test binaries are in the `deps` subdirectory.
         let deps = folder.ends_with("deps").then(|| folder.parent()).flatten();
         deps.unwrap_or(folder).to_owned()
     });
@@ -33,7 +34,7 @@ pub fn binary(name: &str) -> PathBuf {
 }
 
 impl Process {
-    /// Starts `command` with both outputs appended to `log`.
+    /// Starts `command` with stdout and stderr appended to `log`.
     ///
     /// # Panics
     /// If it cannot be started.
@@ -45,7 +46,7 @@ impl Process {
         Self { child, log: log.to_owned() }
     }
 
-    /// Its pid. `nsenter` replaces itself, so this is the program's own.
+    /// Returns the pid. `nsenter` execs the program, so this is the program's own pid.
     pub fn pid(&self) -> i32 {
         i32::try_from(self.child.id()).expect("a pid")
     }
@@ -53,30 +54,30 @@ impl Process {
     /// Sends a signal.
     pub fn signal(&self, signal: Signal) {
         if let Some(pid) = Pid::from_raw(self.pid()) {
-            // a process that is gone already is what the caller wants
+            // Ignore the error if the process has already exited.
             let _gone = kill_process(pid, signal);
         }
     }
 
-    /// Kills it without a chance to clean up, and waits for its end.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
         self.signal(Signal::KILL);
         let _status = self.child.wait();
     }
 
-    /// Asks it to stop and waits; the exit code, or `None` for a death by signal.
+    /// Sends SIGTERM and waits. Returns the exit code, or `None` if a signal killed the process.
     ///
     /// # Panics
-    /// If it does not stop within `within`.
+    /// If it does not exit within `within`.
     pub fn stop(&mut self, within: Duration) -> Option<i32> {
         self.signal(Signal::TERM);
         self.wait(within)
     }
 
-    /// Waits for its end; the exit code, or `None` for a death by signal.
+    /// Waits for the process to exit. Returns the exit code, or `None` if a signal killed it.
     ///
     /// # Panics
-    /// If it does not end within `within`.
+    /// If it does not exit within `within`.
     pub fn wait(&mut self, within: Duration) -> Option<i32> {
         let deadline = Instant::now() + within;
         loop {
@@ -88,12 +89,12 @@ impl Process {
         }
     }
 
-    /// Whether it still runs.
+    /// Returns whether the process is still running.
     pub fn is_alive(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// What it has printed so far, both outputs.
+    /// Returns its combined stdout and stderr so far.
     pub fn output(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
@@ -105,29 +106,30 @@ impl Drop for Process {
     }
 }
 
-/// What a command that ended has done.
+/// The result of a finished command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ran {
-    /// Its exit code, or `None` for a death by signal.
+    /// The exit code, or `None` if a signal killed it.
     pub code: Option<i32>,
-    /// What it printed.
+    /// The standard output.
     pub stdout: String,
-    /// What it said besides.
+    /// The standard error.
     pub stderr: String,
 }
 
 impl Ran {
-    /// The same, having made sure that it succeeded.
+    /// Asserts that the command succeeded, and returns `self`.
     ///
     /// # Panics
-    /// If it did not.
+    /// If it failed.
     #[track_caller]
     pub fn good(self) -> Self {
         assert_eq!(self.code, Some(0), "{self:?}");
         self
     }
 
-    /// The same, having made sure that it failed with `code` and said `text` on standard error.
+    /// Asserts that the command exited with `code` and printed `text` on standard error, and
+    /// returns `self`.
     ///
     /// # Panics
     /// If it did not.
@@ -139,10 +141,10 @@ impl Ran {
     }
 }
 
-/// Runs `command` to its end within `within`, with its outputs apart.
+/// Runs `command` with the timeout `within`, capturing stdout and stderr separately.
 ///
 /// # Panics
-/// If it cannot be started or takes too long.
+/// If it cannot be started or times out.
 pub fn output(mut command: Command, within: Duration) -> Ran {
     let (out, err) = (temporary(), temporary());
     command.stdin(Stdio::null());
@@ -158,10 +160,10 @@ fn temporary() -> tempfile::NamedTempFile {
     tempfile::NamedTempFile::new().expect("temporary file")
 }
 
-/// Runs `command` to its end within `within`: exit code and both outputs.
+/// Runs `command` with the timeout `within`. Returns the exit code and the combined output.
 ///
 /// # Panics
-/// If it cannot be started or takes too long.
+/// If it cannot be started or times out.
 pub fn run(mut command: Command, within: Duration) -> (Option<i32>, String) {
     let out = temporary();
     let file = out.reopen().expect("file");

@@ -1,4 +1,4 @@
-//! Python with a library from PyPI: clients and servers that were not written here.
+//! Python environments with third-party clients and servers from PyPI.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -8,10 +8,11 @@ use std::time::Duration;
 use crate::cluster::path;
 use crate::process::run;
 
-/// A virtual environment with `library`, such as `grpcio==1.71.0`, below `root`, where it stays.
-/// Nothing, and says why, if it cannot be had; under `MESH_TESTS_REQUIRE=all` that fails the test.
+/// Returns a virtual environment with `library`, such as `grpcio==1.71.0`, cached under `root`. If
+/// installation fails, prints why and returns `None`, or fails the test under
+/// `MESH_TESTS_REQUIRE=all`.
 ///
-/// Tests that run at once share it: one makes it, the others wait.
+/// Concurrent tests share the environment: one creates it while the others wait.
 pub fn venv(root: &Path, library: &str) -> Option<PathBuf> {
     let venv = root.join(library);
     let turn = File::create(root.join(format!("{library}.lock"))).expect("a file to lock");
@@ -23,7 +24,7 @@ pub fn venv(root: &Path, library: &str) -> Option<PathBuf> {
     let mut make = Command::new("python3");
     make.args(["-m", "venv", "--clear", path(&venv)]);
     let mut install = Command::new(venv.join("bin/pip"));
-    // none of it is compiled here, which would take long
+    // Use only binary wheels, because compiling would take too long.
     let options = ["install", "--quiet", "--disable-pip-version-check", "--only-binary=:all:"];
     install.args(options).arg(library);
     for (command, seconds) in [(make, 60), (install, 120)] {

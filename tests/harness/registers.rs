@@ -1,4 +1,5 @@
-//! Registers in the policy of a mesh, and clients that write, swap and read them while things break.
+//! A linearizability workload: registers stored in the mesh's policy, and clients that read, write
+//! and compare-and-swap them during faults.
 
 use std::fs;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,13 +12,13 @@ use crate::cluster::path;
 use crate::operator::Operator;
 use crate::process::Ran;
 
-/// How many there are: few, so that clients meet.
+/// The number of registers. It is small so that clients contend.
 const COUNT: u64 = 2;
 
-/// The registers, each a rule in a file of its own, and what clients were told of them.
+/// The registers, each a rule in its own file, and the history of operations on them.
 ///
-/// A swap goes by the version of the policy that was read with the value: whoever writes anything in
-/// between has it refused.
+/// A compare-and-swap uses the policy version that was read with the value, so any write in between
+/// makes it fail.
 #[derive(Debug)]
 pub struct Registers {
     record: Record,
@@ -33,11 +34,11 @@ impl Default for Registers {
 }
 
 impl Registers {
-    /// Reads a register through `by`, and writes or swaps it; `limit` is each one's time, such as
-    /// `4s`.
+    /// Reads a register as `by`, and then writes or swaps it. `limit` is the timeout of each
+    /// command, such as `4s`.
     ///
     /// # Panics
-    /// As [`Operator::cli`].
+    /// See `Operator::cli`.
     pub fn turn(&self, by: &Operator, limit: &str) {
         let value = self.next.fetch_add(1, Ordering::SeqCst);
         let key = usize::try_from(value % COUNT).expect("small");
@@ -51,7 +52,7 @@ impl Registers {
         }
     }
 
-    /// What the register holds and the version of the policy, if both were told.
+    /// Returns the register's value and the policy version, if the read returned both.
     fn read(&self, by: &Operator, key: usize, limit: &str) -> Option<(Value, u64)> {
         let id = format!("allow.register-{key}/value");
         let asked = self.record.ask(key, Ask::Read);
@@ -79,16 +80,16 @@ impl Registers {
         self.record.answer(asked, told(&ran));
     }
 
-    /// What is wrong in what clients were told, or how many answers were right.
+    /// Checks that the history is linearizable, and returns the number of completed operations.
     ///
     /// # Errors
-    /// [`Wrong`].
+    /// The violation found.
     pub fn judge(&self) -> Result<usize, Wrong> {
         self.record.judge().map(|()| self.record.answered())
     }
 }
 
-/// What the end of a command says of its write.
+/// Returns the outcome of a write, judged from the command's result.
 fn told(ran: &Ran) -> Told {
     match ran.code {
         Some(0) => Told::Done,
@@ -97,7 +98,7 @@ fn told(ran: &Ran) -> Told {
     }
 }
 
-/// The value in the text of a register's rule.
+/// Extracts the value from the text of a register's rule.
 fn held(text: &str) -> Option<u64> {
     let (_, rest) = text.split_once("\"w")?;
     rest.split_once('"')?.0.parse().ok()
@@ -108,14 +109,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_found_in_its_rule() {
+    fn value_is_parsed_from_rule() {
         let text = "[[allow.register-0]]\nname = \"value\"\nfrom = [\"w17\"]\n";
         assert_eq!(held(text), Some(17));
         assert_eq!(held("[[allow.register-0]]\nfrom = [\"web\"]\n"), None);
     }
 
     #[test]
-    fn only_a_conflict_says_that_nothing_was_done() {
+    fn only_conflict_means_write_had_no_effect() {
         let ran = |code, stderr: &str| {
             let (stdout, stderr) = (String::new(), stderr.to_owned());
             told(&Ran { code: Some(code), stdout, stderr })

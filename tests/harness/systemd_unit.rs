@@ -1,5 +1,5 @@
-//! A service as systemd runs it: its main process may change, its sockets are kept, and it comes
-//! back whenever it ends.
+//! Simulates a systemd service: the main process may change, sockets are kept in a file descriptor
+//! store, and the service is restarted when it exits.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -23,7 +23,7 @@ use crate::process::Process;
 const RESTART: Duration = Duration::from_millis(300);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// What the servers' unit tells their allocator, as names and values of the environment.
+/// Returns the allocator's environment variables from the server's unit file.
 pub(crate) fn allocator() -> impl Iterator<Item = (&'static str, &'static str)> {
     let lines = include_str!("../../systemd/meshd.service").lines();
     let set = lines.filter_map(|line| line.strip_prefix("Environment=")?.split_once('='));
@@ -35,20 +35,20 @@ pub(crate) fn allocator() -> impl Iterator<Item = (&'static str, &'static str)> 
 pub struct Unit {
     command: Vec<String>,
     dir: PathBuf,
-    /// Those that were started here; the others were started by them.
+    /// The processes started by the harness. They start any others.
     started: Vec<Process>,
     told: Arc<Mutex<Told>>,
     stop: Arc<AtomicBool>,
     reader: Option<JoinHandle<()>>,
 }
 
-/// What the service manager was told.
+/// The state received through sd_notify.
 #[derive(Debug, Default)]
 struct Told {
-    /// Its processes, the main one last.
+    /// The service's pids, with the main one last.
     pids: Vec<u32>,
     lines: Vec<String>,
-    /// By name, as systemd keeps them.
+    /// The file descriptor store, by name.
     sockets: BTreeMap<String, OwnedFd>,
 }
 
@@ -78,10 +78,12 @@ impl Unit {
         unit
     }
 
-    /// Starts a process with all that is kept, as `LISTEN_FDS` has it, and waits until it is ready.
+    /// Starts a process, passes it the stored sockets through `LISTEN_FDS`, and waits until it is
+    /// ready.
     fn spawn(&mut self) {
         let before = self.count("READY=1");
-        // bash puts them where they are expected, and becomes the program: its pid stays
+        // bash moves the descriptors to the expected numbers and then execs the program, which
+        // keeps the pid.
         let mut script = String::new();
         let passed: Vec<OwnedFd> = {
             let told = self.told.lock().expect("told");
@@ -108,40 +110,40 @@ impl Unit {
         });
     }
 
-    /// Its main process.
+    /// Returns the pid of the main process.
     ///
     /// # Panics
-    /// If a thread panicked here before.
+    /// If the reader thread panicked.
     pub fn main(&self) -> u32 {
         *self.told.lock().expect("told").pids.last().expect("a process")
     }
 
-    /// How many processes it has.
+    /// Returns the number of running processes.
     ///
     /// # Panics
-    /// If a thread panicked here before.
+    /// If the reader thread panicked.
     pub fn processes(&self) -> usize {
         let pids = self.told.lock().expect("told").pids.clone();
         pids.iter().filter(|pid| self.is_alive(**pid)).count()
     }
 
-    /// The names of what is kept.
+    /// Returns the names in the file descriptor store.
     ///
     /// # Panics
-    /// If a thread panicked here before.
+    /// If the reader thread panicked.
     pub fn kept(&self) -> Vec<String> {
         self.told.lock().expect("told").sockets.keys().cloned().collect()
     }
 
-    /// What its processes have printed.
+    /// Returns the output of the service's processes.
     pub fn output(&self) -> String {
         fs::read_to_string(self.dir.join("log")).unwrap_or_default()
     }
 
-    /// `systemctl restart`.
+    /// Simulates `systemctl restart`.
     ///
     /// # Panics
-    /// If its processes do not end within 30 s, or the next is not ready.
+    /// If the processes do not exit within 30 s, or the new one does not become ready.
     pub fn restart(&mut self) {
         self.signal_all(Signal::TERM);
         eventually("the unit ends", Duration::from_secs(30), || {
@@ -150,10 +152,10 @@ impl Unit {
         self.spawn();
     }
 
-    /// Kills its main process, after which systemd ends the others and starts it again.
+    /// Kills the main process, and then stops the others and restarts the service as systemd would.
     ///
     /// # Panics
-    /// If the next is not ready.
+    /// If the new process does not become ready.
     pub fn kill(&mut self) {
         signal(self.main(), Signal::KILL);
         self.signal_all(Signal::TERM);
@@ -175,7 +177,7 @@ impl Unit {
 
     fn is_alive(&self, pid: u32) -> bool {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        // the state stands behind the name; one that ended may wait to be asked how
+        // The state follows the name. An exited process may remain as a zombie.
         let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
         state.is_some_and(|state| !matches!(state, 'Z' | 'X'))
     }
@@ -186,7 +188,7 @@ impl Drop for Unit {
         self.signal_all(Signal::KILL);
         self.stop.store(true, Ordering::Relaxed);
         if let Some(reader) = self.reader.take() {
-            // it can only have panicked, which was shown
+            // A panic in the reader has already been printed.
             let _ended = reader.join();
         }
     }
@@ -194,7 +196,7 @@ impl Drop for Unit {
 
 fn signal(pid: u32, what: Signal) {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
-    // one that is gone already is what the caller wants
+    // Ignore the error if the process has already exited.
     let _gone = pid.map(|pid| kill_process(pid, what));
 }
 

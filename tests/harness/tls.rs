@@ -1,7 +1,7 @@
-//! Handshakes as an attacker makes them, with certificates as only the mesh's own CA could sign.
+//! TLS handshakes with deliberately invalid certificates that are signed by the mesh's real CA.
 //!
-//! The CA's keys come out of a backup by the key-encryption key, which the tests have: so what is
-//! refused is refused for the fault alone, by a verifier that trusts the issuer.
+//! The CA keys are decrypted from a backup with the test's key-encryption key. The verifier
+//! therefore trusts the issuer, and any rejection is due to the defect under test alone.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -28,7 +28,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, Server
 
 /// The mesh's CA, able to sign.
 pub struct RealCa {
-    /// What it vouches for.
+    /// The CA's trust domain.
     pub trust_domain: TrustDomain,
     /// The datacenter of its mesh.
     pub datacenter: Datacenter,
@@ -36,10 +36,10 @@ pub struct RealCa {
     root: CertificateDer<'static>,
 }
 
-/// A certificate to show, with its key.
+/// A client certificate chain and its key.
 #[derive(Debug)]
 pub struct Shown {
-    /// The leaf first.
+    /// The chain, leaf first.
     pub chain: Vec<CertificateDer<'static>>,
     /// PKCS#8 in DER.
     pub key: Vec<u8>,
@@ -59,10 +59,10 @@ impl Shown {
 }
 
 impl RealCa {
-    /// Opens the CA in a backup by the key-encryption key in a file.
+    /// Loads the CA from a backup, using the key-encryption key in the file `kek`.
     ///
     /// # Panics
-    /// If either is of no use.
+    /// If either file is unusable.
     pub fn open(backup: &Path, kek: &Path) -> Self {
         let state = decode_backup(&fs::read(backup).expect("backup")).expect("a backup");
         let mesh = state.mesh.as_ref().expect("a mesh");
@@ -81,7 +81,8 @@ impl RealCa {
         Self { trust_domain, datacenter: mesh.datacenter.clone(), issuers, root }
     }
 
-    /// A leaf of `uris` by the intermediate of `role`, valid from and to these seconds from now.
+    /// Issues a leaf for `uris` from the intermediate of `role`. `life` gives the start and end of
+    /// its validity in seconds from now.
     ///
     /// # Panics
     /// If it cannot be signed.
@@ -89,7 +90,7 @@ impl RealCa {
         self.leaf_of(role, uris, life, KeyPair::generate().expect("a key"))
     }
 
-    /// As [`RealCa::leaf`], of a key that is there.
+    /// Like `RealCa::leaf`, but for an existing key.
     ///
     /// # Panics
     /// If it cannot be signed.
@@ -97,7 +98,7 @@ impl RealCa {
         self.leaf_that((role, uris, life), key, |_| {})
     }
 
-    /// As [`RealCa::leaf_of`], after `change` had its way with it.
+    /// Like `RealCa::leaf_of`, but lets `change` modify the parameters before signing.
     ///
     /// # Panics
     /// If it cannot be signed.
@@ -122,23 +123,23 @@ impl RealCa {
     }
 }
 
-/// What came of a handshake.
+/// The result of a handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The peer took the certificate, and waits or speaks.
+    /// The peer accepted the certificate and kept the connection open.
     Open,
-    /// The peer ended the connection, and how.
+    /// The peer closed the connection, with a description of how.
     Refused(String),
 }
 
-/// A connection to be made.
+/// The parameters of a TLS connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Dial<'a> {
-    /// Where to.
+    /// The address to connect to.
     pub address: SocketAddr,
     /// The TLS server name.
     pub name: &'a str,
-    /// The protocol.
+    /// The ALPN protocol.
     pub alpn: &'a str,
 }
 
@@ -167,7 +168,8 @@ impl Dial<'_> {
         rustls::StreamOwned::new(connection, stream)
     }
 
-    /// Shakes hands, then waits for what the peer does: with TLS 1.3 a refusal comes after.
+    /// Performs the handshake and then waits for the peer, because in TLS 1.3 a client certificate
+    /// is rejected only afterwards.
     pub fn handshake(&self, shown: Option<&Shown>) -> Outcome {
         let mut session = self.session(shown);
         let read = session.read(&mut [0; 64]);
@@ -184,10 +186,10 @@ impl Dial<'_> {
         }
     }
 
-    /// Sends an HTTP/1.1 request and gives the status of the answer.
+    /// Sends an HTTP/1.1 request and returns the status and the raw response.
     ///
     /// # Panics
-    /// If there is no answer.
+    /// If there is no response.
     pub fn ask(
         &self, shown: Option<&Shown>, method: &str, path: &str, body: &str,
     ) -> (u16, String) {
@@ -200,7 +202,7 @@ impl Dial<'_> {
         );
         session.write_all(request.as_bytes()).expect("request");
         let mut answer = Vec::new();
-        // A peer may leave without a goodbye; what it said is what counts.
+        // The peer may close without close_notify, so use whatever was read.
         let ended = session.read_to_end(&mut answer);
         let answer = String::from_utf8_lossy(&answer).into_owned();
         let status = answer.split(' ').nth(1).and_then(|code| code.parse().ok());
@@ -209,7 +211,7 @@ impl Dial<'_> {
     }
 }
 
-/// Takes any server: it is the server that is tested.
+/// Accepts any server certificate, because only the server's verification is under test.
 #[derive(Debug)]
 struct AnyServer;
 

@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use crate::process::run;
 
-/// It is unmounted when dropped, as soon as nobody uses it.
+/// A mounted tmpfs, lazily unmounted on drop.
 #[derive(Debug)]
 pub struct Tmpfs(PathBuf);
 
 impl Tmpfs {
-    /// Mounts one of `size`, such as `64m`, at `at`.
+    /// Mounts a tmpfs of `size`, such as `64m`, at `at`.
     ///
     /// # Panics
-    /// If that fails.
+    /// If mounting fails.
     pub fn mount(at: &Path, size: &str) -> Self {
         fs::create_dir_all(at).expect("mount point");
         let mut command = Command::new("mount");
@@ -26,10 +26,10 @@ impl Tmpfs {
         Self(at.to_owned())
     }
 
-    /// Takes all the room that is left.
+    /// Fills the remaining space.
     ///
     /// # Panics
-    /// If its file cannot be made.
+    /// If the filler file cannot be created.
     pub fn fill(&self) {
         let mut file = File::create(self.filler()).expect("filler");
         for size in [1 << 20, 64 << 10, 4 << 10, 1] {
@@ -38,9 +38,9 @@ impl Tmpfs {
         }
     }
 
-    /// Gives the room back.
+    /// Frees the space taken by `fill`.
     pub fn empty(&self) {
-        // not filled: nothing to do
+        // There is nothing to remove if it was not filled.
         let _gone = fs::remove_file(self.filler());
     }
 

@@ -1,4 +1,5 @@
-//! What the log's writer and its checker agree on, and what must hold after every end.
+//! Definitions shared by the WAL crash test's writer and checker, and the invariants checked after
+//! every crash.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -6,12 +7,12 @@ use std::path::Path;
 use bytes::Bytes;
 use mesh_raft::wal::{Options, Wal};
 
-/// Small segments, so that a short run makes many.
+/// Returns options with small segments, so that a short run creates many.
 pub fn options() -> Options {
     Options { segment_bytes: 64 << 10, ..Options::default() }
 }
 
-/// A body that says which entry (or vote) it is, with `size` more bytes.
+/// Returns a body that identifies its entry or vote, padded with `size` bytes.
 pub fn body(index: u64, term: u64, size: usize) -> Bytes {
     let mut bytes = Vec::with_capacity(16 + size);
     bytes.extend_from_slice(&index.to_be_bytes());
@@ -20,10 +21,10 @@ pub fn body(index: u64, term: u64, size: usize) -> Bytes {
     bytes.into()
 }
 
-/// The term that [`body`] was given.
+/// Returns the term encoded by `body`.
 ///
 /// # Panics
-/// If `bytes` are not of [`body`].
+/// If `bytes` was not produced by `body`.
 pub fn term_of(bytes: &[u8]) -> u64 {
     let (index, rest) = bytes.split_first_chunk::<8>().expect("an index");
     let (term, fill) = rest.split_first_chunk::<8>().expect("a term");
@@ -32,21 +33,21 @@ pub fn term_of(bytes: &[u8]) -> u64 {
     u64::from_be_bytes(*term)
 }
 
-/// What was acknowledged, over the life of one log.
+/// Everything that one log has acknowledged over its lifetime.
 #[derive(Debug, Default)]
 pub struct Acknowledged {
     vote: u64,
     entries: BTreeMap<u64, u64>,
     purged: u64,
-    /// How many acknowledgements were read.
+    /// The number of acknowledgements read.
     pub count: u64,
 }
 
 impl Acknowledged {
-    /// Takes in what one writer printed; a last line cut short counts for nothing.
+    /// Parses one writer's output, ignoring a truncated last line.
     ///
     /// # Panics
-    /// On a line that no writer prints.
+    /// On an unexpected line.
     pub fn read(&mut self, printed: &str) {
         let whole = printed.rsplit_once('\n').map_or("", |(whole, _)| whole);
         for line in whole.lines() {
@@ -66,7 +67,7 @@ impl Acknowledged {
         }
     }
 
-    /// Opens the log in `dir` and holds it to what was acknowledged.
+    /// Opens the log in `dir` and checks it against the acknowledgements.
     ///
     /// # Panics
     /// If anything acknowledged is missing or changed.

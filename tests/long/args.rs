@@ -1,18 +1,18 @@
-//! The options of the command: `--name value`, each at most once.
+//! Command-line options of the form `--name value`, each given at most once.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::str::FromStr;
 
-/// Options given and not asked for yet.
+/// The options that have not been consumed yet.
 #[derive(Debug, Default)]
 pub struct Args(BTreeMap<String, String>);
 
 impl Args {
-    /// Reads `--name value` pairs.
+    /// Parses `--name value` pairs.
     ///
     /// # Errors
-    /// What is not of that form.
+    /// Fails on any other argument, or on a repeated option.
     pub fn parse(mut words: impl Iterator<Item = String>) -> Result<Self, String> {
         let mut found = BTreeMap::new();
         while let Some(word) = words.next() {
@@ -25,15 +25,15 @@ impl Args {
         Ok(Self(found))
     }
 
-    /// The option's text, or what stands for it unset.
+    /// Takes an option as a string, with the default `unset`.
     pub fn text(&mut self, name: &str, unset: &str) -> String {
         self.0.remove(name).unwrap_or_else(|| unset.to_owned())
     }
 
-    /// The option's number, or what stands for it unset.
+    /// Takes an option as a number, with the default `unset`.
     ///
     /// # Errors
-    /// A value that does not read as one.
+    /// Fails if the value is not a valid number.
     pub fn number<T: FromStr>(&mut self, name: &str, unset: T) -> Result<T, String>
     where
         T::Err: Display,
@@ -42,10 +42,10 @@ impl Args {
         text.parse().map_err(|why| format!("--{name} {text:?}: {why}"))
     }
 
-    /// Makes sure that nothing is left that nobody asked for.
+    /// Checks that all options have been consumed.
     ///
     /// # Errors
-    /// Options that the form does not have.
+    /// Fails on an option that the test does not have.
     pub fn end(self) -> Result<(), String> {
         match self.0.into_keys().next() {
             Some(name) => Err(format!("there is no option --{name}")),
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn options_are_read_once_and_none_is_left() {
+    fn options_are_consumed_once() {
         let mut args = parse(&["--seed", "7", "--out", "x.json"]).unwrap();
         assert_eq!(args.number("seed", 1u64), Ok(7));
         assert_eq!(args.number("minutes", 20u64), Ok(20));
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_meant_is_refused() {
+    fn malformed_options_are_rejected() {
         for words in [&["seed"][..], &["--seed"], &["--seed", "1", "--seed", "2"]] {
             assert!(parse(words).is_err(), "{words:?}");
         }

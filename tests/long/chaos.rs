@@ -1,5 +1,6 @@
-//! Faults by a seeded plan, under load and writes: what was acknowledged stays, calls fail only
-//! where the fault explains it, and once all is mended the mesh is whole again by itself.
+//! Injects faults from a seeded plan during traffic and writes. Acknowledged writes must survive,
+//! requests may fail only where a fault explains it, and the mesh must recover automatically once
+//! the faults are repaired.
 
 mod faults;
 mod leader_failover;
@@ -21,28 +22,28 @@ use super::traffic::Traffic;
 use super::world::{self, World};
 use crate::{Needs, within};
 
-/// What [`run`] needs besides [`world::NEEDS`].
+/// The requirements of `run`, in addition to `world::NEEDS`.
 pub const NEEDS: &[Needs] = &[Needs::Program("mount"), Needs::Program("nft")];
 
-/// How long, and by which seed.
+/// The options of a chaos run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// For how long new faults begin.
+    /// How long new faults keep being started.
     pub length: Duration,
-    /// Of the plan of faults.
+    /// The seed of the fault plan.
     pub seed: u64,
-    /// Longest time for one fault.
+    /// The maximum duration of one fault.
     pub longest: Duration,
     /// Requests per second, HTTP and TCP in equal parts.
     pub rate: u32,
-    /// Whether cables are cut between two servers, too, and disks are lost.
+    /// Whether to include partitions between two servers and lost disks.
     pub shapes: bool,
 }
 
-/// The form that the command's options ask for.
+/// Returns the chaos test selected by the command-line options.
 ///
 /// # Errors
-/// A value that cannot be read.
+/// Fails on an invalid value.
 pub fn from_args(args: &mut Args) -> Result<Box<dyn Fn() -> Outcome>, String> {
     let minutes: u64 = args.number("minutes", 20)?;
     let rate = args.number("rate", 100)?;
@@ -63,7 +64,7 @@ pub fn from_args(args: &mut Args) -> Result<Box<dyn Fn() -> Outcome>, String> {
     Ok(form)
 }
 
-/// Chaos under way.
+/// The state of a chaos run.
 struct Chaos {
     world: World,
     traffic: Traffic,
@@ -73,7 +74,7 @@ struct Chaos {
     failures: Vec<String>,
 }
 
-/// Runs it.
+/// Runs the chaos test.
 ///
 /// # Panics
 /// If the mesh cannot be set up.
@@ -88,7 +89,7 @@ pub fn run(options: &Options) -> Outcome {
     })
 }
 
-/// Has `faults` befall a mesh under calls and writes, and judges what came of it.
+/// Runs `faults` against a mesh under traffic and writes, and evaluates the results.
 fn under_load(options: &Options, faults: impl FnOnce(&mut Chaos)) -> Outcome {
     let mut net = world::net(&BACKS);
     net.set_env("MESHD_CHECKPOINT_EVERY", "100");
@@ -156,7 +157,7 @@ impl Chaos {
         self.converges("the end of every server");
     }
 
-    /// Waits until all is clean, with nobody dead who was not killed.
+    /// Waits until the mesh is healthy, and checks that no process has exited unexpectedly.
     fn converges(&mut self, after: &str) -> Option<Duration> {
         let converged = self.world.converges(WHOLE_AGAIN);
         let at = self.world.elapsed().as_secs_f64();
@@ -176,7 +177,7 @@ impl Chaos {
         }
     }
 
-    /// Holds what clients were told against what the servers have.
+    /// Checks the writes acknowledged to clients against the servers' state.
     fn finds_all(&mut self, policy: &[Ledger], services: &[Ledger], when: &str) {
         let operator = self.world.mesh.operator();
         let mut differs = |ledgers: &[Ledger], found: &dyn Fn() -> Option<BTreeSet<String>>| {
@@ -243,7 +244,7 @@ impl Chaos {
     }
 }
 
-/// After the last thing is mended, everything is as it should be within this time.
+/// How long the mesh may take to recover after the last fault is repaired.
 const WHOLE_AGAIN: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
@@ -251,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_faults_that_there_are_can_be_asked_for() {
+    fn unknown_fault_set_is_rejected() {
         let is_known = |faults: &str| {
             let words = ["--faults", faults].map(str::to_owned);
             from_args(&mut Args::parse(words.into_iter()).unwrap()).is_ok()

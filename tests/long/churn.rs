@@ -1,4 +1,4 @@
-//! Many requests over connections that come and go, and nothing else: memory stays flat.
+//! Connection churn test: memory must stay flat under many requests over short-lived connections.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -15,22 +15,22 @@ use crate::within;
 
 const BACK: &str = "back";
 
-/// How long, how fast, and how soon a connection ends.
+/// The options of a churn run.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// How long the load runs.
     pub length: Duration,
     /// Requests per second, HTTP and TCP in equal parts.
     pub rate: u32,
-    /// Requests over one connection.
+    /// The number of requests per connection.
     pub reused: u32,
 }
 
 impl Options {
-    /// From the command's options.
+    /// Reads the command-line options.
     ///
     /// # Errors
-    /// A value that cannot be read.
+    /// Fails on an invalid value.
     pub fn from_args(args: &mut Args) -> Result<Self, String> {
         let minutes: u64 = args.number("minutes", 10)?;
         let (rate, reused) = (args.number("rate", 5_000)?, args.number("reused", 20)?);
@@ -40,13 +40,13 @@ impl Options {
         Ok(Self { length: Duration::from_secs(minutes * 60), rate, reused })
     }
 
-    /// Whether it is long enough for growth to mean anything.
+    /// Returns whether the run is long enough to measure growth.
     fn judges_growth(&self) -> bool {
         self.length >= Duration::from_secs(300)
     }
 }
 
-/// Runs it.
+/// Runs the churn test.
 ///
 /// # Panics
 /// If the mesh cannot be set up.
@@ -73,7 +73,7 @@ pub fn run(options: &Options) -> Outcome {
     }
     let took = world.elapsed();
     let seen = traffic.stop();
-    // judged without what comes after: an end shrinks
+    // Evaluate growth before any further samples, because usage drops once the load stops.
     let mut failures: Vec<String> = match options.judges_growth() {
         true => series.iter().flat_map(Series::grown).collect(),
         false => Vec::new(),
@@ -125,21 +125,23 @@ fn look(world: &World, series: &mut [Series]) {
     }
 }
 
-/// The calls of TCP that an agent counts as open: each holds the tasks that carry it.
+/// Returns the number of TCP connections that an agent counts as open. Each one keeps its tasks
+/// alive.
 fn open(world: &World, name: &str) -> u64 {
     let text = world.mesh.agent(name).admin("/metrics");
     let lines = text.lines().filter(|line| line.starts_with("mesh_connections_open{"));
     lines.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
 }
 
-/// The files that each has open.
+/// Returns the number of open file descriptors of each process.
 fn files(series: &[Series]) -> Vec<f64> {
     series.iter().map(|one| one.last().map_or(0.0, |sample| sample.fds)).collect()
 }
 
 const EVERY: Duration = Duration::from_secs(2);
-/// Connections of each kind that are open at once.
+/// The number of concurrent connections per protocol.
 const CONNECTIONS: u32 = 16;
-/// See [`super::idle`]: what is kept for seconds after its last use is gone by then.
+/// The allowed number of extra file descriptors, as in the idle test. Pooled connections close
+/// within `BACK_WITHIN`.
 const KEPT_FILES: f64 = 8.0;
 const BACK_WITHIN: Duration = Duration::from_secs(30);

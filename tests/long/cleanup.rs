@@ -1,12 +1,12 @@
-//! What a panic leaves behind: release builds abort, so that nothing is dropped.
+//! Cleans up after a panic. Release builds abort, so no destructors run.
 
 use std::fs;
 use std::process::Command;
 
 use rustix::process::{Pid, Signal, getpid, kill_process};
 
-/// On the first panic of any thread says it, calls `tell` with it, ends the processes that this
-/// one started and removes its network namespaces. Where panics unwind, only `tell` is called.
+/// Installs a panic hook that prints the panic and passes it to `tell`. If panics abort, it also
+/// kills this process's children and removes its network namespaces.
 pub(crate) fn on_panic(tell: impl Fn(&str) + Send + Sync + 'static) {
     let before = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -24,7 +24,7 @@ fn end_children() {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     for pid in pids.filter_map(Pid::from_raw).filter(|pid| parent(*pid) == Some(own)) {
-        // one that ended meanwhile is what is wanted
+        // Ignore the error if the process has already exited.
         let _gone = kill_process(pid, Signal::KILL);
     }
 }
@@ -35,7 +35,7 @@ fn parent(pid: Pid) -> Option<Pid> {
     Pid::from_raw(line.trim().parse().ok()?)
 }
 
-/// They are named after the process that made them.
+/// Removes this process's namespaces, whose names contain its pid.
 fn remove_namespaces() {
     let prefix = format!("mt{}-", getpid().as_raw_nonzero());
     let all = fs::read_dir("/run/netns").into_iter().flatten().flatten();

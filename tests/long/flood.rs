@@ -1,4 +1,5 @@
-//! Calls of which no two are alike: what callers make up costs neither memory nor series.
+//! Cardinality test: a flood of unique requests must not increase memory use or the number of
+//! metric series.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -16,24 +17,24 @@ use crate::within;
 
 const BACK: &str = "back";
 
-/// How many calls.
+/// The options of a flood run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Each has a path, a Host, a method, headers and a trace that no other has.
+    /// The number of requests. Each has a unique path, Host, method, headers and trace.
     pub calls: u64,
 }
 
 impl Options {
-    /// From the command's options.
+    /// Reads the command-line options.
     ///
     /// # Errors
-    /// A value that cannot be read.
+    /// Fails on an invalid value.
     pub fn from_args(args: &mut Args) -> Result<Self, String> {
         Ok(Self { calls: args.number("calls", 1_000_000)? })
     }
 }
 
-/// Runs it.
+/// Runs the flood test.
 ///
 /// # Panics
 /// If the mesh cannot be set up.
@@ -44,7 +45,8 @@ pub fn run(options: &Options) -> Outcome {
     let mut series: Vec<Series> = names.iter().map(new).collect();
     let new = |name: &str| Series::new(name, world.mesh.server(name).dir.join("data"), SERVER);
     let mut servers = world::SERVERS.map(new);
-    // what is bounded has its bound after the first tenth, which is more than any bound
+    // The first tenth of the requests exceeds every limit, so all bounded structures are full by
+    // then.
     let (first, all) = (options.calls / 10, options.calls);
     let (mut sent, mut lines) = (0, Vec::new());
     for until in (1..=10).map(|part| all * part / 10) {
@@ -103,8 +105,8 @@ pub fn run(options: &Options) -> Outcome {
     }
 }
 
-/// Sends the calls from number `from` up to `until`, over a few connections that are kept as long as
-/// they may be.
+/// Sends the requests numbered `from..until` over a few connections, reusing them for as long as
+/// possible.
 fn flood(world: &World, from: u64, until: u64) {
     let next = AtomicU64::new(from);
     let host = world.front();
@@ -126,12 +128,12 @@ fn flood(world: &World, from: u64, until: u64) {
     });
 }
 
-/// Makes the call `number`; gives the connection if it may be used again.
+/// Sends request `number`. Returns the connection if it can be reused.
 fn call(open: Option<(u16, TcpStream)>, number: u64) -> Option<(u16, TcpStream)> {
-    // scattered, so that no two neighbours look alike
+    // Scramble the number, so that consecutive requests do not look alike.
     let id = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let method = if number % 4 == 1 { format!("M{id:X}") } else { "GET".to_owned() };
-    // every eighth names a service that cannot be
+    // Every eighth request names a nonexistent service.
     let (port, to) = match number % 8 {
         7 => (BY_HOST, format!("h{id:x}.example")),
         _ => (ORDERS, "orders".to_owned()),
@@ -160,7 +162,7 @@ fn call(open: Option<(u16, TcpStream)>, number: u64) -> Option<(u16, TcpStream)>
     }
 }
 
-/// A word of letters alone, as names of people are: no rule takes it for a number.
+/// Returns a word of letters only, like a user name, which no rule treats as a numeric id.
 fn word(id: u64) -> String {
     id.to_be_bytes().iter().map(|byte| char::from(b'a' + byte % 26)).collect()
 }
@@ -169,7 +171,7 @@ fn metrics(world: &World, name: &str) -> usize {
     world.mesh.agent(name).admin("/metrics").lines().count()
 }
 
-/// What servers know of the calls, once they know most.
+/// Waits until the servers have counted most requests, and returns their totals.
 fn told(world: &World, all: u64) -> Value {
     let mut last = Value::Null;
     let operator = world.mesh.operator();
@@ -188,16 +190,17 @@ fn log_bytes(world: &World, name: &str) -> u64 {
 }
 
 const THREADS: usize = 16;
-/// The listener of the callers that routes by Host.
+/// The client-side listener that routes by Host.
 const BY_HOST: u16 = 7380;
-/// All lines of one agent's metrics, whoever calls and how.
+/// The maximum number of lines in one agent's metrics, regardless of traffic.
 const LINES_MAX: usize = 1_500;
-/// A tenth of the calls from which on growth means something.
+/// The minimum size of a tenth of the requests for growth to be meaningful.
 const JUDGED_FROM: u64 = 50_000;
 const RSS_KIB_MAX: f64 = 256.0 * 1024.0;
-/// The same of a server, which keeps what agents tell of calls for hours.
+/// The memory limit for a server, which keeps the agents' flow reports for hours.
 const SERVER_KIB_MAX: f64 = 256.0 * 1024.0;
-/// Flows that one answer tells.
+/// The maximum number of flows in one response.
 const KINDS_MAX: u64 = 10_000;
-/// A hundred and fifty lines a second of two times the usual length; refused calls come faster.
+/// Allows 150 lines per second at twice the usual length. Rejected requests arrive faster than
+/// that.
 const LOG_BYTES_A_SECOND: u64 = 300 * 700;

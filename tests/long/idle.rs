@@ -1,4 +1,5 @@
-//! Many connections that rest: all stay open and are of use afterwards, and leave nothing behind.
+//! Idle connection test: many idle connections must stay open, remain usable and leak nothing once
+//! closed.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -19,24 +20,25 @@ use crate::within;
 
 const BACK: &str = "back";
 
-/// How many, and for how long.
+/// The options of an idle run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Connections of HTTP, half of them to each of two ports.
+    /// The number of HTTP connections, split evenly over two ports.
     pub http: usize,
-    /// Connections of TCP.
+    /// The number of TCP connections.
     pub tcp: usize,
-    /// How long they rest: under [`REST_MAX`], when an agent closes those of HTTP.
+    /// How long the connections stay idle. At most `REST_MAX`, because an agent closes idle HTTP
+    /// connections.
     pub rest: Duration,
-    /// How often all that is done: what is not given back adds up.
+    /// The number of repetitions, over which leaks accumulate.
     pub rounds: u32,
 }
 
 impl Options {
-    /// From the command's options.
+    /// Reads the command-line options.
     ///
     /// # Errors
-    /// A value that cannot be read, or that cannot come out well.
+    /// Fails on an invalid value, or one with which the test cannot pass.
     pub fn from_args(args: &mut Args) -> Result<Self, String> {
         let rest = Duration::from_secs(args.number("seconds", 30)?);
         if rest > REST_MAX {
@@ -47,7 +49,7 @@ impl Options {
     }
 }
 
-/// What rests.
+/// A kind of connection to keep idle.
 #[derive(Clone, Copy, Debug)]
 struct Kind {
     name: &'static str,
@@ -58,13 +60,13 @@ struct Kind {
 const HTTP: Kind = Kind { name: "http", ports: &[ORDERS, ORDERS_TOO], ask: get };
 const TCP: Kind = Kind { name: "tcp", ports: &[CACHE], ask: ping };
 
-/// Runs it.
+/// Runs the idle test.
 ///
 /// # Panics
 /// If the mesh cannot be set up.
 pub fn run(options: &Options) -> Outcome {
     let world = World::start(world::net(&[BACK]), &[BACK], None);
-    // a second port to the same service: the bound on connections is one of a port
+    // Add a second port for the same service, because the connection limit applies per port.
     let more = world.mesh.folder(FRONT).join("services.d/more.toml");
     fs::write(more, MORE).expect("services.d");
     let front = world.front();
@@ -95,14 +97,15 @@ pub fn run(options: &Options) -> Outcome {
     }
 }
 
-/// The form under way.
+/// The state of an idle run.
 struct Idle {
     world: World,
     failures: Vec<String>,
 }
 
 impl Idle {
-    /// Opens `count` connections, uses each once, lets them rest, uses each once more, closes them.
+    /// Opens `count` connections, uses each once, leaves them idle, uses each again and closes
+    /// them.
     fn round(&mut self, round: u32, kind: Kind, count: usize, rest: Duration) -> Value {
         let before = self.look();
         let (front, began) = (self.world.front(), Instant::now());
@@ -146,7 +149,8 @@ impl Idle {
         })
     }
 
-    /// Waits until the agents have no more files open than before, and says how long that took.
+    /// Waits until the agents' file descriptor counts are back to their earlier level, and returns
+    /// how long that took.
     fn come_back(&mut self, round: u32, kind: Kind, before: &[Sample; 2]) -> Option<Duration> {
         let began = Instant::now();
         let mut last = [Sample::default(); 2];
@@ -163,8 +167,8 @@ impl Idle {
         back
     }
 
-    /// Waits until the agents have given the kernel back most of what they grew by, where that was much;
-    /// what they use then.
+    /// Waits until the agents have returned most of any large memory growth to the kernel, and
+    /// returns their usage.
     fn give_back(
         &mut self, round: u32, kind: Kind, [before, resting]: [&[Sample; 2]; 2],
     ) -> [Sample; 2] {
@@ -180,7 +184,7 @@ impl Idle {
         })
     }
 
-    /// What the callers' agent and the callees' use now.
+    /// Samples the client-side and server-side agents.
     fn look(&self) -> [Sample; 2] {
         [FRONT, BACK].map(|name| {
             let data = self.world.mesh.folder(name).join("data");
@@ -193,14 +197,15 @@ impl Idle {
     }
 }
 
-/// What an agent held in the last round beyond what it held in the first: the allocator may keep
-/// some of what it was given once, but asks for no more unless something was not freed.
+/// Reports memory growth in the last round, relative to the first. The allocator may retain memory
+/// from the first round, but it needs more only if something leaked.
 fn grown(rounds: &[Value]) -> Vec<String> {
     let mut found = Vec::new();
     for kind in [HTTP, TCP] {
         let mut of_kind = rounds.iter().filter(|round| round["kind"] == kind.name);
         let (Some(first), Some(last)) = (of_kind.next(), of_kind.next_back()) else { continue };
-        // what the other kind left since counts as well
+        // The baseline includes anything that the other kind of connection left since the first
+        // round.
         let (before, kept) = (&last["agents"], &first["agents"]);
         for name in [FRONT, BACK] {
             let at = |of: &Value, when: &str| of[name][when].as_f64().unwrap_or(0.0);
@@ -214,7 +219,7 @@ fn grown(rounds: &[Value]) -> Vec<String> {
     found
 }
 
-/// Opens connections and uses each once; those that could.
+/// Opens connections and uses each once. Returns those that worked.
 fn open(host: &Host, kind: Kind, count: usize) -> Vec<TcpStream> {
     scope(|scope| {
         let threads = (0..THREADS).map(|thread| {
@@ -234,7 +239,7 @@ fn open(host: &Host, kind: Kind, count: usize) -> Vec<TcpStream> {
     })
 }
 
-/// How many of them are of no use any more.
+/// Uses each connection once and returns the number that failed.
 fn use_each(host: &Host, kind: Kind, open: &mut [TcpStream]) -> usize {
     let size = open.len().div_ceil(THREADS).max(1);
     scope(|scope| {
@@ -254,7 +259,7 @@ fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// A request and its answer, whose head and short body come as one or two pieces.
+/// Sends a request and reads the response, which may arrive in more than one piece.
 fn get(stream: &mut TcpStream) -> io::Result<()> {
     stream.write_all(b"GET /idle HTTP/1.1\r\nhost: orders\r\n\r\n")?;
     let (mut seen, mut space) = (Vec::new(), [0; 1024]);
@@ -269,7 +274,7 @@ fn get(stream: &mut TcpStream) -> io::Result<()> {
     if good { Ok(()) } else { Err(io::Error::other(String::from_utf8_lossy(&seen))) }
 }
 
-/// Shorter than the 75 s after which an agent closes a connection of HTTP that rests.
+/// The maximum idle time. It is below the 75 s after which an agent closes an idle HTTP connection.
 pub const REST_MAX: Duration = Duration::from_secs(60);
 const ORDERS_TOO: u16 = 9003;
 const MORE: &str = r#"
@@ -279,10 +284,10 @@ port = 8085
 upstreams = [{ service = "orders", listen = "127.0.0.1:9003" }]
 "#;
 const THREADS: usize = 8;
-/// Applications' connections are kept for seconds after their last use, and those of the agent's
-/// own come and go.
+/// The allowed number of extra file descriptors. Application connections are pooled for a few
+/// seconds, and the agent's own connections vary.
 const KEPT_FILES: f64 = 8.0;
-/// What threads keep at hand, and pages of code that ran for the first time.
+/// The allowed memory growth, for per-thread caches and newly touched code pages.
 const KEPT_KIB: f64 = 12_288.0;
 const BACK_WITHIN: Duration = Duration::from_secs(30);
 
@@ -291,7 +296,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_given_back_is_seen_in_the_second_round() {
+    fn leak_is_detected_in_second_round() {
         let round = |before: f64, after: f64| {
             let one = json!({ "rss_kib_before": before, "rss_kib_after": after });
             json!({ "kind": "http", "agents": { FRONT: one, BACK: one } })

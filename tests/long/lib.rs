@@ -1,7 +1,7 @@
-//! The long forms of the tests: the machinery of the system tests, for minutes instead of seconds.
+//! Soak and stress tests, which use the system test harness for minutes instead of seconds.
 //!
-//! Each form is a function of its options that gives a [`Outcome`]; the command `mesh-long` and
-//! the short forms among the system tests call the same functions.
+//! Each test is a function from its options to an `Outcome`. The `mesh-long` command and the
+//! shortened versions among the system tests call the same functions.
 
 pub mod args;
 pub mod chaos;

@@ -1,4 +1,4 @@
-//! `mesh-long`: runs a long form of the tests and writes its result.
+//! `mesh-long`: runs a soak or stress test and writes its result.
 
 #![expect(clippy::expect_used, reason = "a test's tool fails by panicking")]
 
@@ -38,7 +38,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// A long form to run, and where its result goes.
+/// A long-running test and the path of its result file.
 struct Form {
     name: String,
     out: PathBuf,
@@ -87,7 +87,7 @@ impl Form {
         }
         let began = Began::now();
         let (name, out, at) = (self.name.clone(), self.out.clone(), began.clone());
-        // Its result is written whatever happens, and no process or namespace is left behind.
+        // Even after a panic, write the result and leave no process or namespace behind.
         cleanup::on_panic(move |why| {
             let failures = vec![format!("broken off: {why}")];
             let outcome = Outcome { failures, ..Outcome::default() };

@@ -1,4 +1,4 @@
-//! When requests may fail, and why.
+//! Time windows in which requests are allowed to fail, each with its reason.
 
 use std::time::Duration;
 
@@ -23,12 +23,12 @@ impl Windows {
         self.0.push(Window { from, to, why });
     }
 
-    /// How many failures lie in a window: under way at any time in it.
+    /// Returns the number of failed requests that were in flight during a window.
     pub fn explained(&self, failed: &[Failed]) -> usize {
         failed.iter().filter(|one| self.explains(one)).count()
     }
 
-    /// What to say of failures that lie in no window: how many, and the first of them.
+    /// Describes the failures outside all windows: their number and the first few.
     pub fn unexplained(&self, failed: &[Failed]) -> Vec<String> {
         let rest: Vec<&Failed> = failed.iter().filter(|one| !self.explains(one)).collect();
         if rest.is_empty() {
@@ -42,7 +42,7 @@ impl Windows {
         std::iter::once(count).chain(shown).collect()
     }
 
-    /// The windows.
+    /// Returns the windows as JSON.
     pub fn figures(&self) -> Value {
         let all = self.0.iter().map(|window| {
             json!({
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_needs_a_window() {
+    fn failure_is_explained_only_by_overlapping_window() {
         let seconds = Duration::from_secs;
         let mut windows = Windows::default();
         windows.add(seconds(10), seconds(20), "restart".to_owned());

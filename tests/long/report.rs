@@ -1,4 +1,4 @@
-//! The result of a long form: what was run where, what was measured, and the verdict.
+//! The result of a long-running test: its parameters, environment, measurements and verdict.
 
 use std::io;
 use std::path::Path;
@@ -10,18 +10,18 @@ use serde_json::{Value, json};
 
 use crate::process::output;
 
-/// What a long form found.
+/// The outcome of a long-running test.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
-    /// What it was asked to do.
+    /// The test's parameters.
     pub parameters: Value,
-    /// What it measured.
+    /// The measurements.
     pub figures: Value,
-    /// Why the verdict is bad; empty if it is good.
+    /// The reasons why the test failed. Empty if it passed.
     pub failures: Vec<String>,
 }
 
-/// When a form began.
+/// The start time of a test.
 #[derive(Clone, Debug)]
 pub struct Began {
     at: Instant,
@@ -29,7 +29,7 @@ pub struct Began {
 }
 
 impl Began {
-    /// Now.
+    /// Records the current time.
     pub fn now() -> Self {
         Self { at: Instant::now(), date: clock::now().to_string() }
     }
@@ -64,14 +64,14 @@ pub fn write(out: &Path, name: &str, began: &Began, outcome: &Outcome) -> io::Re
     Ok(())
 }
 
-/// The kernel's version, without what its builder added.
+/// Returns the kernel version without the vendor suffix.
 fn kernel() -> String {
     let uname = rustix::system::uname();
     let release = uname.release().to_string_lossy();
     release.split('-').next().unwrap_or_default().to_owned()
 }
 
-/// The commit of the tree, marked if it was changed since; nothing outside git.
+/// Returns the current commit, marked if the tree is dirty, or `None` outside a git repository.
 fn commit() -> Option<String> {
     let mut command = Command::new("git");
     command.args(["describe", "--always", "--dirty", "--abbrev=12"]);

@@ -1,4 +1,4 @@
-//! What a process uses over time, and whether that grows.
+//! Samples a process's resource usage over time and detects growth.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -8,10 +8,10 @@ use std::time::Duration;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-/// What one process used at one time.
+/// One process's resource usage at one point in time.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Sample {
-    /// Since the form began, in seconds.
+    /// The seconds since the test began.
     pub at: f64,
     /// Resident memory, in KiB.
     pub rss: f64,
@@ -19,24 +19,24 @@ pub struct Sample {
     pub fds: f64,
     /// Threads.
     pub threads: f64,
-    /// Blocks of its data directory, in KiB.
+    /// The disk usage of the data directory, in KiB.
     pub disk: f64,
 }
 
-/// A process that is watched.
+/// The samples of one process.
 #[derive(Debug)]
 pub struct Series {
-    /// Its host.
+    /// The process's host.
     pub name: String,
     data: PathBuf,
     bounds: Bounds,
     samples: Vec<Sample>,
 }
 
-/// Most growth over the second half of a form, by the line that fits it best.
+/// The maximum growth over the second half of a test, measured by linear regression.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Bounds {
-    /// Resident memory, in KiB; besides, a twentieth of the mean.
+    /// Resident memory, in KiB. A twentieth of the mean is allowed in addition.
     pub rss: f64,
     /// Open file descriptors.
     pub fds: f64,
@@ -46,18 +46,18 @@ pub struct Bounds {
     pub disk: f64,
 }
 
-/// A server: its log is cut by segments of 16 MiB.
+/// The limits for a server, whose log is purged in segments of 16 MiB.
 pub const SERVER: Bounds = Bounds { rss: 4096.0, fds: 8.0, threads: 4.0, disk: 16384.0 };
-/// An agent.
+/// The limits for an agent.
 pub const AGENT: Bounds = Bounds { rss: 4096.0, fds: 8.0, threads: 4.0, disk: 256.0 };
 
 impl Series {
-    /// Nothing seen yet of the process whose files are in `data`.
+    /// Creates an empty series for the process whose data directory is `data`.
     pub fn new(name: &str, data: PathBuf, bounds: Bounds) -> Self {
         Self { name: name.to_owned(), data, bounds, samples: Vec::new() }
     }
 
-    /// Looks at the process `pid`. One that is gone adds nothing.
+    /// Samples the process `pid`. Does nothing if it has exited.
     pub fn look(&mut self, at: Duration, pid: i32) {
         let Ok(status) = fs::read_to_string(format!("/proc/{pid}/status")) else { return };
         let Ok(fds) = fs::read_dir(format!("/proc/{pid}/fd")) else { return };
@@ -71,12 +71,13 @@ impl Series {
         self.samples.push(Sample { at: at.as_secs_f64(), rss, fds, threads, disk });
     }
 
-    /// What it used when last looked at.
+    /// Returns the latest sample.
     pub fn last(&self) -> Option<Sample> {
         self.samples.last().copied()
     }
 
-    /// First, last, highest and the growth per hour of each measure.
+    /// Returns the first, last and highest value of each measure, and its growth in the second
+    /// half.
     pub fn figures(&self) -> Value {
         let measures = MEASURES.map(|(name, of)| {
             let values: Vec<f64> = self.samples.iter().map(of).collect();
@@ -91,7 +92,7 @@ impl Series {
         Value::Object(measures.into_iter().collect())
     }
 
-    /// What grew more than its bound.
+    /// Returns a message for each measure that grew by more than its limit.
     pub fn grown(&self) -> Vec<String> {
         let mean = self.second_half().iter().map(|sample| sample.rss).sum::<f64>()
             / (self.second_half().len().max(1) as f64);
@@ -115,7 +116,7 @@ impl Series {
         &self.samples[from..]
     }
 
-    /// How much the line that fits the second half best rises over it.
+    /// Returns the rise of the regression line over the second half.
     fn growth(&self, of: fn(&Sample) -> f64) -> f64 {
         let half = self.second_half();
         let span = half.last().map_or(0.0, |last| last.at - half[0].at);
@@ -133,7 +134,7 @@ const MEASURES: [Measure; 4] = [
     ("disk_kib", |sample| sample.disk),
 ];
 
-/// The slope of the line that fits `points` best, by least squares; 0 for fewer than two.
+/// Returns the least-squares slope of `points`, or 0 if there are fewer than two.
 fn slope(points: impl Iterator<Item = (f64, f64)> + Clone) -> f64 {
     let count = points.clone().count() as f64;
     let (sum_x, sum_y) = points.clone().fold((0.0, 0.0), |(x, y), p| (x + p.0, y + p.1));
@@ -146,7 +147,7 @@ fn slope(points: impl Iterator<Item = (f64, f64)> + Clone) -> f64 {
     if below > 0.0 { above / below } else { 0.0 }
 }
 
-/// The 512-byte blocks of everything below `path`.
+/// Returns the number of 512-byte blocks used under `path`.
 fn blocks(path: &Path) -> u64 {
     let Ok(found) = fs::symlink_metadata(path) else { return 0 };
     let below = fs::read_dir(path).into_iter().flatten().flatten();
@@ -169,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn the_slope_is_that_of_a_line() {
+    fn slope_matches_linear_data() {
         let line = (0..50).map(|x| (f64::from(x), 3.0 * f64::from(x) - 7.0));
         assert!((slope(line) - 3.0).abs() < 1e-9);
         assert!(slope([(1.0, 5.0)].into_iter()).abs() < 1e-9);

@@ -1,10 +1,10 @@
-//! Many agents against one cluster: real servers, and agents of one process that speak the real
-//! protocol with certificates of their own.
+//! Scale test: real servers against many simulated agents, which run in one process and speak the
+//! real protocol with their own certificates.
 //!
-//! What is asked of it: that every agent gets every change, that none goes backwards, and that all
-//! come back after their servers died. How fast, and at what cost, is measured and never judged.
-//! The agents share this machine with the servers, so that the times hold both; the servers' own
-//! cost is read from their processes.
+//! Every agent must receive every change, never go back to an older revision, and reconnect after
+//! the servers die. Speed and cost are measured but never fail the test. The agents share the
+//! machine with the servers, so latencies include both. The servers' own cost is read from their
+//! processes.
 
 mod agent;
 mod fleet;
@@ -26,59 +26,59 @@ use crate::net::Net;
 use crate::process::binary;
 use crate::{Needs, has};
 
-/// How many, and how long.
+/// The options of a scale run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Agents, each with an instance or more.
+    /// The number of agents, each with at least one instance.
     pub agents: usize,
-    /// Services, which the agents host in turn.
+    /// The number of services, assigned to the agents round robin.
     pub services: usize,
-    /// Instances of all services together; at least as many as agents.
+    /// The total number of instances, at least one per agent.
     pub instances: usize,
     /// Control servers: 1 to 5.
     pub servers: usize,
-    /// Changes of each kind.
+    /// The number of changes of each kind.
     pub rounds: usize,
-    /// How long nothing but heartbeats is measured.
+    /// The duration of the phase with only heartbeats.
     pub idle: Duration,
-    /// How long all servers stay away after they were killed together.
+    /// How long the servers stay down after all were killed.
     pub away: Duration,
-    /// Longest time for all of it.
+    /// The time limit for the whole test.
     pub limit: Duration,
-    /// Changes of endpoints per second, one rate after another.
+    /// The endpoint change rates to test, in changes per second.
     pub rates: Vec<usize>,
-    /// What is done once all have joined.
+    /// The phases to run once all agents have joined.
     pub phases: BTreeSet<Phase>,
 }
 
-/// What can be done with agents that have joined, in the order in which it is.
+/// The phases of the test, in the order in which they run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
-    /// Nothing but heartbeats.
+    /// Only heartbeats are sent.
     Idle,
     /// Policy changes.
     Policy,
     /// One endpoint changes at a time.
     Endpoints,
-    /// Endpoints change at [`Options::rates`].
+    /// Endpoints change at each of `Options::rates`.
     Rates,
     /// The health of many instances flaps.
     Flap,
-    /// An agent reads nothing.
+    /// One agent stops reading.
     Slow,
-    /// All lose their streams. From here on, streams have reasons to end.
+    /// All agents lose their streams. From this phase on, streams are expected to close.
     Streams,
     /// The leader is killed.
     Leader,
     /// All servers are killed.
     Servers,
-    /// All hold what the servers do.
+    /// Checks that every agent's state matches the servers'.
     Agree,
 }
 
 impl Phase {
-    /// Every one.
+    /// All phases.
     pub const ALL: [Self; 10] = [
         Self::Idle,
         Self::Policy,
@@ -93,22 +93,22 @@ impl Phase {
     ];
 }
 
-/// What [`run`] needs.
+/// The requirements of `run`.
 pub const NEEDS: &[Needs] =
     &[Needs::Root, Needs::Program("ip"), Needs::Program("nsenter"), Needs::Program("curl")];
 
-/// Services that each agent's instance calls.
+/// The number of upstream services of each agent's instance.
 const UPSTREAMS: usize = 3;
 const SERVERS: [&str; 5] = ["ctl-1", "ctl-2", "ctl-3", "ctl-4", "ctl-5"];
 const FLEET: &str = "fleet";
-/// Open files for all but the agents' connections.
+/// The file descriptors needed in addition to the agents' connections.
 const FILES_SPARE: u64 = 500;
 
 impl Options {
-    /// From the command's options.
+    /// Reads the command-line options.
     ///
     /// # Errors
-    /// A value that cannot be read, or is out of its bounds.
+    /// Fails on an invalid or out-of-range value.
     pub fn from_args(args: &mut Args) -> Result<Self, String> {
         let agents = within("agents", args.number("agents", 100)?, 1, 10_000)?;
         let services = within("services", args.number("services", 20)?, 1, 1_000)?;
@@ -149,7 +149,7 @@ fn within(name: &str, found: usize, least: usize, most: usize) -> Result<usize, 
     fits.then_some(found).ok_or(format!("--{name} is {found}, expected {least} to {most}"))
 }
 
-/// Runs it.
+/// Runs the scale test.
 ///
 /// # Panics
 /// If the mesh cannot be set up.
@@ -180,7 +180,8 @@ pub fn run(options: &Options) -> Outcome {
     Outcome { parameters, figures: Value::Object(figures), failures }
 }
 
-/// Every agent holds a connection here, and one more for a moment as it joins.
+/// Checks the open file limit. Each agent holds one connection, and briefly a second one while it
+/// joins.
 fn room(agents: usize) -> Result<(), String> {
     let (files, needed) = (open_files::raise(), agents as u64 + FILES_SPARE);
     let fits = files >= needed;
@@ -189,18 +190,18 @@ fn room(agents: usize) -> Result<(), String> {
     ))
 }
 
-/// Which build the servers are of: the folder that their binary lies in.
+/// Returns the servers' build profile, which is the name of their binary's directory.
 fn servers_build() -> Option<String> {
     Some(binary("meshd").parent()?.file_name()?.to_string_lossy().into_owned())
 }
 
-/// Runs the phases on the agents' host, one after another; stops at the first whose end is not
-/// reached, for nothing holds after it.
+/// Runs the phases in order on the agents' host. Stops at the first one that does not complete,
+/// because later results would be meaningless.
 fn measure(mesh: &mut Mesh, options: &Options, end: Instant) -> (Map<String, Value>, Vec<String>) {
     let host = mesh.net.host(FLEET).clone();
     host.run(|| {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
-        // Threads made here are on the agents' host, as this one is.
+        // Threads spawned here inherit the agents' network namespace.
         let runtime = runtime.worker_threads(2).enable_all().build().expect("a runtime");
         runtime.block_on(async {
             let mut phases = Phases::new(mesh, options, end);
@@ -218,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_keep_their_bounds() {
+    fn out_of_range_options_are_rejected() {
         let parse = |words: &[&str]| {
             let words = words.iter().map(|word| (*word).to_owned());
             Options::from_args(&mut Args::parse(words).unwrap())

@@ -1,5 +1,5 @@
-//! Steady load for long, with everything that goes on in a mesh that is well: policy changes,
-//! registrations, renewals of certificates, restarts of agents.
+//! Soak test: steady load with the normal activity of a healthy mesh, namely policy changes,
+//! registrations, certificate renewals and agent restarts.
 
 use std::fs;
 use std::thread::sleep;
@@ -18,25 +18,25 @@ use crate::cluster::path;
 
 const BACK: &str = "back";
 
-/// How long, and how fast.
+/// The options of a soak run.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// How long the load runs.
     pub length: Duration,
     /// Requests per second, HTTP and TCP in equal parts.
     pub rate: u32,
-    /// How much faster than this machine's the mesh's wall clock goes: certificates live for 24
-    /// hours.
+    /// The speed-up of the mesh's wall clock, which makes the 24-hour certificates renew during the
+    /// run.
     pub clock: u32,
-    /// How often an agent restarts, all of it in the first half.
+    /// The number of agent restarts, all in the first half.
     pub restarts: usize,
 }
 
 impl Options {
-    /// From the command's options.
+    /// Reads the command-line options.
     ///
     /// # Errors
-    /// A value that cannot be read.
+    /// Fails on an invalid value.
     pub fn from_args(args: &mut Args) -> Result<Self, String> {
         let minutes: u64 = args.number("minutes", 30)?;
         let (rate, clock) = (args.number("rate", 100)?, args.number("clock", 180)?);
@@ -51,13 +51,13 @@ impl Options {
         })
     }
 
-    /// Whether it is long enough for growth to mean anything.
+    /// Returns whether the run is long enough to measure growth.
     fn judges_growth(&self) -> bool {
         self.length >= Duration::from_secs(300)
     }
 }
 
-/// A soak under way.
+/// The state of a soak run.
 struct Soak {
     world: World,
     clock: Option<Clock>,
@@ -68,13 +68,13 @@ struct Soak {
     slowest_apply: Duration,
 }
 
-/// Runs it.
+/// Runs the soak test.
 ///
 /// # Panics
 /// If the mesh cannot be set up.
 pub fn run(options: &Options) -> Outcome {
     let mut net = world::net(&[BACK]);
-    // So that logs are cut many times in the time that there is.
+    // Checkpoint often, so that the logs are purged many times during the run.
     net.set_env("MESHD_CHECKPOINT_EVERY", "100");
     let clock = (options.clock > 1).then(|| Clock::install(&mut net)).flatten();
     let mut soak = Soak::new(World::start(net, &[BACK], None), clock);
@@ -107,8 +107,8 @@ impl Soak {
         }
     }
 
-    /// One turn a second until the end. Agents restart in the first half only: growth is looked
-    /// for in the second.
+    /// Runs one iteration per second until the end. Agents restart only in the first half, because
+    /// growth is measured in the second.
     fn go_on(&mut self, options: &Options, traffic: &Traffic) {
         let mut restarts = RESTARTS.into_iter().take(options.restarts);
         let mut restart = restarts.next();
@@ -160,8 +160,8 @@ impl Soak {
         }
     }
 
-    /// A policy of the same meaning and other content, and every twelfth time an instance that comes
-    /// or goes.
+    /// Applies a different but equivalent policy. Every twelfth time, also adds or removes an
+    /// instance.
     fn change(&mut self, number: u32) {
         let file = self.world.mesh.folder("policy").join("mesh.toml");
         fs::write(&file, policy(number)).expect("policy file");
@@ -183,8 +183,8 @@ impl Soak {
         }
     }
 
-    /// Stops an agent as its service manager would, and starts it again. Calls may fail
-    /// meanwhile: open sockets are not handed over.
+    /// Stops an agent as systemd would and starts it again. Requests may fail in the meantime,
+    /// because its sockets are not handed over.
     fn restart(&mut self, host: &str) {
         self.world.say(&format!("the agent on {host} restarts"));
         let from = self.world.elapsed();
@@ -240,8 +240,8 @@ impl Soak {
         }
     }
 
-    /// How many certificates each process put in force. Every half of a certificate's life each
-    /// needs at least one.
+    /// Counts the certificates that each process installed. Each needs at least one per half
+    /// certificate lifetime.
     fn renewals(&mut self, options: &Options) -> Value {
         let ahead = self.clock.as_ref().map_or(Duration::ZERO, Clock::ahead);
         let rounds = usize::try_from(ahead.as_secs() / HALF_LIFE_S).unwrap_or(usize::MAX);
@@ -251,7 +251,8 @@ impl Soak {
             let server = "renewed this server's certificate";
             let found =
                 self.world.logged(&series.name, said) + self.world.logged(&series.name, server);
-            // A tenth of a life passes while a process looks; the last round may not be done.
+            // A process may take a tenth of a lifetime to notice, so the last renewal may be
+            // outstanding.
             if options.clock > 1 && found + 1 < rounds {
                 self.failures.push(format!(
                     "{} put {found} certificates in force, at least {rounds} expected",
@@ -264,9 +265,10 @@ impl Soak {
     }
 }
 
-/// At which part of the whole which agent restarts.
+/// Which agent restarts at which fraction of the run.
 const RESTARTS: [(f64, &str); 4] = [(0.15, FRONT), (0.25, BACK), (0.35, FRONT), (0.45, BACK)];
-/// Half of a certificate's life, when it is renewed at the latest, with an hour for the look.
+/// The longest time between renewals: half a certificate's lifetime, plus a margin for the periodic
+/// check.
 const HALF_LIFE_S: u64 = 14 * 3600;
 
 fn policy(number: u32) -> String {
@@ -289,7 +291,7 @@ mod tests {
     use super::policy;
 
     #[test]
-    fn every_policy_is_read() {
+    fn every_generated_policy_parses() {
         for number in 0..60 {
             let text = policy(number);
             let read = mesh_core::policy::text::parse("mesh.toml", &text);

@@ -1,4 +1,4 @@
-//! Steady HTTP and TCP load from the callers' host, every failure kept with its time.
+//! Generates steady HTTP and TCP load from the client host and records each failure with its time.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -14,38 +14,38 @@ use crate::backends::local;
 use crate::http::Connection;
 use crate::net::Host;
 
-/// A request that was not answered well.
+/// A failed request.
 #[derive(Clone, Debug)]
 pub struct Failed {
-    /// When it was sent, since the load began.
+    /// When it was sent, relative to the start of the load.
     pub began: Duration,
     /// When it failed.
     pub ended: Duration,
-    /// The protocol, and what came instead of an answer.
+    /// The protocol and the error.
     pub what: String,
 }
 
-/// How much is sent, over what.
+/// The shape of the load.
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
     /// Requests per second, HTTP and TCP in equal parts.
     pub rate: u32,
-    /// Connections of each kind that are open at once.
+    /// The number of concurrent connections per protocol.
     pub connections: u32,
-    /// Requests over one connection before it makes place for a new one.
+    /// The number of requests after which a connection is replaced.
     pub reused: u32,
 }
 
-/// What a load saw.
+/// The results of a load run.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
-    /// Good answers, by the microseconds they took.
+    /// The latency of each successful request, in microseconds.
     pub took: Vec<u32>,
-    /// All others.
+    /// The failed requests.
     pub failed: Vec<Failed>,
 }
 
-/// A running load.
+/// A running load generator.
 #[derive(Debug)]
 pub struct Traffic {
     stop: Arc<AtomicBool>,
@@ -54,13 +54,13 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    /// Sends `rate` requests per second, HTTP and TCP in equal parts, over 8 connections of each
-    /// kind; every 50 requests a connection makes place for a new one.
+    /// Sends `rate` requests per second, half HTTP and half TCP, over 8 connections per protocol.
+    /// Each connection is replaced after 50 requests.
     pub fn start(host: &Host, rate: u32, began: Instant) -> Self {
         Self::start_over(host, Load { rate, connections: CONNECTIONS, reused: REUSED }, began)
     }
 
-    /// Sends what `load` says.
+    /// Starts sending `load`.
     pub fn start_over(host: &Host, load: Load, began: Instant) -> Self {
         let (stop, seen) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::default()));
         let Load { rate, connections, reused } = load;
@@ -76,7 +76,7 @@ impl Traffic {
         Self { stop, seen, threads }
     }
 
-    /// Good answers and failures so far.
+    /// Returns the number of successes and failures so far.
     ///
     /// # Panics
     /// If a load thread panicked.
@@ -85,7 +85,7 @@ impl Traffic {
         (seen.took.len(), seen.failed.len())
     }
 
-    /// Stops, and says what was seen.
+    /// Stops the load and returns the results.
     ///
     /// # Panics
     /// If a load thread panicked.
@@ -100,7 +100,7 @@ impl Traffic {
 }
 
 impl Seen {
-    /// The figures of it.
+    /// Returns the counts and latency percentiles.
     pub fn figures(&self) -> Value {
         let mut took = self.took.clone();
         took.sort_unstable();
@@ -116,7 +116,7 @@ impl Seen {
     }
 }
 
-/// An open connection: one request and its answer.
+/// An open connection of either protocol.
 enum Open {
     Http(Connection),
     Tcp(TcpStream),
@@ -153,7 +153,7 @@ impl Open {
     }
 }
 
-/// One thread of a load.
+/// One load generator thread.
 struct One {
     open: fn() -> io::Result<Open>,
     reused: u32,
@@ -169,7 +169,7 @@ impl One {
         while !self.stop.load(Ordering::Relaxed) {
             sleep(next.saturating_duration_since(Instant::now()));
             let asked = Instant::now();
-            // What waited is not caught up with: the rate is a rate.
+            // Do not catch up after a slow request, which would exceed the rate.
             next = (next + self.interval).max(asked);
             let answer = self.ask(&mut kept);
             let mut seen = self.seen.lock().expect("load thread");
@@ -205,10 +205,10 @@ fn tcp(address: SocketAddr) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Asks redis.
+/// Sends a PING to redis.
 ///
 /// # Errors
-/// Those of the socket, or another answer.
+/// Socket errors, or an unexpected reply.
 pub fn ping(stream: &mut TcpStream) -> io::Result<()> {
     stream.write_all(b"PING\r\n")?;
     let mut answer = [0; 7];
@@ -216,15 +216,15 @@ pub fn ping(stream: &mut TcpStream) -> io::Result<()> {
     if &answer == b"+PONG\r\n" { Ok(()) } else { Err(io::Error::other(format!("{answer:?}"))) }
 }
 
-/// Asks redis on a connection of its own.
+/// Sends a PING to redis on a new connection.
 ///
 /// # Errors
-/// Those of the socket, or another answer.
+/// Socket errors, or an unexpected reply.
 pub fn ping_once(address: SocketAddr) -> io::Result<()> {
     ping(&mut tcp(address)?)
 }
 
-/// Connections of each kind.
+/// The number of connections per protocol.
 const CONNECTIONS: u32 = 8;
-/// Requests over one connection.
+/// The number of requests per connection.
 const REUSED: u32 = 50;

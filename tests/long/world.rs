@@ -1,5 +1,5 @@
-//! The mesh of the long forms: three servers, `web` on the host `front`, and on each further host
-//! `orders` (nginx, twice) and `cache` (redis). `web` may call both.
+//! The mesh used by the long-running tests: three servers, `web` on the host `front`, and on each
+//! other host two `orders` instances (nginx) and `cache` (redis). `web` may call both services.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -16,10 +16,10 @@ use crate::{Needs, eventually, http, within};
 
 /// The control servers' hosts.
 pub const SERVERS: [&str; 3] = ["ctl-1", "ctl-2", "ctl-3"];
-/// The callers' host.
+/// The client host.
 pub const FRONT: &str = "front";
 
-/// What [`World::start`] needs.
+/// The requirements of `World::start`.
 pub const NEEDS: &[Needs] = &[
     Needs::Root,
     Needs::Program("ip"),
@@ -40,9 +40,9 @@ upstreams = [
 ]
 "#;
 
-/// Where `web` reaches `orders`, and where `cache`.
+/// The local port on which `web` reaches `orders`.
 pub const ORDERS: u16 = 9001;
-/// See [`ORDERS`].
+/// The local port on which `web` reaches `cache`.
 pub const CACHE: u16 = 9002;
 
 const BACKENDS: &str = r#"
@@ -68,7 +68,7 @@ tcp = true
 interval = "500ms"
 "#;
 
-/// The policy that it starts with, in `mesh.toml`.
+/// The initial policy, applied as `mesh.toml`.
 pub const POLICY: &str = r#"[service.orders]
 protocol = "http"
 timeout = "5s"
@@ -85,7 +85,7 @@ from = ["web"]
 /// An application on a host.
 #[derive(Debug)]
 pub struct Backend {
-    /// Where.
+    /// The name of the host.
     pub host: String,
     /// `orders-1`, `orders-2` or `cache-1`.
     pub instance: &'static str,
@@ -100,21 +100,22 @@ pub struct World {
     pub backends: Vec<Backend>,
     /// The mesh.
     pub mesh: Mesh,
-    /// What the data of one server lies on, if it may fill up.
+    /// The small file system that holds one server's data, if the test fills it.
     pub disk: Option<Tmpfs>,
     began: Instant,
 }
 
-/// The hosts of a mesh with these hosts of applications.
+/// Creates the network for the servers, the client host and the application hosts `backs`.
 pub fn net(backs: &[&str]) -> Net {
     Net::new(&[&SERVERS[..], &[FRONT], backs].concat())
 }
 
 impl World {
-    /// Starts it on `net`, where `backs` are; the data of the server `small` has little room.
+    /// Starts the mesh on `net`, with applications on `backs`. The server `small` gets a small file
+    /// system.
     ///
     /// # Panics
-    /// If that fails.
+    /// If any step fails.
     pub fn start(net: Net, backs: &[&str], small: Option<&str>) -> Self {
         let mut mesh = Mesh::new(net);
         let disk = small.map(|name| Tmpfs::mount(&mesh.folder(name).join("data"), "96m"));
@@ -156,12 +157,12 @@ impl World {
         backends.filter(|one| one["endpoint"]["state"] == "healthy").count()
     }
 
-    /// Since everything was up.
+    /// Returns the time since startup completed.
     pub fn elapsed(&self) -> Duration {
         self.began.elapsed()
     }
 
-    /// When everything was up.
+    /// Returns when startup completed.
     pub fn began(&self) -> Instant {
         self.began
     }
@@ -171,7 +172,7 @@ impl World {
         println!("[{:7.1} s] {what}", self.elapsed().as_secs_f64());
     }
 
-    /// The callers' host.
+    /// Returns the client host.
     pub fn front(&self) -> Host {
         self.mesh.net.host(FRONT).clone()
     }
@@ -187,7 +188,7 @@ impl World {
         names
     }
 
-    /// The place of an application in the list.
+    /// Returns the index of an application in `backends`.
     ///
     /// # Panics
     /// If there is none.
@@ -203,7 +204,7 @@ impl World {
         status["status"]["leader"].as_str().map(str::to_owned)
     }
 
-    /// Starts an application that does not run.
+    /// Starts the stopped application at index `at`.
     pub fn start_backend(&mut self, at: usize) {
         let Backend { host, instance, .. } = &self.backends[at];
         let dir = self.mesh.folder(&format!("{host}-{instance}"));
@@ -216,7 +217,7 @@ impl World {
         self.backends[at].process = Some(process);
     }
 
-    /// Waits until the agent on `host` says that it is ready; whether it did.
+    /// Waits until the agent on `host` is ready. Returns `false` on timeout.
     pub fn agent_is_ready(&self, host: &str, limit: Duration) -> bool {
         let place = self.mesh.net.host(host);
         let admin: SocketAddr = local(7302);
@@ -227,10 +228,11 @@ impl World {
         within(limit, ready).is_some()
     }
 
-    /// Waits until `mesh status` is clean, every agent is there and all servers have one state.
+    /// Waits until `mesh status` is clean, every agent is present and all servers have the same
+    /// state.
     ///
     /// # Errors
-    /// What is not so at the end of `limit`.
+    /// Describes what is still wrong after `limit`.
     pub fn converges(&self, limit: Duration) -> Result<Duration, String> {
         let (began, operator) = (Instant::now(), self.mesh.operator());
         let agents = self.agent_names().len();
@@ -252,7 +254,8 @@ impl World {
         })
     }
 
-    /// Lines of all logs of the mesh's own that say ERROR or tell of a panic, with whose they are.
+    /// Returns the errors and panics in the logs of all mesh processes, each prefixed with its
+    /// host.
     pub fn wrong_lines(&self) -> Vec<String> {
         let names = self.mesh.server_names().into_iter().chain(self.agent_names());
         let lines = names.flat_map(|name| {
@@ -263,7 +266,7 @@ impl World {
         lines.collect()
     }
 
-    /// How many lines of the log of `name` hold `text`.
+    /// Returns the number of lines that contain `text` in the log of `name`.
     pub fn logged(&self, name: &str, text: &str) -> usize {
         let log = fs::read_to_string(self.mesh.folder(name).join("log")).unwrap_or_default();
         log.lines().filter(|line| line.contains(text)).count()
@@ -282,7 +285,7 @@ fn is_clean(status: &Value, agents: usize) -> bool {
     status["ok"] == true && servers.len() == SERVERS.len() && same && all
 }
 
-/// Whether a line tells of an error or a panic.
+/// Returns whether a log line reports an error or a panic.
 pub fn is_wrong(line: &str) -> bool {
     line.contains("panicked at") || line.split_whitespace().nth(1) == Some("ERROR")
 }
@@ -292,14 +295,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_are_told_from_words() {
+    fn only_error_level_and_panics_count_as_errors() {
         assert!(is_wrong("2026-01-01T00:00:00.000000Z ERROR meshd: a request failed"));
         assert!(is_wrong("thread 'main' panicked at agent/src/main.rs:1:1:"));
         assert!(!is_wrong("2026-01-01T00:00:00.000000Z  INFO meshd: no ERROR so far"));
     }
 
     #[test]
-    fn one_state_and_all_agents_are_clean() {
+    fn clean_status_needs_same_state_and_all_agents() {
         let server =
             |hash: &str| serde_json::json!({ "status": { "revision": "1.7", "state_hash": hash } });
         let status = |ok: bool, last: &str, agents: usize| {

@@ -1,9 +1,10 @@
-//! Durable writes beside etcd: the same hosts, disk and size of value, in turns.
+//! Compares durable writes with etcd, interleaved on the same hosts and disk and with the same
+//! value size.
 //!
-//! A write of ours is a registration by an agent over the API, with all that comes with it: TLS, a
-//! principal that may do this and not that, an entry of the audit log, checks, one revision for
-//! everything. One of etcd is a put over its own gRPC, without TLS. Each round measures etcd
-//! twice, so that what two runs of one system differ by is known. Times are never judged.
+//! A mesh write is an agent's registration through the API, including TLS, authorization, an audit
+//! log entry, validation and a global revision. An etcd write is a put over its gRPC API without
+//! TLS. Each round measures etcd twice, to show the noise between two runs of the same system. The
+//! timings never fail the test.
 
 mod connections;
 mod etcd;
@@ -23,7 +24,7 @@ use crate::Needs;
 use crate::cluster::Mesh;
 use crate::net::{Host, Net};
 
-/// What [`run`] needs.
+/// The requirements of `run`.
 pub const NEEDS: &[Needs] = &[
     Needs::Root,
     Needs::Program("ip"),
@@ -35,34 +36,36 @@ pub const NEEDS: &[Needs] = &[
 
 const SERVERS: [&str; 3] = ["ctl-1", "ctl-2", "ctl-3"];
 const WRITERS: &str = "writers";
-/// Connections that the clients share.
+/// The number of connections that the clients share.
 const CONNECTIONS: usize = 16;
-/// Bytes of a value.
+/// The size of a value.
 const VALUE_BYTES: usize = 256;
 
-/// The longest that a measurement takes.
+/// The maximum duration of one measurement.
 const TIME_MAX: Duration = Duration::from_secs(600);
 
-/// How much is measured.
+/// The options of the write benchmark.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Rounds, in each of which both write at every level.
+    /// The number of rounds. Each measures both systems at every concurrency level.
     pub rounds: usize,
     /// How long each measurement takes.
     pub time: Duration,
-    /// It goes on until ours has made so many writes: a p99 of few is mostly chance.
+    /// A measurement continues until the mesh has made this many writes, because the p99 of few
+    /// samples is mostly noise.
     pub writes: usize,
-    /// How long one writes before the next has its turn: a machine drifts by a fifth within seconds.
+    /// How long one system writes before the next takes over. A machine's speed can drift by a
+    /// fifth within seconds.
     pub turn: Duration,
-    /// Clients that write at a time.
+    /// The concurrency levels, as numbers of clients.
     pub clients: Vec<usize>,
 }
 
 impl Options {
-    /// From the command's options.
+    /// Reads the command-line options.
     ///
     /// # Errors
-    /// A value that cannot be read, or is out of its bounds.
+    /// Fails on an invalid or out-of-range value.
     pub fn from_args(args: &mut Args) -> Result<Self, String> {
         let rounds = args.number("rounds", 5)?;
         let seconds = args.number("seconds", 4)?;
@@ -83,7 +86,7 @@ impl Options {
     }
 }
 
-/// Runs it.
+/// Runs the benchmark.
 ///
 /// # Panics
 /// If a cluster cannot be set up.
@@ -113,13 +116,13 @@ pub fn run(options: &Options) -> Outcome {
     Outcome { parameters, figures: figures(options, &rounds), failures }
 }
 
-/// Where both are written to.
+/// The leader addresses of both systems.
 struct Leaders {
     ours: String,
     etcd: String,
 }
 
-/// What one round gave at one number of clients.
+/// The results of one round at one concurrency level.
 struct Round {
     clients: usize,
     ours: Figures,
@@ -156,7 +159,8 @@ async fn all(options: &Options, leaders: &Leaders, tokens: &[String]) -> Vec<Rou
     rounds
 }
 
-/// For each number of clients the medians of both, and ours as a share of etcd's.
+/// Returns, for each concurrency level, the medians of both systems and the ratio of the mesh to
+/// etcd.
 fn figures(options: &Options, rounds: &[Round]) -> Value {
     let levels = options.clients.iter().map(|&clients| {
         let of: Vec<&Round> = rounds.iter().filter(|round| round.clients == clients).collect();
@@ -204,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn ratios_are_those_of_one_round() {
+    fn ratios_are_computed_per_round() {
         let words = ["--clients", "1,16"].map(str::to_owned).into_iter();
         let options = Options::from_args(&mut Args::parse(words).unwrap()).unwrap();
         let round = |clients, ours, first, second| Round {
@@ -221,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_keep_their_bounds() {
+    fn out_of_range_clients_are_rejected() {
         for bad in ["0", "1,,2", "x", "1001"] {
             let words = ["--clients", bad].map(str::to_owned).into_iter();
             assert!(Options::from_args(&mut Args::parse(words).unwrap()).is_err(), "{bad}");

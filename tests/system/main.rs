@@ -1,4 +1,4 @@
-//! System tests: real processes, real sockets, backends that were not written here.
+//! System tests with real processes, real sockets and third-party backends.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
@@ -17,16 +17,16 @@ const PLACES: usize = 3;
 static FREE: Mutex<usize> = Mutex::new(PLACES);
 static FREED: Condvar = Condvar::new();
 
-/// Places of a test, free again once dropped.
+/// The slots held by a test, released on drop.
 #[must_use]
 struct Turn(usize);
 
-/// A place for a test that starts processes.
+/// Acquires one slot, for a test that starts processes.
 fn turn() -> Turn {
     take(1)
 }
 
-/// All places, for one that measures, or that loads the machine.
+/// Acquires all slots, for a test that measures timing or loads the machine.
 fn alone() -> Turn {
     take(PLACES)
 }

@@ -1,4 +1,5 @@
-//! Who may do what, on one mesh: callers, handshakes, and what an eavesdropper or a thief sees.
+//! Security tests on one mesh: caller identity, handshakes, and what a packet capture or stolen
+//! files reveal.
 
 pub(crate) mod attestation;
 pub(crate) mod audit;
@@ -44,8 +45,8 @@ fn identities_cannot_be_borrowed_and_traffic_cannot_be_read() {
     no_secret_lies_about(&world.mesh);
 }
 
-/// The key-encryption key, the CA's private keys and the secrets of two tokens, one of them new, in
-/// the forms in which they would be written.
+/// Returns the key-encryption key, the CA's private keys and the secrets of two tokens (one newly
+/// created), in every encoding in which they might be written.
 pub(crate) fn secrets(mesh: &Mesh) -> Vec<Vec<u8>> {
     let admin: JoinToken = fs::read_to_string(mesh.admin_token()).unwrap().trim().parse().unwrap();
     let viewer: JoinToken = mesh.token(&["--role", "viewer"]).parse().unwrap();
@@ -56,14 +57,15 @@ pub(crate) fn secrets(mesh: &Mesh) -> Vec<Vec<u8>> {
     }
     for pkcs8 in ca_keys(&backup(mesh), &kek) {
         secrets.extend(forms(number_of(&pkcs8)));
-        // the part of a PEM file that holds most of the number
+        // This line of the PEM encoding holds most of the private scalar.
         let pem = pem::encode("PRIVATE KEY", &pkcs8);
         secrets.push(pem.lines().nth(2).unwrap().into());
     }
     secrets
 }
 
-/// `secret` as it is, in hex and in base64, which ends differently where more follows.
+/// Returns `secret` raw, in hex and in base64. The base64 omits the last group, which depends on
+/// the following bytes.
 fn forms(secret: &[u8]) -> Vec<Vec<u8>> {
     let hex: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
     let base64 = pem::encode("", secret).lines().nth(1).unwrap()[..secret.len() / 3 * 4].to_owned();
@@ -75,14 +77,14 @@ fn unhex(text: &str) -> Vec<u8> {
     digits.map(|two| u8::from_str_radix(two, 16).unwrap()).collect()
 }
 
-/// The secret number of a key in PKCS#8 (RFC 5915: version 1, then an octet string).
+/// Extracts the private scalar of a PKCS#8 key (RFC 5915: version 1, then an octet string).
 fn number_of(pkcs8: &[u8]) -> &[u8] {
     let before = [0x02, 0x01, 0x01, 0x04];
     let at = pkcs8.windows(4).position(|four| four == before).expect("a key of a curve") + 4;
     &pkcs8[at + 1..][..usize::from(pkcs8[at])]
 }
 
-/// The private keys of the CA in a backup, the anchor's first, as the key-encryption key opens them.
+/// Decrypts the CA's private keys in a backup, the root's first.
 fn ca_keys(backup: &Path, kek: &Path) -> Vec<Vec<u8>> {
     let state = decode_backup(&fs::read(backup).unwrap()).unwrap();
     let (mesh, kek) =
@@ -96,7 +98,7 @@ fn ca_keys(backup: &Path, kek: &Path) -> Vec<Vec<u8>> {
     keys
 }
 
-/// A backup of the mesh, made at the first call.
+/// Returns a backup of the mesh, creating it on the first call.
 fn backup(mesh: &Mesh) -> PathBuf {
     let file = mesh.folder("secrets").join("mesh.backup");
     if !file.exists() {
@@ -105,7 +107,7 @@ fn backup(mesh: &Mesh) -> PathBuf {
     file
 }
 
-/// What the API tells an admin.
+/// The API paths to search for secrets, as an admin.
 const PAGES: [&str; 14] = [
     "/v1/status",
     "/v1/servers",
@@ -123,7 +125,8 @@ const PAGES: [&str; 14] = [
     "/v1/metrics",
 ];
 
-/// Neither tokens nor keys of the CA are in logs, states, caches, backups, answers or environments.
+/// Checks that no token or CA key appears in logs, state, caches, backups, API responses or process
+/// environments.
 fn no_secret_lies_about(mesh: &Mesh) {
     let secrets: Vec<String> = secrets(mesh).iter().map(|secret| latin(secret)).collect();
     let holds_one = |bytes: &[u8]| {
@@ -154,7 +157,7 @@ fn no_secret_lies_about(mesh: &Mesh) {
     }
 }
 
-/// What the first server answers an admin.
+/// Fetches `page` from the first server as an admin.
 fn answer(mesh: &Mesh, page: &str) -> String {
     let (server, token) = (mesh.server("ctl-1"), fs::read_to_string(mesh.admin_token()).unwrap());
     let header = format!("authorization: Bearer {}", token.trim());
@@ -166,7 +169,7 @@ fn answer(mesh: &Mesh, page: &str) -> String {
     answer
 }
 
-/// Bytes as text, one character each: text is searched fast.
+/// Decodes bytes as Latin-1, because string search is fast.
 fn latin(bytes: &[u8]) -> String {
     bytes.iter().copied().map(char::from).collect()
 }

@@ -1,5 +1,6 @@
-//! The mesh that most tests run on: three servers, `web` and `batch` on one host, and on another
-//! `orders` (nginx, twice) and `cache` (redis). `web` may call both, `batch` nothing.
+//! The mesh used by most tests: three servers, `web` and `batch` on one host, and two `orders`
+//! instances (nginx) and `cache` (redis) on another. `web` may call both services, and `batch`
+//! neither.
 
 use std::fs;
 use std::time::Duration;
@@ -11,13 +12,13 @@ use mesh_tests::net::{Host, Net};
 use mesh_tests::process::Process;
 use mesh_tests::{Needs, eventually, has};
 
-/// Ports on the callers' host, by who calls whom.
+/// The upstream ports on the client host, named by caller and destination.
 pub(crate) const WEB_ORDERS: u16 = 9001;
 pub(crate) const WEB_CACHE: u16 = 9002;
 pub(crate) const BATCH_ORDERS: u16 = 9101;
 pub(crate) const BATCH_CACHE: u16 = 9102;
 
-/// What [`World::start`] needs.
+/// The requirements of `World::start`.
 pub(crate) const NEEDS: &[Needs] = &[
     Needs::Root,
     Needs::Program("ip"),
@@ -85,7 +86,7 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// Starts it, or says why the test is skipped.
+    /// Starts the mesh. If the test is skipped, prints why and returns `None`.
     pub(crate) fn start() -> Option<Self> {
         if !has(NEEDS) {
             return None;
@@ -124,18 +125,18 @@ impl World {
         });
     }
 
-    /// The callers' host.
+    /// Returns the client host.
     pub(crate) fn front(&self) -> Host {
         self.mesh.net.host("front").clone()
     }
 
-    /// How often nginx was asked for a path that holds `path`, from the log of its own.
+    /// Counts the lines that contain `path` in the access log of the nginx instance `name`.
     pub(crate) fn asked_of(&self, name: &str, path: &str) -> usize {
         let log = fs::read_to_string(self.mesh.folder(name).join("access.log")).unwrap();
         log.lines().filter(|line| line.contains(path)).count()
     }
 
-    /// The same for both.
+    /// Like `instance_request_count`, but summed over both instances.
     pub(crate) fn asked(&self, path: &str) -> usize {
         self.asked_of("orders-1", path) + self.asked_of("orders-2", path)
     }
@@ -146,7 +147,7 @@ impl World {
     }
 }
 
-/// The application `name` on `host`, which tells what it was asked and by whom.
+/// Starts the application `name` on `host`. It echoes the request URI and the caller's identity.
 pub(crate) fn nginx(mesh: &Mesh, host: &Host, name: &str, port: u16) -> Process {
     nginx_that_tells(host, &mesh.folder(name), name, port)
 }

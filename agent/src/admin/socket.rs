@@ -1,4 +1,4 @@
-//! `agent.sock`: line-delimited JSON, one request and one answer a line.
+//! The agent's socket, `agent.sock`: line-delimited JSON, with one request or response per line.
 
 mod instance_ops;
 pub(crate) mod peer;
@@ -41,11 +41,11 @@ const SOCKET_IDLE: Duration = Duration::from_secs(60);
 const SOCKET_ANSWER: Duration = Duration::from_secs(10);
 const SOCKET_ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// What the command line asks.
+/// A request from the CLI.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Request {
-    /// Declares instances, or changes those declared this way.
+    /// Declares instances, or updates ones that were declared this way.
     ServiceAdd {
         /// The text of a host file.
         file: String,
@@ -53,74 +53,75 @@ pub enum Request {
         #[serde(default)]
         name: Option<InstanceId>,
     },
-    /// Takes an instance back that was declared by [`Request::ServiceAdd`].
+    /// Removes an instance that `ServiceAdd` declared.
     ServiceRemove {
         /// The instance.
         name: InstanceId,
     },
-    /// What is declared.
+    /// Lists the declared instances.
     Services,
-    /// The agent's state.
+    /// Returns the agent's status.
     Status,
-    /// What its proxy does right now.
+    /// Returns the proxy's current state.
     Proxy,
-    /// Has another process take over, started from the binary on disk. [`Request::Status`] tells how
-    /// that goes: by a higher generation, or an error.
+    /// Starts a hot restart from the binary on disk. `Status` shows the outcome as a higher
+    /// generation or an error.
     Reload,
-    /// Somebody's word on how instances with a `ttl` check are.
+    /// Reports the status of instances with a `ttl` check.
     ServiceWord {
-        /// An instance, or a service with all its instances here.
+        /// An instance, or a service, meaning all of its local instances.
         name: InstanceId,
         /// Whether they pass.
         good: bool,
-        /// For people.
+        /// Human-readable check output.
         #[serde(default)]
         note: String,
     },
-    /// Takes instances out of service until that is undone.
+    /// Puts instances into maintenance until that is undone.
     ServiceMaintenance {
-        /// An instance, or a service with all its instances here.
+        /// An instance, or a service, meaning all of its local instances.
         name: InstanceId,
-        /// Why, for people; `None` takes them back.
+        /// A human-readable reason. `None` ends the maintenance.
         reason: Option<String>,
     },
-    /// The same before they stop.
+    /// Drains instances before they stop.
     ServiceDrain {
-        /// An instance, or a service with all its instances here.
+        /// An instance, or a service, meaning all of its local instances.
         name: InstanceId,
-        /// Why, for people; `None` takes them back.
+        /// A human-readable reason. `None` returns them to service.
         reason: Option<String>,
     },
-    /// The certificate and key of a service of this host, for root.
+    /// Returns the certificate and key of a local service. Only root and the agent's user may
+    /// request it.
     Certificate {
         /// The service.
         service: ServiceName,
     },
-    /// Whether their callers know that, and what is still under way.
+    /// Reports whether callers know of a drain, and how many requests are still in flight.
     ServiceDrained {
-        /// An instance, or a service with all its instances here.
+        /// An instance, or a service, meaning all of its local instances.
         name: InstanceId,
     },
-    /// What the packet filter counted of calls around the agent.
+    /// Reports the nftables counts of connections that bypassed the agent.
     PlainCalls(PlainReport),
 }
 
-/// What it is answered. `ok` tells the two apart.
+/// The response to a request. `ok` distinguishes the variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Answer {
-    /// Done.
+    /// Success.
     Good {
-        /// True.
+        /// Always true.
         ok: bool,
         /// Depends on the request.
         result: serde_json::Value,
     },
-    /// Not done.
+    /// Failure.
     Bad {
-        /// False.
+        /// Always false.
         ok: bool,
-        /// What was found and what is expected.
+        /// The error message.
         error: String,
     },
 }
@@ -134,7 +135,7 @@ impl Answer {
     }
 }
 
-/// One of the answer to [`Request::Services`].
+/// One entry in the response to `Services`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct ServiceLine {
     instance: InstanceId,
@@ -142,11 +143,11 @@ struct ServiceLine {
     address: String,
     source: String,
     health: Option<String>,
-    /// Why it is out of service.
+    /// Why the instance is out of service.
     out: Option<String>,
 }
 
-/// Why there is no socket.
+/// An error while binding the agent's socket.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen at {path}", path = path.display())]
 pub struct SocketError {
@@ -155,12 +156,12 @@ pub struct SocketError {
     source: io::Error,
 }
 
-/// Listens at `path` (0660, of the group `mesh` if there is one), by the socket that the process
-/// before had there, if it was kept. One that nobody answers is replaced; one that somebody answers
-/// is not, nor is another kind of file.
+/// Listens on `path`, with mode 0660 and the group `mesh` if that exists. A socket inherited from
+/// the previous process is reused. A stale socket file is replaced, but a live socket or any other
+/// kind of file is not.
 ///
 /// # Errors
-/// [`SocketError`] if the path is taken or cannot be made.
+/// Returns `SocketError` if the path is in use or cannot be created.
 pub fn bind(path: &Path, listeners: &Listeners) -> Result<Listening<StdListener>, SocketError> {
     let wrong = |source| SocketError { path: path.to_owned(), source };
     listeners.unix(path, || make(path)).map_err(wrong)
@@ -178,7 +179,7 @@ fn make(path: &Path) -> io::Result<StdListener> {
     }
     let listener = StdListener::bind(path)?;
     if let Some(gid) = accounts::group_id(GROUP) {
-        // Only root may give it away; as another user the socket stays with the agent's own group.
+        // Only root may change the group. Otherwise the socket keeps the agent's own group.
         if let Err(why) = std::os::unix::fs::chown(path, None, Some(gid)) {
             tracing::warn!(path = %path.display(), "cannot give the socket to {GROUP}: {why}");
         }
@@ -187,10 +188,10 @@ fn make(path: &Path) -> io::Result<StdListener> {
     Ok(listener)
 }
 
-/// Gives the identity of a service.
+/// Exports the identity of a service.
 type Showing = dyn Fn(&ServiceName) -> Result<Shown, String> + Send + Sync;
 
-/// What requests are answered from.
+/// The state from which socket requests are served.
 pub(crate) struct Service {
     pub(crate) commands: mpsc::Sender<HostCommand>,
     pub(crate) host: watch::Receiver<Arc<HostState>>,
@@ -199,14 +200,14 @@ pub(crate) struct Service {
     pub(crate) drains: Drains,
     pub(crate) proxy: Box<dyn Fn() -> ProxyView + Send + Sync>,
     pub(crate) handover: Handover,
-    /// What is under way to services of this host.
+    /// Counts in-flight requests to this host's services.
     pub(crate) carried: Carried,
-    /// What came around it.
+    /// Counts connections that bypassed the agent.
     pub(crate) plain: Arc<PlainCalls>,
     pub(crate) identity: Box<Showing>,
 }
 
-/// Answers requests until `shutdown`; owns its connections' tasks.
+/// Serves requests until `shutdown`. Owns the connection tasks.
 pub(crate) async fn serve(listener: UnixListener, service: Service, shutdown: CancellationToken) {
     let service = Arc::new(service);
     let owner = Owner { uid: rustix::process::geteuid().as_raw(), gid: accounts::group_id(GROUP) };
@@ -239,7 +240,7 @@ async fn converse(mut stream: UnixStream, service: Arc<Service>, owner: Owner) {
     let peer = match allowed {
         Ok(peer) => peer,
         Err(error) => {
-            // The peer may be gone, or not read: either way it gets no more.
+            // Ignore errors, because the connection is closed either way.
             let _ = send(&mut stream, &Answer::of(Err(error))).await;
             return;
         }
@@ -270,7 +271,7 @@ async fn converse(mut stream: UnixStream, service: Arc<Service>, owner: Owner) {
     }
 }
 
-/// One line without its end; `None` at the end of the stream.
+/// Reads one line. Returns `None` at EOF.
 async fn read_line(lines: &mut (impl AsyncBufRead + Unpin)) -> Result<Option<Vec<u8>>, String> {
     let mut line = Vec::new();
     let mut bounded = (&mut *lines).take(LINE_BYTES_MAX + 1);
@@ -335,7 +336,7 @@ impl Service {
         if let Some(name) = name {
             let found = mesh_core::hostfile::parse("request", &text).unwrap_or_default();
             let names: Vec<&InstanceId> = found.iter().map(|file| &file.id).collect();
-            // Text that does not parse is refused below, with its diagnostics.
+            // Text that does not parse is rejected below, with its diagnostics.
             if !names.is_empty() && names != [&name] {
                 return Err(format!("request declares {names:?}, expected {name} alone"));
             }

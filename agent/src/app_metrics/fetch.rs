@@ -1,4 +1,4 @@
-//! A GET on an application's own address, within bounds. Redirects are not followed.
+//! Fetches an application's metrics with a size-limited GET. Redirects are not followed.
 
 use std::net::SocketAddr;
 
@@ -9,11 +9,11 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
-/// Bytes of one's page.
+/// Maximum size of one application's metrics, in bytes.
 const PAGE_BYTES_MAX: usize = 2 << 20;
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
-/// The page at `path`. The caller bounds the time.
+/// Returns the response body for `path`. The caller applies the timeout.
 ///
 /// Cancel safe: the connection closes when the future is dropped.
 pub(super) async fn get(address: SocketAddr, path: &str) -> Result<String, String> {
@@ -37,8 +37,8 @@ pub(super) async fn get(address: SocketAddr, path: &str) -> Result<String, Strin
         String::from_utf8(body.into()).map_err(|why| failed(&why))
     };
     tokio::pin!(exchange);
-    // The connection ends by itself once the answer is read; both are polled here, so that neither
-    // outlives the other.
+    // The connection closes once the response is read. Both futures are polled here, so that
+    // neither outlives the other.
     tokio::select! {
         page = &mut exchange => page,
         ended = connection => match ended {

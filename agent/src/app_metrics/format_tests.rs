@@ -1,4 +1,4 @@
-//! Application pages after merging, in each exposition format.
+//! Tests of merged application metrics in each exposition format.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use prometheus_client::encoding::prometheus_protobuf::prometheus_data_model as proto;
@@ -6,7 +6,7 @@ use prost::Message as _;
 
 use super::*;
 
-/// The merged page of the applications `n="0"`, `n="1"` and so on.
+/// Merges `texts` as the metrics of the applications `n="0"`, `n="1"` and so on.
 fn merged(texts: &[&str], format: Format) -> Vec<u8> {
     let pages = texts.iter().map(|text| parse::page(text).unwrap()).collect::<Vec<_>>();
     let owners: Vec<String> = (0..pages.len()).map(|n| format!("n=\"{n}\"")).collect();
@@ -83,14 +83,15 @@ h_sum{n="0"} 1.5
 fn types_are_kept_where_the_format_allows_them() {
     let flat = "h_bucket untyped, h_count untyped, h_sum untyped";
     let histogram = |from, to| HISTOGRAM.replace(from, to);
-    // Pages, their types as Prometheus text, and as OpenMetrics if those differ.
+    // Each case has the inputs, their types in Prometheus text, and their types in OpenMetrics if
+    // those differ.
     let cases: [(&[&str], &str, Option<&str>); 16] = [
         (&[HISTOGRAM, HISTOGRAM, SUMMARY], "h histogram, s summary", None),
         (&["a 1", "# TYPE b info\nb_info 1"], "a untyped, b_info gauge", None),
         (&["# TYPE a gauge\na 1", "# TYPE a counter\na 1"], "a untyped", None),
         (&["# TYPE a counter\na 1"], "a counter", Some("a unknown")),
         (&["# TYPE a counter\na_total -1"], "a_total counter", Some("a_total unknown")),
-        // As Go's `go_memstats_alloc_bytes`.
+        // Go's `go_memstats_alloc_bytes` has this shape.
         (
             &["# TYPE a gauge\na 1\n# TYPE a_total counter\na_total 1"],
             "a gauge, a_total counter",

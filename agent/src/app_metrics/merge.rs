@@ -1,8 +1,8 @@
-//! Merges the pages of several applications into one list of metric families.
+//! Merges the metrics of several applications into one list of metric families.
 //!
 //! Invariants: every series keeps its name, labels and value; no two families share a name; every
-//! family is valid in the requested format. A family that would break one of them with its declared
-//! type is exposed as untyped series instead.
+//! family is valid in the requested format. A family whose declared type would break one of these
+//! is exposed as untyped series instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,11 +21,11 @@ pub(super) struct Family<'a> {
     pub(super) samples: Vec<Sample<'a>>,
 }
 
-/// One line of the page.
+/// One line of the exposition.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sample<'a> {
     pub(super) name: &'a str,
-    /// What `name` adds to the family name.
+    /// The part of `name` that follows the family name.
     pub(super) suffix: &'static str,
     /// The labels that identify the application.
     pub(super) owner: &'a str,
@@ -94,8 +94,8 @@ fn columns<'a>(pages: &[(&'a str, &'a Page)]) -> Columns<'a> {
     columns
 }
 
-/// The names that no other family may use, each with the suffix that its samples have in this one.
-/// `None` if the format does not allow `name` for the type.
+/// Returns the names that no other family may use, each with the suffix that its samples have in
+/// this one. Returns `None` if the format does not allow `name` for the type.
 fn reserved_names(name: &str, kind: Kind, format: Format) -> Option<Vec<(String, &'static str)>> {
     let suffixes: &[&str] = match kind {
         Kind::Histogram => &["", "_bucket", "_count", "_sum"],
@@ -121,7 +121,7 @@ fn assemble<'a>(
     let mut family = Family { name, kind, help: "", samples: Vec::new() };
     for &(ref name, suffix) in names {
         let Some(column) = columns.get(name.as_str()) else { continue };
-        // The Prometheus text format has creation times as gauges of their own.
+        // In the Prometheus text format, creation times are separate gauges.
         let created = Role { kind: Kind::Gauge, suffix: "" };
         if column.role != if suffix == CREATED { created } else { Role { kind, suffix } } {
             return None;
@@ -161,7 +161,8 @@ impl<'a> Family<'a> {
     }
 }
 
-/// Whether the samples of one metric are consistent, and all that its type requires.
+/// Returns whether the samples of one metric are consistent and include everything that its type
+/// requires.
 fn is_complete(kind: Kind, metric: &[Sample<'_>], format: Format) -> bool {
     let with = |suffix| metric.iter().filter(move |sample| sample.suffix == suffix);
     let (count, has_sum) = (with("_count").next(), with("_sum").next().is_some());
@@ -175,7 +176,7 @@ fn is_complete(kind: Kind, metric: &[Sample<'_>], format: Format) -> bool {
                 && with("_bucket").next_back().zip(count).is_some_and(is_last)
         }
         Kind::Summary => {
-            // Protocol Buffers cannot leave out the count or the sum.
+            // The protobuf format cannot omit the count or the sum.
             (format != Format::Protobuf || (has_sum && count.is_some()))
                 && with("").all(|quantile| (0.0..=1.0).contains(&quantile.bound()))
                 && with("").is_sorted_by(|a, b| a.bound() < b.bound())
@@ -185,13 +186,13 @@ fn is_complete(kind: Kind, metric: &[Sample<'_>], format: Format) -> bool {
 }
 
 impl<'a> Sample<'a> {
-    /// The value of its `le` or `quantile` label; NaN if it has none, or if that is no number.
+    /// Returns the value of the `le` or `quantile` label, or NaN if it is missing or not a number.
     pub(super) fn bound(&self) -> f64 {
         let text = self.labels.bound.split('"').nth(1);
         text.and_then(|text| text.parse().ok()).unwrap_or(f64::NAN)
     }
 
-    /// What the samples of one metric have in common.
+    /// Returns the labels that the samples of one metric share.
     fn metric(&self) -> (&'a str, &'a str) {
         (self.owner, &self.labels.common)
     }
@@ -199,5 +200,5 @@ impl<'a> Sample<'a> {
 
 const CREATED: &str = "_created";
 
-/// In place of a suffix, for a reserved name under which the family has no samples.
+/// A placeholder suffix for a reserved name under which the family has no samples.
 const NO_SAMPLES: &str = "-";

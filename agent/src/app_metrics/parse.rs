@@ -1,19 +1,19 @@
-//! Reads what an application says of itself: the text format of Prometheus, or OpenMetrics.
+//! Parses an application's metrics in the Prometheus text format or OpenMetrics.
 //!
-//! A page is taken whole or not at all, for one line that Prometheus refuses would cost it all metrics of
-//! this host. What the mesh itself says cannot be forged: names of its own are left out, and labels that
-//! say whose a number is are renamed.
+//! An exposition is accepted whole or not at all, because one line that Prometheus rejects would
+//! fail the scrape of the entire host. An application cannot forge the mesh's metrics: reserved
+//! metric names are dropped, and labels that identify a series' owner are renamed.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-/// Series of one.
+/// Maximum number of series per application.
 const SERIES_MAX: usize = 10_000;
 
-/// Labels of one series.
+/// Maximum number of labels per series.
 const LABELS_MAX: usize = 32;
 
-/// Bytes of the name of a metric or a label.
+/// Maximum length of a metric or label name, in bytes.
 const NAME_BYTES_MAX: usize = 256;
 
 /// The metrics of one application.
@@ -34,7 +34,7 @@ pub(super) struct Samples {
     pub(super) series: BTreeMap<Labels, f64>,
 }
 
-/// The labels of a series, as they stand between the braces.
+/// The labels of a series, as they appear between the braces.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Labels {
     /// Sorted by name, and without `bound`.
@@ -43,11 +43,12 @@ pub(super) struct Labels {
     pub(super) bound: Box<str>,
 }
 
-/// What a sample name is declared to be, in the terms of the Prometheus text format.
+/// The declared role of a sample name, in terms of the Prometheus text format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Role {
     pub(super) kind: Kind,
-    /// What the sample name adds to the family name. A counter's family name includes `_total`.
+    /// The part of the sample name that follows the family name. A counter's family name includes
+    /// `_total`.
     pub(super) suffix: &'static str,
 }
 
@@ -65,13 +66,14 @@ impl Role {
     pub(super) const UNTYPED: Self = Self { kind: Kind::Untyped, suffix: "" };
 }
 
-/// Labels that the agent or Prometheus gives; an application's own get `exported_` before them.
+/// Labels that the agent or Prometheus sets. If an application uses one, it gets the prefix
+/// `exported_`.
 const OURS: [&str; 8] = ["service", "instance", "node", "zone", "server", "job", "side", "rule"];
 
-/// Reads a page.
+/// Parses an exposition.
 ///
 /// # Errors
-/// Which line is none, or what is too much.
+/// Describes the invalid line or the limit that was exceeded.
 pub(super) fn page(text: &str) -> Result<Page, String> {
     let (types, helps) = (metadata(text, "TYPE"), metadata(text, "HELP"));
     let (mut page, mut count) = (Page::default(), 0);
@@ -113,7 +115,7 @@ fn metadata<'a>(text: &'a str, keyword: &str) -> BTreeMap<&'a str, &'a str> {
     text.lines().filter_map(entry).collect()
 }
 
-/// The name under which a sample is declared, and its role. Types that only OpenMetrics has become
+/// Returns the name under which a sample is declared, and its role. OpenMetrics-only types map to
 /// what its client libraries write in the Prometheus text format.
 fn role<'a>(name: &'a str, types: &BTreeMap<&str, &str>) -> (&'a str, Role) {
     let with_suffix = |suffix: &'static str| {
@@ -149,14 +151,14 @@ impl Labels {
 /// Escaped label values by name.
 type LabelMap<'a> = BTreeMap<String, &'a str>;
 
-/// Names by which the mesh and Prometheus speak of themselves.
+/// Returns whether `name` is reserved for the metrics of the mesh or Prometheus.
 fn is_reserved(name: &str) -> bool {
     let begins = ["mesh_", "meshd_", "mesh:", "scrape_"];
     begins.iter().any(|begin| name.starts_with(begin))
         || ["up", "ALERTS", "ALERTS_FOR_STATE"].contains(&name)
 }
 
-/// A line: name, labels, value. A time and an exemplar behind it are left out.
+/// Parses a line into name, labels and value. A trailing timestamp or exemplar is ignored.
 fn sample(line: &str) -> Result<(&str, LabelMap<'_>, f64), &'static str> {
     let end = line.find(|c: char| !is_name(c) && c != ':').unwrap_or(line.len());
     let (name, rest) = line.split_at(end);
@@ -172,7 +174,7 @@ fn sample(line: &str) -> Result<(&str, LabelMap<'_>, f64), &'static str> {
         None => (LabelMap::new(), rest),
     };
     let value = rest.split_whitespace().next().unwrap_or_default();
-    // as Go writes them, but for hexadecimal ones, which nobody does
+    // This accepts Go's float syntax except hexadecimal floats, which no client library writes.
     let value = value.parse().map_err(|_| "has no number")?;
     Ok((name, labels, value))
 }
@@ -181,7 +183,7 @@ fn is_name(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '_'
 }
 
-/// Labels up to the closing brace, and what is behind it.
+/// Parses labels up to the closing brace, and also returns the text after it.
 fn read_labels(mut rest: &str) -> Result<(LabelMap<'_>, &str), &'static str> {
     let mut labels = LabelMap::new();
     loop {
@@ -210,7 +212,7 @@ fn read_labels(mut rest: &str) -> Result<(LabelMap<'_>, &str), &'static str> {
     }
 }
 
-/// Where the quotation mark is that ends `value`.
+/// Returns the offset of the quote that terminates `value`.
 fn value_end(value: &str) -> Result<usize, &'static str> {
     let mut escaped = false;
     for (at, c) in value.char_indices() {
@@ -226,7 +228,7 @@ fn value_end(value: &str) -> Result<usize, &'static str> {
     Err("has a value without an end")
 }
 
-/// The names and values in a text that [`page`] made; values stay escaped.
+/// Returns the names and values in a label string produced by this parser. Values stay escaped.
 pub(super) fn labels(text: &str) -> impl Iterator<Item = (&str, &str)> {
     let mut rest = text;
     std::iter::from_fn(move || {
@@ -312,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_told_as_they_were_meant() {
+    fn label_values_are_unescaped() {
         let cases = [("C:\\\\x", "C:\\x"), ("a\\nb", "a\nb"), ("\\\"", "\""), ("", ""), ("é", "é")];
         for (value, want) in cases {
             assert_eq!(unescaped(value), want);
@@ -320,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn what_prometheus_would_refuse_is_refused_first() {
+    fn input_that_prometheus_rejects_is_rejected() {
         let many = "a 1\n".repeat(SERIES_MAX + 1);
         let labels = (0..=LABELS_MAX).map(|n| format!("l{n}=\"\",")).collect::<String>();
         let cases: [(&str, &str); 14] = [
@@ -347,7 +349,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_bytes_break_it(text in "[a-z{}=\", \\\\#\n0-9]{0,60}") {
+        fn arbitrary_input_parses_consistently(text in "[a-z{}=\", \\\\#\n0-9]{0,60}") {
             if let Ok(page) = page(&text) {
                 for Labels { common, .. } in page.samples.values().flat_map(|all| all.series.keys()) {
                     let pairs: Vec<_> = labels(common).map(|(k, v)| format!("{k}=\"{v}\"")).collect();

@@ -1,4 +1,4 @@
-//! Applications that are sound, slow, broken and hostile, on real sockets.
+//! Tests with healthy, slow, broken and hostile applications on real sockets.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::time::Duration;
@@ -11,7 +11,8 @@ use tokio::net::TcpListener;
 use super::*;
 use crate::registry::{Declared, Exec};
 
-/// An application that answers everything by `answer`, or never if that is empty.
+/// Starts an application that responds to every request with `answer`, or never responds if it is
+/// empty.
 async fn app(answer: &'static str, tasks: &mut JoinSet<()>) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -46,7 +47,7 @@ fn host(ports: &[(&str, u16)]) -> HostState {
 }
 
 #[tokio::test]
-async fn a_broken_application_costs_the_others_nothing() {
+async fn broken_application_does_not_affect_others() {
     let mut tasks = JoinSet::new();
     let ports = [
         ("good", app("# TYPE x counter\nx_total{node=\"mine\"} 7\n", &mut tasks).await),
@@ -78,7 +79,7 @@ async fn a_broken_application_costs_the_others_nothing() {
         lines.filter(|line| !line.contains("process_")).collect::<String>()
     };
     let ends = Instant::now() + Duration::from_secs(8);
-    // the slow one has not answered by then, and is not waited for
+    // The slow application has not responded by then, and scrapes do not wait for it.
     while read() != want {
         assert!(Instant::now() < ends, "{}", read());
         tokio::time::sleep(Duration::from_millis(50)).await;

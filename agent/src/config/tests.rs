@@ -25,7 +25,7 @@ fn read(text: &str) -> Result<Config, ConfigError> {
 }
 
 #[test]
-fn the_sample_without_its_marks_is_a_settings_file() {
+fn uncommented_sample_is_valid() {
     let sample = Config::sample();
     let lines = sample.lines().map(|line| match line.strip_prefix('#') {
         Some(set) if !set.starts_with(' ') => set,
@@ -36,7 +36,7 @@ fn the_sample_without_its_marks_is_a_settings_file() {
 }
 
 #[test]
-fn a_file_overrules_defaults() {
+fn file_overrides_defaults() {
     let config = read(GOOD).unwrap();
     assert_eq!(config.node.as_str(), "web-7");
     assert_eq!(config.servers, ["ctl-1:7300", "[::1]:7300"]);
@@ -57,7 +57,7 @@ fn a_file_overrules_defaults() {
 }
 
 #[test]
-fn flags_overrule_the_file() {
+fn flags_override_file() {
     let mut settings = Config::settings("agent.toml", GOOD).unwrap();
     settings.set("node", "db-1".to_owned());
     settings.set("inbound", "127.0.0.1:0".to_owned());
@@ -81,7 +81,7 @@ fn the_host_name_is_the_default_node() {
 }
 
 #[test]
-fn errors_name_their_place() {
+fn errors_include_location() {
     let cases = [
         (
             "servers = [\"a:1\"]\nnod = \"x\"",
@@ -133,9 +133,8 @@ fn every_key_can_be_set_by_flag() {
     assert!(Config::resolve(&settings, "").is_ok());
 }
 
-
 #[test]
-fn redirected_connections_arrive_on_127_0_0_1_alone() {
+fn intercept_address_must_be_127_0_0_1() {
     let read = |line: &str| read(&format!("servers = [\"a:1\"]\n{line}\n"));
     assert_eq!(read("").unwrap().intercept, "127.0.0.1:15001".parse().ok());
     assert_eq!(read("intercept = \"\"").unwrap().intercept, None);
@@ -150,7 +149,7 @@ fn redirected_connections_arrive_on_127_0_0_1_alone() {
 }
 
 #[test]
-fn calls_are_logged_in_as_many_places_as_there_are_tables() {
+fn each_access_log_table_is_a_sink() {
     let logs = |text: &str| read(&format!("servers = [\"a:1\"]\n{text}")).map(|c| c.access_log);
     let simple = |word: &str| logs(&format!("access_log = \"{word}\"")).unwrap();
     assert_eq!(logs("").unwrap(), simple("failed"));
@@ -189,7 +188,7 @@ fn calls_are_logged_in_as_many_places_as_there_are_tables() {
     }
     let error = logs("access_log = \"some\"").unwrap_err().to_string();
     assert!(error.contains("expected \"off\", \"failed\", \"all\" or tables"), "{error}");
-    // a flag overrules all tables
+    // A flag overrides all tables.
     let text = "servers = [\"a:1\"]\n[access_log.x]\nto = \"journal\"";
     let mut settings = Config::settings("agent.toml", text).unwrap();
     settings.set("access_log", "off".to_owned());

@@ -1,4 +1,4 @@
-//! [`Place`]: where other agents dial this one, for as long as it runs.
+//! Determines the address that this agent advertises to other agents, and keeps it up to date.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
@@ -14,45 +14,46 @@ use tokio::time::timeout;
 
 use crate::config::Config;
 
-/// How long registration waits for names.
+/// How long registration waits for name resolution.
 const FIND_WITHIN: Duration = Duration::from_secs(2);
 
-/// Bytes of an address as text.
+/// Maximum size of the cached address file, in bytes.
 const ADDRESS_BYTES_MAX: u64 = 64;
 
-/// Where other agents dial this one, as servers are told.
+/// The address, port and zone that this agent advertises to the servers.
 #[derive(Clone, Debug)]
 pub(crate) struct Place {
     finder: Finder,
-    /// As found last; `None` while nobody can tell.
+    /// The most recently detected address, or `None` while it is unknown.
     address: watch::Sender<Option<IpAddr>>,
     port: u16,
     zone: Option<ZoneName>,
 }
 
 impl Place {
-    /// The place of an agent that listens on `port`, at `address` until another one is found.
+    /// Creates the state for an agent that listens on `port`. `address` is used until another one
+    /// is detected.
     pub(crate) fn new(config: &Config, address: Option<IpAddr>, port: u16) -> Self {
         let address = watch::Sender::new(address);
         Self { finder: Finder::new(config), address, port, zone: config.zone.clone() }
     }
 
-    /// Changes when the address does.
+    /// Returns a receiver that is notified when the address changes.
     pub(crate) fn address(&self) -> watch::Receiver<Option<IpAddr>> {
         self.address.subscribe()
     }
 
-    /// What to tell servers now; nothing while the address is not known.
+    /// Returns the address to report to the servers, or `None` while it is unknown.
     ///
-    /// It is looked for until it was found once, which `is_found` remembers, and again when this host
-    /// has it no more. An address that serves is kept, whatever names lead to later.
+    /// Detection runs until it succeeds once, which `is_found` records, and again whenever the host
+    /// loses the address. A working address is retained even if DNS changes later.
     pub(crate) async fn look(&self, is_found: &mut bool) -> Option<AddressRequest> {
         let before = *self.address.borrow();
         let mut address = before;
         if !*is_found || !before.is_some_and(is_here) {
             let finder = self.finder.clone();
             let finding = tokio::task::spawn_blocking(move || finder.find_and_keep());
-            // late, or a panic that has been said
+            // An error is a timeout, or a panic that is already logged.
             let found = timeout(FIND_WITHIN, finding).await.ok().and_then(Result::ok).flatten();
             *is_found = found.is_some();
             address = found.or_else(|| self.finder.guess(before));
@@ -65,10 +66,10 @@ impl Place {
     }
 }
 
-/// Finds this host's address, and keeps it on disk for a start at which names lead nowhere.
+/// Detects this host's address and caches it on disk, for starts during which DNS does not work.
 #[derive(Clone, Debug)]
 pub(crate) struct Finder {
-    /// As configured: then nothing is looked for.
+    /// The configured address, which disables detection.
     fixed: Option<IpAddr>,
     inbound: SocketAddr,
     servers: Vec<String>,
@@ -86,11 +87,11 @@ impl Finder {
         }
     }
 
-    /// The address as configured, or this host's towards the servers. Blocks until their names are
-    /// looked up, which takes long where no DNS server answers.
+    /// Returns the configured address, or this host's source address towards the servers. Blocks on
+    /// name resolution, which is slow if DNS is unreachable.
     ///
     /// # Errors
-    /// Each server, and why not by it.
+    /// Lists each server with the reason why it yielded no address.
     pub(crate) fn find(&self) -> Result<IpAddr, Vec<String>> {
         if let Some(address) = self.fixed {
             return Ok(address);
@@ -108,20 +109,22 @@ impl Finder {
                 Err(why) => tried.push(format!("{server}: {why}")),
             }
         }
-        // The servers are on this host, as far as names tell: what leads out of it has to do.
+        // The server names resolve to this host, so fall back to the default route's source
+        // address.
         self.outside().filter(|_| resolved).ok_or(tried)
     }
 
-    /// The address as far as it can be told at once: as configured, or `known` while this host has it,
-    /// or else the one of its default route.
+    /// Returns the best address that is available without DNS: the configured one, else `known` if
+    /// this host still has it, else the default route's source address.
     ///
-    /// None while none is known: servers may have been told the right one, which a guess would replace.
+    /// Returns `None` if no address is known, because a guess could overwrite a correct address
+    /// that the servers already have.
     pub(crate) fn guess(&self, known: Option<IpAddr>) -> Option<IpAddr> {
         let near = |known| if is_here(known) { known } else { self.outside().unwrap_or(known) };
         self.fixed.or_else(|| known.map(near))
     }
 
-    /// The address found last, perhaps by a process before this one.
+    /// Returns the address cached on disk, possibly by an earlier process.
     pub(crate) fn kept(&self) -> Option<IpAddr> {
         let bytes = files::read_checked(&self.path, ADDRESS_BYTES_MAX).ok()?;
         let address: IpAddr = String::from_utf8(bytes).ok()?.parse().ok()?;
@@ -154,13 +157,13 @@ impl Finder {
     }
 }
 
-/// The address from which packets to `server` would leave, if others reach `inbound` there. Sends
-/// none.
+/// Returns the source address for packets to `server`, if other hosts can reach `inbound` there. No
+/// packets are sent.
 ///
-/// All that the name leads to is looked at: the installers of Debian and Ubuntu have a host's own name
-/// lead to 127.0.1.1, and IPv6 often comes first.
+/// All resolved addresses are tried, because the Debian and Ubuntu installers map the host's own
+/// name to 127.0.1.1, and IPv6 addresses often come first.
 fn address_towards(server: &str, inbound: SocketAddr) -> io::Result<Option<IpAddr>> {
-    // Who writes loopback himself has all of the mesh on this host.
+    // An explicit loopback server address means that the whole mesh runs on this host.
     let alone = server.parse::<SocketAddr>().is_ok_and(|server| server.ip().is_loopback());
     let serves = |target: &SocketAddr| target.is_ipv4() || inbound.is_ipv6();
     let mut failed = None;
@@ -175,7 +178,7 @@ fn address_towards(server: &str, inbound: SocketAddr) -> io::Result<Option<IpAdd
     failed.map_or(Ok(None), Err)
 }
 
-/// Whether `address` is one of this host's: what it sends there leaves from there.
+/// Returns whether `address` belongs to this host, in which case it is its own source address.
 fn is_here(address: IpAddr) -> bool {
     source_towards(SocketAddr::new(address, 1)).is_ok_and(|source| source == address)
 }
@@ -190,7 +193,7 @@ fn source_towards(target: SocketAddr) -> io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
-/// Addresses that are nobody's (RFC 5737, RFC 3849), so that only the default route leads there.
+/// Documentation addresses (RFC 5737, RFC 3849), which only the default route covers.
 const OUTSIDE: [&str; 2] = ["192.0.2.1:7300", "[2001:db8::1]:7300"];
 
 #[cfg(test)]
@@ -199,7 +202,7 @@ mod tests {
     use super::*;
 
     const LOOPBACK: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
-    /// Of no host (RFC 5737).
+    /// A documentation address that no host has (RFC 5737).
     const GONE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 7));
 
     fn config(servers: &[&str], data_dir: PathBuf) -> Config {
@@ -208,16 +211,16 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_cannot_be_resolved_is_named_with_the_reason() {
+    fn unresolvable_server_is_reported_with_reason() {
         let find = |servers: &[&str]| Finder::new(&config(servers, "/nowhere".into())).find();
         assert_eq!(find(&["ctl-1:port", "127.0.0.1:7300"]), Ok(LOOPBACK));
         assert_eq!(find(&["ctl-1:port"]), Err(vec!["ctl-1:port: invalid port value".to_owned()]));
     }
 
     #[test]
-    fn loopback_and_what_inbound_does_not_serve_are_told_to_nobody() {
+    fn loopback_and_unserved_families_are_not_advertised() {
         for server in ["localhost:7300", "[::1]:7300"] {
-            // whether there is a way out is the machine's affair
+            // Whether there is a default route depends on the machine.
             match Finder::new(&config(&[server], "/nowhere".into())).find() {
                 Ok(address) => {
                     assert!(address.is_ipv4() && !address.is_loopback(), "{server}: {address}");
@@ -228,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_kept_for_a_start_without_names() {
+    fn address_is_cached_for_start_without_dns() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(&["ctl-1:port"], dir.path().to_owned());
         let finder = Finder::new(&config);
@@ -246,7 +249,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn servers_are_told_no_address_that_was_never_found() {
+    async fn undetected_address_is_not_advertised() {
         let dir = tempfile::tempdir().unwrap();
         let place = Place::new(&config(&["ctl-1:port"], dir.path().to_owned()), None, 7443);
         let mut is_found = false;
@@ -255,7 +258,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_host_that_moved_is_told_at_its_new_address() {
+    async fn changed_address_is_advertised() {
         let dir = tempfile::tempdir().unwrap();
         let config = config(&["127.0.0.1:7300"], dir.path().to_owned());
         let mut place = Place::new(&config, Some(GONE), 7443);
@@ -263,7 +266,7 @@ mod tests {
         let told = place.look(&mut is_found).await.unwrap();
         assert_eq!((told.address, told.port, *seen.borrow()), (LOOPBACK, 7443, Some(LOOPBACK)));
         assert_eq!(Finder::new(&config).kept(), Some(LOOPBACK));
-        // found, and still here: no name is looked up
+        // The address is detected and still local, so no name is resolved.
         place.finder.servers.clear();
         assert_eq!(place.look(&mut is_found).await, Some(told));
         assert!(is_found);

@@ -1,6 +1,7 @@
-//! The last good config on disk, so that a host boots and serves with every server dead.
+//! Caches the last known good config on disk, so that a host can boot and serve traffic while all
+//! servers are down.
 //!
-//! Two files, written in turn: damage to the newest falls back to the older.
+//! Writes alternate between two files. If the newer one is corrupt, the older one is used.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,26 +18,27 @@ use tokio_util::sync::CancellationToken;
 const CACHE_BYTES_MAX: u64 = 256 << 20;
 const WRITE_PAUSE: Duration = Duration::from_secs(1);
 
-/// So much the allocator maps apart (`mmap_threshold` in the unit), and gives back whole. A buffer that grew
-/// would stay at the end of its thread's heap, which is not trimmed at rest.
+/// The allocator serves a buffer of this size with `mmap` (`mmap_threshold` in the systemd unit)
+/// and releases it entirely. A buffer that grew gradually would stay at the top of its thread's
+/// heap, which is not trimmed while idle.
 const MAPPED_BYTES: usize = 1 << 20;
 
-/// The cache of one agent. One writer at a time: the process that holds the data directory.
+/// The on-disk config cache. Its only writer is the process that holds the data directory lock.
 #[derive(Clone, Debug)]
 pub struct Cache {
     dir: PathBuf,
-    /// Rises with each write; its lowest bit names the file.
+    /// The next sequence number. Its lowest bit selects the file.
     next: u64,
-    /// What is written with the snapshot: at first, what was read with it.
+    /// The options written with the snapshot. Initially these are the ones read from disk.
     options: Arc<Options>,
 }
 
-/// What was found on disk.
+/// The result of loading the cache.
 #[derive(Debug)]
 pub struct Found {
-    /// The newest good config.
+    /// The newest valid config.
     pub snapshot: Option<ProxySnapshot>,
-    /// What was found, for people.
+    /// A human-readable summary of the result.
     pub note: String,
 }
 
@@ -59,8 +61,8 @@ struct KeptRef<'a> {
 }
 
 impl Cache {
-    /// Opens the cache in `cache` of the data directory, and reads the newest good config of
-    /// `host`. Blocks on the disk.
+    /// Opens the `cache` subdirectory of the data directory and reads the newest valid config for
+    /// `host`. Blocks on disk I/O.
     pub fn open(data_dir: &Path, host: &HostIdentity) -> (Self, Found) {
         let dir = data_dir.join("cache");
         let (mut written, mut bad) = (Vec::new(), Vec::new());
@@ -70,7 +72,8 @@ impl Cache {
                 Err(why) => bad.push(why),
             }
         }
-        // The older one is decoded only if it is needed: what that took would stay with the process.
+        // Decode the older file only if needed, because the memory used for decoding would stay
+        // with the process.
         written.sort_by_key(|one| one.sequence);
         let decoded = |one: Written| one.decode(host).map_err(|why| bad.push(why)).ok();
         let newest = written.into_iter().rev().find_map(decoded);
@@ -81,19 +84,19 @@ impl Cache {
         if !bad.is_empty() {
             tracing::error!("{note}");
         }
-        // The next write must not go over the only good file.
+        // The next write must not overwrite the only valid file.
         (Self { dir, next, options }, Found { snapshot, note })
     }
 
-    /// The options that belong to the snapshot that was found.
+    /// Returns the options that belong to the loaded snapshot.
     pub(crate) fn options(&self) -> &Arc<Options> {
         &self.options
     }
 
-    /// Keeps `snapshot` in place of the older of the two files. Blocks on the disk.
+    /// Writes `snapshot` over the older of the two files. Blocks on disk I/O.
     ///
     /// # Errors
-    /// Why it is not kept, for people.
+    /// Returns a human-readable reason.
     pub fn write(&mut self, snapshot: &ProxySnapshot) -> Result<(), String> {
         std::fs::create_dir_all(&self.dir)
             .map_err(|why| format!("cannot make {}: {why}", self.dir.display()))?;
@@ -108,14 +111,14 @@ impl Cache {
     }
 }
 
-/// Keeps what servers sent to `live`, at most once a second, until `shutdown`; `kept` is on disk
-/// already, or has nothing worth keeping.
+/// Persists the config that servers send to `live`, at most once per second, until `shutdown`.
+/// `kept` is the snapshot that is already on disk or not worth saving.
 pub async fn run(
     mut cache: Cache, live: Arc<Live>, mut kept: Arc<ProxySnapshot>, shutdown: CancellationToken,
 ) {
     let mut changed = live.changed();
     loop {
-        // Before the look, so that what was published last is not missed.
+        // Check before reading the config, so that the last update is not missed.
         let stopping = shutdown.is_cancelled();
         let in_force = live.in_force();
         let (now, options) = (Arc::clone(&in_force.snapshot), Arc::clone(&in_force.options));
@@ -129,13 +132,13 @@ pub async fn run(
             kept = now;
             let _ = shutdown.run_until_cancelled(tokio::time::sleep(WRITE_PAUSE)).await;
         } else if !live.hopes() {
-            // It says the same, and so no second one is held in memory.
+            // The contents are equal, so drop the old snapshot to avoid holding two in memory.
             kept = now;
         }
         if stopping {
             return;
         }
-        // Cancel safe: nothing is taken.
+        // Cancel safe: neither branch consumes anything.
         tokio::select! {
             () = shutdown.cancelled() => {}
             gone = changed.changed() => if gone.is_err() { return },
@@ -143,7 +146,8 @@ pub async fn run(
     }
 }
 
-/// A config that cannot be written is not tried again: the next one will be.
+/// Writes the snapshot on the blocking pool. A failed write is not retried, because the next config
+/// will be written anyway.
 async fn write(cache: Cache, snapshot: Arc<ProxySnapshot>) -> Cache {
     let mut writer = cache.clone();
     let written = tokio::task::spawn_blocking(move || writer.write(&snapshot).map(|()| writer));
@@ -156,10 +160,10 @@ async fn write(cache: Cache, snapshot: Arc<ProxySnapshot>) -> Cache {
     }
 }
 
-/// Whether both hold the same of what servers sent.
+/// Returns whether both snapshots hold the same server-provided resources.
 ///
-/// Revisions rise every few seconds though nothing changed for this host. An agent that starts from the
-/// older one tells a server so, and is sent what changed since then: nothing of what is the same.
+/// The revision advances every few seconds even if nothing changed for this host. An agent that
+/// starts from the older revision reports it and receives only the resources that changed since.
 fn same_mesh(a: &ProxySnapshot, b: &ProxySnapshot) -> bool {
     a.revision.epoch == b.revision.epoch
         && a.bundle == b.bundle
@@ -172,7 +176,7 @@ fn slot_path(dir: &Path, slot: u64) -> PathBuf {
     dir.join(format!("snapshot.{slot}"))
 }
 
-/// A file of the cache whose checksum holds.
+/// A cache file with a valid checksum.
 struct Written {
     path: PathBuf,
     bytes: Vec<u8>,
@@ -180,7 +184,7 @@ struct Written {
 }
 
 impl Written {
-    /// `None` if there is no such file.
+    /// Reads the file. Returns `None` if it does not exist.
     fn read(path: PathBuf) -> Result<Option<Self>, String> {
         #[derive(Deserialize)]
         struct Head {
@@ -246,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_falls_back_to_the_older_file_then_to_none() {
+    fn corruption_falls_back_to_older_file_then_none() {
         let dir = tempfile::tempdir().unwrap();
         let host = empty().host;
         let (mut cache, found) = Cache::open(dir.path(), &host);
@@ -283,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_revision_alone_is_not_worth_a_write() {
+    fn revision_change_alone_is_not_written() {
         let held = at(7);
         let now =
             |epoch, index| ProxySnapshot { revision: Revision::new(epoch, index), ..held.clone() };
@@ -293,7 +297,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_servers_send_is_kept() {
+    async fn received_config_is_persisted() {
         let dir = tempfile::tempdir().unwrap();
         let (cache, _) = Cache::open(dir.path(), &empty().host);
         let live = Live::new(empty());

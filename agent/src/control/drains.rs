@@ -1,4 +1,4 @@
-//! [`Drains`]: how a host learns that its callers know who is out of service.
+//! Lets a host find out when all of its callers know which instances are out of service.
 
 use std::sync::Arc;
 
@@ -8,12 +8,12 @@ use tokio::sync::watch;
 
 use crate::registry::HostState;
 
-/// Questions whether all callers know, and their answers. Clones share them.
+/// Tracks drain confirmation requests and the servers' responses. Clones share the state.
 #[derive(Clone, Debug)]
 pub(crate) struct Drains {
-    /// The number of the newest question.
+    /// The sequence number of the latest request.
     asked: watch::Sender<u64>,
-    /// The newest answer, which is one to all questions before it.
+    /// The latest response, which also covers all earlier requests.
     answered: watch::Sender<Drained1>,
 }
 
@@ -25,8 +25,8 @@ impl Default for Drains {
 }
 
 impl Drains {
-    /// Whether all callers know that the instances which are out of service now take no new calls.
-    /// Waits until a server says so: the caller bounds the time. Cancel safe.
+    /// Returns whether all callers know that the instances currently out of service accept no new
+    /// requests. Waits for a server's response, so the caller must apply a timeout. Cancel safe.
     pub(crate) async fn known(&self) -> bool {
         let mut answered = self.answered.subscribe();
         let mut number = 0;
@@ -39,12 +39,12 @@ impl Drains {
         answer.is_ok_and(|answer| answer.known)
     }
 
-    /// Tells of questions.
+    /// Returns a receiver that is notified of new requests.
     pub(super) fn questions(&self) -> watch::Receiver<u64> {
         self.asked.subscribe()
     }
 
-    /// What a server is to be asked now; `None` if all is answered.
+    /// Returns the request to send to a server, or `None` if all requests have a response.
     pub(super) fn question(&self, host: &HostState) -> Option<Drain1> {
         let number = *self.asked.borrow();
         if number <= self.answered.borrow().number {
@@ -55,7 +55,7 @@ impl Drains {
         Some(Drain1 { number, instances })
     }
 
-    /// Takes a server's answer; an older one than is known changes nothing.
+    /// Records a server's response. A stale response is ignored.
     pub(super) fn answer(&self, answer: Drained1) {
         self.answered.send_if_modified(|held| {
             let newer = answer.number > held.number;
@@ -75,7 +75,7 @@ mod tests {
     use crate::registry::tests::host;
 
     #[tokio::test]
-    async fn an_answer_is_one_to_all_questions_before_it() {
+    async fn response_covers_earlier_requests() {
         let drains = Drains::default();
         let mut state = host(
             "[instance.a]\nservice = \"a\"\nport = 1\n[instance.b]\nservice = \"b\"\nport = 2\n",

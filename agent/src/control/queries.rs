@@ -1,4 +1,4 @@
-//! What people ask this agent from afar: servers pass their questions on, and the answers back.
+//! Handles remote queries from operators. Servers forward the queries and relay the responses.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,24 +20,25 @@ use tokio::time::{Instant, timeout};
 
 use crate::admin::Admin;
 
-/// Parts of answers that wait to be sent: what else is to be said goes between them.
+/// Maximum number of queued response parts, so that other stream messages can interleave.
 const PARTS_WAIT: usize = 4;
 
-/// How often it is told which calls ended, for who looks at them.
+/// How often a tap sends the requests that completed.
 const TAP_EVERY: Duration = Duration::from_millis(100);
 
-/// How much longer than somebody waits for it an answer may take.
+/// How much longer than the requester's deadline a query may run.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// What questions are answered from.
+/// The state from which queries are served.
 pub(crate) struct Answers {
     pub(crate) admin: Arc<Admin>,
     pub(crate) viewer: Viewer,
-    /// The agent's settings, for people.
+    /// The agent's settings, formatted for display.
     pub(crate) settings: String,
 }
 
-/// The questions of one stream that are being answered; they end with it. State kind: *ephemeral*.
+/// The in-flight queries of one stream. They are cancelled when the stream ends. State kind:
+/// *ephemeral*.
 pub(super) struct Answering {
     answers: Arc<Answers>,
     tasks: JoinSet<()>,
@@ -46,7 +47,7 @@ pub(super) struct Answering {
     to: mpsc::Sender<Told1>,
 }
 
-/// The way back of one answer.
+/// Sends the response to one query.
 struct Teller {
     id: u64,
     to: mpsc::Sender<Told1>,
@@ -58,12 +59,12 @@ impl Answering {
         Self { answers, tasks: JoinSet::new(), under_way: BTreeMap::new(), parts, to }
     }
 
-    /// Begins to answer, beside all else.
+    /// Starts handling a query in a background task.
     pub(super) fn ask(&mut self, ask: Ask1) {
         let Ask1 { id, question, time_ms } = ask;
         if self.under_way.len() >= QUESTIONS_PER_NODE_MAX {
             let why = format!("{QUESTIONS_PER_NODE_MAX} questions are being answered: wait");
-            // where there is no room for this either, who asked waits in vain
+            // If the channel is full too, the requester gets no response.
             let _ = self.to.try_send(Told1 { id, part: Part::Failed(why) });
             return;
         }
@@ -71,23 +72,23 @@ impl Answering {
         let limit = Duration::from_millis(time_ms).min(Duration::from_secs(TAP_SECONDS_MAX));
         let answers = Arc::clone(&self.answers);
         let handle = self.tasks.spawn(async move {
-            // who asked has given up by then
+            // The requester has given up by the time this expires.
             let _ = timeout(limit + GRACE, answers.answer(question, limit, &teller)).await;
         });
         self.under_way.insert(id, handle);
     }
 
-    /// Nobody waits for that answer any more.
+    /// Cancels a query whose requester is no longer waiting.
     pub(super) fn unask(&mut self, id: u64) {
         if let Some(handle) = self.under_way.remove(&id) {
             handle.abort();
         }
     }
 
-    /// The next part of any answer. Cancel safe.
+    /// Returns the next part of any response. Cancel safe.
     pub(super) async fn next(&mut self) -> Told1 {
         loop {
-            // Cancel safe, both.
+            // Both branches are cancel safe.
             tokio::select! {
                 Some(told) = self.parts.recv() => return told,
                 Some(_) = self.tasks.join_next() => {
@@ -105,7 +106,7 @@ impl Answers {
             Question::Sockets => match tokio::task::spawn_blocking(sockets).await {
                 Ok(Ok(sockets)) => teller.document(&sockets).await,
                 Ok(Err(why)) => teller.tell(Part::Failed(why)).await,
-                // a panic, which has been said
+                // The task panicked, which is already logged.
                 Err(_) => {}
             },
             Question::Report => teller.document(&self.report().report()).await,
@@ -114,7 +115,7 @@ impl Answers {
         }
     }
 
-    /// All that helps to find a fault.
+    /// Collects the files for a debug bundle.
     fn report(&self) -> Files {
         let mut files = Files::new(env!("CARGO_PKG_VERSION"));
         files.text("settings.txt", &self.settings);
@@ -130,10 +131,10 @@ impl Answers {
         files
     }
 
-    /// Tells of calls until `limit` is over.
+    /// Streams tapped requests until `limit` has elapsed.
     async fn tap(&self, filter: TapFilter, limit: Duration, teller: &Teller) {
         let (looking, end) = (self.viewer.taps().open(filter), Instant::now() + limit);
-        // the first one is empty: it says that calls are seen from now on
+        // The first, empty message confirms that the tap is active.
         teller.tell(Part::Calls(looking.take())).await;
         while Instant::now() < end {
             tokio::time::sleep(TAP_EVERY).await;
@@ -146,7 +147,7 @@ impl Answers {
     }
 }
 
-/// Blocks the thread.
+/// Lists the host's sockets. Blocks the thread.
 fn sockets() -> Result<HostSockets, String> {
     let looked = Sockets::open().and_then(|mut sockets| sockets.all());
     looked.map_err(|why| Chain(&why).to_string())
@@ -154,11 +155,11 @@ fn sockets() -> Result<HostSockets, String> {
 
 impl Teller {
     async fn tell(&self, part: Part) {
-        // the stream is over if this fails, and so is this task
+        // A failure means that the stream has ended, which also aborts this task.
         let _ = self.to.send(Told1 { id: self.id, part }).await;
     }
 
-    /// `value` as JSON, in pieces.
+    /// Sends `value` as JSON, in chunks.
     async fn document(&self, value: &impl Serialize) {
         let bytes = match serde_json::to_vec(value) {
             Ok(bytes) if bytes.len() <= ANSWER_BYTES_MAX => bytes,

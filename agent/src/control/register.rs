@@ -1,5 +1,5 @@
-//! Registration: tells the servers the difference between what the host declares and what they
-//! know, again and again until there is none.
+//! Instance registration: sends the servers the difference between the host's declared instances
+//! and the registered ones, until none remains.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,19 +22,20 @@ use crate::health::Report;
 use crate::registry::{Declared, HostState};
 use crate::status::Board;
 
-/// Time between comparisons when nothing changes.
+/// The interval between full comparisons when nothing changes.
 const REGISTER_RECHECK: Duration = Duration::from_secs(300);
 
-/// What servers refuse is tried again after this: an operator may have changed what the node may host.
+/// The delay before retrying a rejected registration, since an operator may have changed the node
+/// policy.
 const RETRY_REFUSED: Duration = Duration::from_secs(15);
 
-/// Instances as registered, or as they should be.
+/// A set of instances, either as registered or as desired.
 pub type Specs = BTreeMap<InstanceId, InstanceSpec>;
 
-/// What makes `acked` into `desired`. Pure.
+/// Returns the request that turns `acked` into `desired`. Pure.
 ///
-/// Health is left to the stream, which is faster: a difference in it alone is none, but what is
-/// sent carries it.
+/// Health is reported on the stream, which is faster. A difference in health alone causes no
+/// update, but every update includes the current health.
 pub fn diff(desired: &Specs, acked: &Specs) -> SyncRequest {
     let changed = |(id, spec): &(&InstanceId, &InstanceSpec)| {
         acked.get(*id).is_none_or(|known| !same_registration(spec, known))
@@ -52,7 +53,7 @@ fn same_registration(a: &InstanceSpec, b: &InstanceSpec) -> bool {
         && a.upstreams == b.upstreams
 }
 
-/// Whether servers take an instance for better or worse than it is.
+/// Returns whether the servers have stale health for any instance.
 fn is_health_old(desired: &Specs, acked: &Specs) -> bool {
     let differs = |known: &InstanceSpec| {
         desired.get(&known.id).is_some_and(|spec| spec.health != known.health)
@@ -60,7 +61,7 @@ fn is_health_old(desired: &Specs, acked: &Specs) -> bool {
     acked.values().any(differs)
 }
 
-/// What is to be registered of `host`, with its health.
+/// Returns the instances of `host` to register, with their health.
 pub(crate) fn desired(host: &HostState, health: &Report) -> Specs {
     let spec = |(id, declared): (&InstanceId, &Arc<Declared>)| {
         let HealthChange { health, checks } = health.get(id).cloned().unwrap_or_else(unknown);
@@ -80,58 +81,60 @@ pub(crate) fn desired(host: &HostState, health: &Report) -> Specs {
     host.instances.iter().map(spec).collect()
 }
 
-/// The health of an instance whose checks are not known yet.
+/// Returns the health of an instance whose checks have not run yet.
 fn unknown() -> HealthChange {
     HealthChange { health: Health::Critical, checks: BTreeMap::new() }
 }
 
-/// What registration works with.
+/// The dependencies of the registration task.
 pub(crate) struct Registrar {
     pub(crate) clients: Arc<Clients>,
     pub(crate) host: watch::Receiver<Arc<HostState>>,
     pub(crate) health: watch::Receiver<Arc<Report>>,
-    /// Counts streams: after each new one everything is compared again.
+    /// Counts opened streams. Each new stream triggers a full comparison.
     pub(crate) connected: watch::Receiver<u64>,
     /// Counts registrations that changed something.
     pub(crate) registered: watch::Sender<u64>,
     pub(crate) board: Arc<Board>,
-    /// Where this agent is dialled; told once a process, after a restore, and when the host has moved.
+    /// The advertise address. It is sent once per process, after a restore, and whenever it
+    /// changes.
     pub(crate) place: Place,
 }
 
-/// What the registrar knows between its rounds.
+/// The state that the registrar carries between rounds.
 #[derive(Default)]
 struct Progress {
-    /// What servers know; `None` until they are asked.
+    /// The instances that the servers have, or `None` until they are fetched.
     acked: Option<Specs>,
-    /// When they were asked last.
+    /// When the instances were last fetched.
     asked: Option<Instant>,
-    /// The address told, and in which epoch: a backup may have brought back another one since.
+    /// The last address sent and the epoch at that time. A restore may since have brought back an
+    /// older address.
     address_told: Option<(u64, AddressRequest)>,
-    /// Whether the address was found, and not only guessed.
+    /// Whether the address was detected rather than guessed.
     address_found: bool,
-    /// Whether something may be registered without our knowing.
+    /// Whether a request with an unknown outcome may have registered something.
     unsure: bool,
     refused: BTreeMap<InstanceId, Refusal>,
     attempt: u32,
 }
 
-/// An instance that servers will not have.
+/// An instance whose registration the servers rejected.
 #[derive(Clone, Debug)]
 struct Refusal {
     spec: InstanceSpec,
     retry_at: Instant,
     why: String,
-    /// Whether the node may not host its service.
+    /// Whether the node policy forbids this node to host the service.
     by_policy: bool,
 }
 
-/// Keeps the servers' list what the host declares, until `shutdown`.
+/// Keeps the registered instances in sync with the host's declarations until `shutdown`.
 pub(crate) async fn run(mut registrar: Registrar, shutdown: CancellationToken) {
     let mut progress = Progress::default();
     let work = async {
         loop {
-            // Nothing can be told before the first stream, nor need it be.
+            // Registration is neither possible nor needed before the first stream opens.
             if *registrar.connected.borrow_and_update() > 0 {
                 registrar.round(&mut progress).await;
             }
@@ -140,7 +143,7 @@ pub(crate) async fn run(mut registrar: Registrar, shutdown: CancellationToken) {
                 0 => RETRY_REFUSED,
                 attempt => backoff::wait_before(attempt, backoff::random_permille()),
             };
-            // Cancel safe: nothing is taken.
+            // Cancel safe: no branch consumes anything.
             tokio::select! {
                 () = tokio::time::sleep(wait) => {
                     let asked = progress.asked.filter(|asked| asked.elapsed() < REGISTER_RECHECK);
@@ -191,7 +194,7 @@ impl Registrar {
         };
         let now = Instant::now();
         let waits = |refusal: &Refusal| refusal.retry_at > now;
-        // What is refused stays as the servers have it, which may be an older version of it.
+        // A rejected instance stays as the servers have it, which may be an older version.
         for (id, _) in progress.refused.iter().filter(|(_, refusal)| waits(refusal)) {
             match acked.get(id) {
                 Some(known) => drop(desired.insert(id.clone(), known.clone())),
@@ -200,19 +203,19 @@ impl Registrar {
         }
         let request = diff(&desired, &acked);
         let sent = self.send(progress, &mut acked, request).await;
-        // After an unknown outcome the servers are asked again.
+        // After an unknown outcome, fetch the registered instances again.
         progress.unsure = sent.is_err();
         progress.acked = sent.is_ok().then_some(acked);
         sent
     }
 
-    /// Asks what servers know. They are told again where this agent is, if that may be lost, and by the
-    /// stream how its instances are.
+    /// Fetches the registered instances. Also resends the advertise address if it may have been
+    /// lost, and triggers a health report if the servers' health is stale.
     async fn ask(&self, progress: &mut Progress, desired: &Specs) -> Result<Specs, ClientError> {
         let client = self.clients.current();
         let own = client.own_instances(ReadOptions::consistent()).await?;
         let epoch = own.revision.epoch;
-        // While it is not known, servers go by what they were told before.
+        // While the address is unknown, the servers keep using the previous one.
         if let Some(address) = self.place.look(&mut progress.address_found).await {
             let next = Some((epoch, address.clone()));
             if progress.address_told != next {
@@ -223,15 +226,15 @@ impl Registrar {
         progress.asked = Some(Instant::now());
         let known = own.value.into_iter().map(|known| (known.spec.id.clone(), known.spec));
         let acked: Specs = known.collect();
-        // What was told of its health before it was registered went unheard.
+        // Servers ignore health that was reported before the instance was registered.
         if std::mem::take(&mut progress.unsure) || is_health_old(desired, &acked) {
             self.registered.send_modify(|count| *count += 1);
         }
         Ok(acked)
     }
 
-    /// Sends the whole difference; if that is refused, one instance at a time, so that none
-    /// stands in another's way.
+    /// Sends the whole difference. If that is rejected, sends one instance at a time, so that a bad
+    /// instance does not block the others.
     async fn send(
         &self, progress: &mut Progress, acked: &mut Specs, request: SyncRequest,
     ) -> Result<(), ClientError> {
@@ -282,13 +285,13 @@ fn note_refusal(progress: &mut Progress, part: &SyncRequest, why: &ClientError) 
     progress.refused.insert(spec.id.clone(), refusal);
 }
 
-/// The services that the node policy keeps from `host`. Pure.
+/// Returns the services that the node policy forbids on `host`. Pure.
 ///
-/// Not those with an instance that is not refused for it: the policy may have changed since the other
-/// was.
+/// A service is excluded if any of its instances was not rejected by the policy, because the policy
+/// may have changed since the other rejections.
 fn barred(refused: &BTreeMap<InstanceId, Refusal>, host: &HostState) -> BTreeSet<ServiceName> {
     let is_barred = |id: &InstanceId| refused.get(id).is_some_and(|refusal| refusal.by_policy);
-    // as what they were refused, which a host file may have changed meanwhile
+    // Use the service name that was rejected, because the host file may have changed since.
     let by_policy = refused.values().filter(|refusal| refusal.by_policy);
     let mut services: BTreeSet<_> = by_policy.map(|refusal| refusal.spec.service.clone()).collect();
     for (_, declared) in host.instances.iter().filter(|(id, _)| !is_barred(id)) {
@@ -297,7 +300,7 @@ fn barred(refused: &BTreeMap<InstanceId, Refusal>, host: &HostState) -> BTreeSet
     services
 }
 
-/// The removals, then each instance alone.
+/// Splits a request into one for the removals and one per instance.
 fn split(request: SyncRequest) -> Vec<SyncRequest> {
     let mut parts = Vec::with_capacity(request.upsert.len() + 1);
     if !request.remove.is_empty() {
@@ -308,7 +311,8 @@ fn split(request: SyncRequest) -> Vec<SyncRequest> {
     parts
 }
 
-/// Whether a server will say the same again to the same request.
+/// Returns whether the error is a definite rejection, which a retry of the same request would get
+/// again.
 fn is_refusal(why: &ClientError) -> bool {
     match why.kind() {
         ErrorKind::Invalid | ErrorKind::Forbidden | ErrorKind::Conflict | ErrorKind::NotFound => {

@@ -1,5 +1,4 @@
-//! The messages of one stream, in order: what a server may send when, and what it amounts to.
-//! Pure.
+//! Validates the order of a server's messages on one stream and assembles them into events. Pure.
 
 use mesh_core::flow::FlowsTaken1;
 use mesh_core::limits::SUBSCRIPTIONS_MAX;
@@ -7,75 +6,75 @@ use mesh_core::query::Ask1;
 use mesh_core::stream::{Batch1, Drained1, Left1, Redirect1, ServerHello1, Shares1, ToAgent};
 use mesh_proxy::state::config_store::MeshBatch;
 
-/// Three for each service, and the bundle.
+/// Maximum number of resources in a batch: three per service, plus the trust bundle.
 const RESOURCES_MAX: u32 = 3 * SUBSCRIPTIONS_MAX as u32 + 1;
 
-/// Puts a server's messages together.
+/// Assembles a server's messages into events.
 #[derive(Debug, Default)]
 pub struct Session {
     greeted: bool,
-    /// The batch that is not complete, and how many of its resources are missing.
+    /// The incomplete batch and the number of resources still missing.
     pending: Option<(MeshBatch, u32)>,
 }
 
-/// What a message completed.
+/// An event assembled from one or more messages.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// The server greets.
+    /// The server's hello.
     Hello(ServerHello1),
-    /// A whole batch is here.
+    /// A complete batch.
     Batch(MeshBatch),
-    /// The servers are others now.
+    /// An updated server list.
     Servers(Vec<String>),
-    /// The agent's shares of limits over the mesh.
+    /// The agent's quotas of global rate limits.
     Shares(Shares1),
-    /// Servers have a report of flows.
+    /// The servers acknowledged a flow report.
     FlowsTaken(FlowsTaken1),
-    /// The node's instances take no new calls.
+    /// The node's instances no longer receive new requests.
     Left(Left1),
-    /// Somebody asks from afar.
+    /// A remote query.
     Ask(Ask1),
-    /// Nobody waits for the answer to this question any more.
+    /// The remote query with this id is cancelled.
     Unask(u64),
-    /// Whether callers know who is out of service.
+    /// Whether callers know which instances are out of service.
     Drained(Drained1),
-    /// The server ends the stream, for this reason.
+    /// The server is closing the stream for the given reason.
     Goodbye(String),
-    /// The server ends the stream, and says where or when to open the next one.
+    /// The server is closing the stream and specifies where or when to reconnect.
     Redirect(Redirect1),
 }
 
-/// What a server did that it must not.
+/// A protocol violation by the server.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProtocolError {
-    /// Something before the greeting.
+    /// A message arrived before the hello.
     #[error("server sent {0} before its hello")]
     BeforeHello(&'static str),
-    /// A second greeting.
+    /// A second hello arrived.
     #[error("server sent a second hello")]
     SecondHello,
-    /// A batch while another is not complete.
+    /// A batch started before the previous one was complete.
     #[error("server began a batch while {missing} resources of the last one are missing")]
     BatchInBatch {
-        /// How many.
+        /// The number of missing resources.
         missing: u32,
     },
-    /// A resource that no batch announced.
+    /// A resource arrived outside of a batch.
     #[error("server sent a resource outside of a batch")]
     NoBatch,
-    /// More than an agent can have subscribed to.
+    /// The batch has more resources than an agent can subscribe to.
     #[error("batch has {found} resources, expected at most {RESOURCES_MAX}")]
     TooLarge {
-        /// How many.
+        /// The announced number of resources.
         found: u32,
     },
 }
 
 impl Session {
-    /// Takes the next message; gives what it completed, if anything.
+    /// Processes the next message and returns the event that it completes, if any.
     ///
     /// # Errors
-    /// [`ProtocolError`]; the stream is then to be closed.
+    /// Returns `ProtocolError`, after which the caller must close the stream.
     pub fn take(&mut self, message: ToAgent) -> Result<Option<Event>, ProtocolError> {
         match message {
             ToAgent::Hello(_) if self.greeted => Err(ProtocolError::SecondHello),
@@ -83,7 +82,7 @@ impl Session {
                 self.greeted = true;
                 Ok(Some(Event::Hello(hello)))
             }
-            // A server that stops may say so at any time.
+            // A server that is shutting down may send this at any time.
             ToAgent::Goodbye(goodbye) => Ok(Some(Event::Goodbye(goodbye.reason))),
             ToAgent::Batch(_) if !self.greeted => Err(ProtocolError::BeforeHello("a batch")),
             ToAgent::Servers(_) if !self.greeted => Err(ProtocolError::BeforeHello("its servers")),
@@ -122,7 +121,7 @@ impl Session {
     fn add(&mut self, add: impl FnOnce(&mut MeshBatch)) -> Result<Option<Event>, ProtocolError> {
         let (batch, missing) = self.pending.as_mut().ok_or(ProtocolError::NoBatch)?;
         add(batch);
-        // What is complete is pending no more: one is missing at least.
+        // A complete batch is no longer pending, so at least one resource is missing here.
         *missing = missing.saturating_sub(1);
         Ok(self.completed())
     }
@@ -187,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_are_put_together() {
+    fn batches_are_assembled() {
         let whole = run(vec![hello(), batch(2), resource(), resource()]);
         assert!(matches!(whole, Ok(Some(Event::Batch(b))) if b.resources.len() == 2));
         let both = run(vec![hello(), batch(2), delta(), resource()]);

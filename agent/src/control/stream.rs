@@ -1,5 +1,5 @@
-//! The agents' stream: config comes and is put in force; acknowledgements, heartbeats, health and
-//! subscriptions go.
+//! The agent's stream to a server. It receives and applies config, and sends acknowledgements,
+//! heartbeats, health and subscriptions.
 
 mod report;
 
@@ -30,18 +30,18 @@ use crate::registry::HostState;
 use crate::status::Board;
 use crate::{Clock, backoff};
 
-/// How often servers are told of calls that limits over the mesh count.
+/// How often the demand on global rate limits is reported to the servers.
 const REPORT_EVERY: Duration = Duration::from_millis(500);
 const STREAM_OPEN: Duration = Duration::from_secs(15);
 const STREAM_GREETING: Duration = Duration::from_secs(10);
 const STREAM_SEND: Duration = Duration::from_secs(10);
 
-/// How long an agent that stops waits until its callers know.
+/// How long a stopping agent waits for its callers to be notified.
 const LEAVE_MAX: Duration = Duration::from_secs(2);
 const HEARTBEAT_LEAST: Duration = Duration::from_millis(100);
 const HEARTBEAT_MOST: Duration = Duration::from_secs(60);
 
-/// What the stream works with.
+/// The dependencies and state of the stream task.
 pub(crate) struct Streamer {
     pub(crate) live: Arc<Live>,
     pub(crate) limiter: Arc<Limiter>,
@@ -50,44 +50,46 @@ pub(crate) struct Streamer {
     pub(crate) clients: Arc<Clients>,
     pub(crate) host: watch::Receiver<Arc<HostState>>,
     pub(crate) reports: Reports,
-    /// Counts streams that a server greeted on.
+    /// Counts streams on which a server sent its hello.
     pub(crate) connected: watch::Sender<u64>,
     pub(crate) board: Arc<Board>,
     pub(crate) metrics: ControlMetrics,
     pub(crate) clock: Clock,
-    /// Rises with each process of the agent.
+    /// Increases with each agent process.
     pub(crate) generation: u64,
-    /// Whether this agent is about to stop.
+    /// Whether this agent is shutting down.
     pub(crate) leaving: Leaving,
-    /// Whether callers know who is out of service.
+    /// Tracks whether callers know which instances are out of service.
     pub(crate) drains: Drains,
-    /// Servers tell of changes to something else than is held: they are to send all anew.
+    /// Set when a delta did not match the version held here, so that the next stream requests all
+    /// resources again.
     pub(crate) distrusts: bool,
-    /// What people ask from afar is answered from this.
+    /// The state from which remote queries are served.
     pub(crate) answers: Arc<Answers>,
 }
 
-/// How an agent that is about to stop has its instances take no new calls. Clones share it.
+/// Lets a stopping agent withdraw its instances from load balancing. Clones share the state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Leaving {
-    /// It is to be told.
+    /// Cancelled when the shutdown should be announced.
     asked: CancellationToken,
-    /// Another process is to be expected.
+    /// Whether another agent process is expected to start.
     returns: Arc<AtomicBool>,
-    /// It is known, or cannot be told.
+    /// Cancelled when the announcement is confirmed or cannot be sent.
     done: CancellationToken,
-    /// Another process speaks for the host; this one only goes on by what servers say.
+    /// Cancelled when another process reports for the host. This one then only receives config.
     replaced: CancellationToken,
 }
 
 impl Leaving {
-    /// From now on another process tells the servers how this host fares.
+    /// Stops reporting this host's health, because another process has taken over.
     pub(crate) fn hand_over(&self) {
         self.replaced.cancel();
     }
 
-    /// Has callers told to go elsewhere; returns once they know, or after [`LEAVE_MAX`]. If this
-    /// agent `returns` at once, only where there is an elsewhere.
+    /// Asks the servers to steer callers away, and returns once the callers know or after
+    /// `LEAVE_MAX`. If the agent `returns` immediately, this only applies to services that have
+    /// other endpoints.
     pub(crate) async fn tell(&self, returns: bool) {
         self.returns.store(returns, Ordering::Relaxed);
         self.asked.cancel();
@@ -112,15 +114,15 @@ enum Ended {
     Late(&'static str, Duration),
     #[error("batch refused, connecting again: {0}")]
     Refused(NotApplied),
-    /// Not an error: it is to go elsewhere, or to come back later.
+    /// Not an error: the agent should connect to another server, or later.
     #[error("server asks to connect again: {}", .0.reason)]
     Redirect(Redirect1),
-    /// Not an error: the node's certificate is new.
+    /// Not an error: the node certificate was renewed.
     #[error("connecting again with the new certificate")]
     Renewed,
 }
 
-/// Keeps a stream to some server, until `shutdown`.
+/// Maintains a stream to one of the servers until `shutdown`.
 pub(crate) async fn run(mut streamer: Streamer, shutdown: CancellationToken) {
     let mut attempt: u32 = 0;
     let mut renewed = streamer.clients.renewed();
@@ -134,7 +136,7 @@ pub(crate) async fn run(mut streamer: Streamer, shutdown: CancellationToken) {
             streamer.lost(&ended);
             let greeted = *streamer.connected.borrow() > streams;
             let Some(wait) = streamer.wait_after(&ended, greeted, &mut attempt) else { continue };
-            // Cancel safe: nothing is taken.
+            // Cancel safe: neither branch consumes anything.
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
                 _ = renewed.changed() => attempt = 0,
@@ -149,16 +151,16 @@ struct Open {
     sender: StreamSender,
     receiver: StreamReceiver,
     session: Session,
-    /// What the server knows that we want.
+    /// The subscriptions that the server knows about.
     told: BTreeSet<ResourceKey>,
-    /// Whether it knows that this agent stops: it is told of no health any more.
+    /// Whether the shutdown was announced, after which no health is reported.
     leaving: bool,
     heartbeat: Interval,
     answering: Answering,
 }
 
 impl Streamer {
-    /// How long to wait after a stream `ended`; `None` for not at all.
+    /// Returns the delay before reconnecting after `ended`, or `None` to reconnect immediately.
     fn wait_after(&self, ended: &Ended, greeted: bool, attempt: &mut u32) -> Option<Duration> {
         let client = self.clients.current();
         match ended {
@@ -170,7 +172,7 @@ impl Streamer {
             Ended::Redirect(Redirect1 { pause_ms, .. }) if !greeted => {
                 return Some(backoff::wait_as_told(*pause_ms, backoff::random_permille()));
             }
-            // A server that says goodbye, or is not understood, is not asked again at once.
+            // Try another server after a goodbye or an error.
             Ended::Client(_)
             | Ended::Protocol(_)
             | Ended::Closed
@@ -194,12 +196,12 @@ impl Streamer {
         self.limiter.start();
         self.outbox.start();
         let mut questions = self.drains.questions();
-        // The server of the stream before may have gone without an answer.
+        // The previous stream may have ended before a response arrived.
         questions.mark_changed();
         let mut demands = every(REPORT_EVERY);
         loop {
             let speaks = !self.leaving.replaced.is_cancelled();
-            // Cancel safe: `recv` keeps what it has, the others take nothing.
+            // Cancel safe: `recv` retains partial input, and the other branches consume nothing.
             tokio::select! {
                 () = self.leaving.replaced.cancelled(), if speaks => {}
                 message = open.receiver.recv() => {
@@ -242,7 +244,7 @@ impl Streamer {
         }
     }
 
-    /// Opens a stream, and waits until a server has greeted.
+    /// Opens a stream and waits for the server's hello.
     async fn open(&mut self) -> Result<Open, Ended> {
         let wanted = self.wanted();
         let hello = self.hello(&wanted);
@@ -263,7 +265,7 @@ impl Streamer {
             Some(Event::Hello(hello)) => hello,
             Some(Event::Goodbye(reason)) => return Err(Ended::Goodbye(reason)),
             Some(Event::Redirect(redirect)) => return Err(Ended::Redirect(redirect)),
-            // The session lets nothing else come first.
+            // The session allows no other event before the hello.
             Some(
                 Event::Batch(_)
                 | Event::Servers(_)
@@ -304,7 +306,7 @@ impl Streamer {
         subscriptions::wanted(&declared, &self.live.wanted(), &self.live.load())
     }
 
-    /// Tells the server what is wanted now, if it does not know.
+    /// Sends any subscription changes to the server.
     async fn subscribe(&mut self, open: &mut Open) -> Result<(), Ended> {
         self.host.mark_unchanged();
         let wanted = self.wanted();
@@ -317,7 +319,7 @@ impl Streamer {
 
     async fn handle(&mut self, open: &mut Open, event: Event) -> Result<(), Ended> {
         match event {
-            // The session refuses a second one.
+            // The session rejects a second hello.
             Event::Hello(_) => Ok(()),
             Event::Goodbye(reason) => Err(Ended::Goodbye(reason)),
             Event::Redirect(redirect) => Err(Ended::Redirect(redirect)),
@@ -354,7 +356,7 @@ impl Streamer {
         }
     }
 
-    /// Puts `batch` in force and acknowledges it; or says why not, and keeps what was in force.
+    /// Applies `batch` and acknowledges it. On failure, sends a NACK and keeps the active config.
     async fn apply(&mut self, open: &mut Open, batch: MeshBatch) -> Result<(), Ended> {
         let (before, revision) = (self.live.load().revision, batch.revision);
         let applied = self.put_in_force(&batch);
@@ -365,11 +367,11 @@ impl Streamer {
                 self.board.update(|status| status.revision = revision);
                 open.send(ToServer::Ack(Ack1 { revision })).await?;
                 if is_restored(before, revision) {
-                    // The servers know of this host what they knew when the backup was made.
+                    // After a restore, the servers only know this host's state as of the backup.
                     self.reports.start();
                     self.connected.send_modify(|count| *count += 1);
                 }
-                // Routes that came may lead to services not asked for yet.
+                // New routes may lead to services that are not subscribed yet.
                 return self.subscribe(open).await;
             }
             Err(error) => error,
@@ -387,7 +389,8 @@ impl Streamer {
             Resource::Bundle(bundle) => Some(bundle),
             _ => None,
         });
-        // Trust first: endpoints may name agents whose certificates only the new roots verify.
+        // Update trust first, because endpoints may refer to agents whose certificates only the new
+        // roots verify.
         if let Some(bundle) = bundle {
             self.identities
                 .trust()
@@ -412,7 +415,7 @@ impl Streamer {
 
     fn lost(&self, ended: &Ended) {
         if self.leaving.asked.is_cancelled() {
-            // There is nobody to tell it to in time.
+            // No server can be notified in time.
             self.leaving.done.cancel();
         }
         let now = (self.clock)();
@@ -431,7 +434,7 @@ impl Streamer {
     }
 }
 
-/// Why a batch is not in force.
+/// Why a batch was not applied.
 #[derive(Debug, thiserror::Error)]
 enum NotApplied {
     #[error(transparent)]
@@ -441,8 +444,8 @@ enum NotApplied {
 }
 
 impl NotApplied {
-    /// Whether the agent lacks what the batch had. The server takes it for held: only on another stream
-    /// does it learn what is, and send the rest again.
+    /// Returns whether the agent is missing the batch's contents. The server assumes that they were
+    /// delivered, and only resends them after the hello on a new stream.
     fn is_missed(&self) -> bool {
         match self {
             Self::Refused(Refused::Older { .. }) => false,
@@ -453,7 +456,7 @@ impl NotApplied {
 }
 
 impl Open {
-    /// Tells the health that the server does not know yet.
+    /// Sends the health changes that the server has not received yet.
     async fn tell(&mut self, reports: &mut Reports) -> Result<(), Ended> {
         for report in reports.health() {
             self.send(ToServer::Health(report)).await?;
@@ -467,14 +470,14 @@ impl Open {
     }
 }
 
-/// The number of the next try after a stream, which was the `attempt`th. A server that greeted is there;
-/// but what was refused of it may come again.
+/// Returns the number of the next connection attempt. The count resets if the server sent its
+/// hello, unless a batch was rejected, because that may happen again.
 fn next_attempt(ended: &Ended, greeted: bool, attempt: u32) -> u32 {
     let was_well = greeted && !matches!(ended, Ended::Refused(_));
     if was_well { 1 } else { attempt.saturating_add(1) }
 }
 
-/// Whether a backup was restored between what was in force `before`, if anything was, and `now`.
+/// Returns whether a backup was restored between the previously active revision, if any, and `now`.
 fn is_restored(before: Revision, now: Revision) -> bool {
     before != Revision::ZERO && now.epoch > before.epoch
 }

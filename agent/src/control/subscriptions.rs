@@ -1,4 +1,4 @@
-//! What the agent subscribes to. Pure.
+//! Computes the agent's subscriptions. Pure.
 
 use std::collections::BTreeSet;
 
@@ -8,10 +8,10 @@ use mesh_core::resource::{Fallback, ResourceKey};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_core::stream::Subscribe1;
 
-/// Everything this agent wants: what its host declares, what its callers asked for by first use,
-/// and where the routes it holds lead.
+/// Returns all resources to subscribe to: those that the host declares, those that callers
+/// requested on first use, and the targets of the routes already held.
 ///
-/// At most [`SUBSCRIPTIONS_MAX`], declared ones first.
+/// The result has at most `SUBSCRIPTIONS_MAX` entries, and declared resources take priority.
 pub fn wanted(
     declared: &[ResourceKey], first_use: &BTreeSet<ServiceName>, held: &ProxySnapshot,
 ) -> BTreeSet<ResourceKey> {
@@ -42,8 +42,8 @@ pub fn wanted(
             Some(Fallback::Answer(_)) | None => None,
         };
         for service in led.chain(fallback) {
-            // its own routes are not followed, but they say how to choose among its endpoints, and
-            // what guards it
+            // The target's own routes are not followed, but they carry its load balancing and
+            // resilience settings.
             let both = [ResourceKey::Routes, ResourceKey::Endpoints];
             for key in both.map(|key| key(service.clone())) {
                 if keys.len() < SUBSCRIPTIONS_MAX {
@@ -55,7 +55,8 @@ pub fn wanted(
     keys
 }
 
-/// What to tell a server that knows of `told`, so that it knows of `wanted`; `None` if it does.
+/// Returns the message that changes the subscriptions from `told` to `wanted`, or `None` if they
+/// are equal.
 pub fn change(told: &BTreeSet<ResourceKey>, wanted: &BTreeSet<ResourceKey>) -> Option<Subscribe1> {
     let add: Vec<ResourceKey> = wanted.difference(told).cloned().collect();
     let remove: Vec<ResourceKey> = told.difference(wanted).cloned().collect();
@@ -116,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn routes_lead_to_more_endpoints() {
+    fn route_targets_are_subscribed() {
         let declared = [ResourceKey::Bundle, ResourceKey::Routes(name("orders"))];
         let mut held = empty();
         let first_use = BTreeSet::from([name("mail")]);
@@ -142,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn wants_are_bounded() {
+    fn subscriptions_are_limited() {
         let declared: Vec<ResourceKey> =
             (0..9_000).map(|n| ResourceKey::Routes(name(&format!("s{n}")))).collect();
         let found = wanted(&declared, &BTreeSet::from([name("x")]), &empty());

@@ -1,4 +1,5 @@
-//! Consul's names, for those who leave it: where the instances themselves are, around the mesh. Pure.
+//! Consul-compatible DNS names, for migrating from Consul. They resolve directly to the instances,
+//! bypassing the mesh. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -12,7 +13,7 @@ use super::limits::INSTANCES_MAX;
 use super::mesh::soa;
 use super::message::{Code, Data, Query, Record, Reply, kind};
 
-/// What a question of Consul's zone is about.
+/// The kind of name in a query for the Consul zone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Asked {
     /// `web.service.consul`, `v2.web.service.consul`, `_web._v2.service.consul` or `_web._v2.consul`.
@@ -25,13 +26,13 @@ pub(super) enum Asked {
     Zone,
     /// `service.consul`: it has no records, but names below it do (RFC 8020).
     EmptyNonTerminal,
-    /// What nothing here is called.
+    /// A name that cannot exist in this zone.
     Nothing,
     /// A name of another zone.
     Elsewhere,
 }
 
-/// What `labels` name, in the datacenter `here`.
+/// Classifies `labels`. `here` is the local datacenter.
 pub(super) fn asked(labels: &[String], here: &str) -> Asked {
     let mut words: Vec<&str> = labels.iter().map(String::as_str).collect();
     if words.pop() != Some(ZONE) {
@@ -72,7 +73,7 @@ fn service(name: &str, tag: Option<&str>) -> Option<Asked> {
     Some(Asked::Service(name.parse().ok()?, tag.map(str::parse).transpose().ok()?))
 }
 
-/// An address as Consul writes it in names: 8 hex digits, or 32.
+/// Parses an address as Consul encodes it in names: 8 or 32 hex digits.
 fn address(hex: &str) -> Option<IpAddr> {
     if !hex.bytes().all(|digit| digit.is_ascii_hexdigit()) {
         return None;
@@ -84,7 +85,7 @@ fn address(hex: &str) -> Option<IpAddr> {
     }
 }
 
-/// What is said to a question of this zone, by what the agent knows; `draw` shuffles.
+/// Builds the reply to a query for this zone from `snapshot`. `draw` seeds the shuffle.
 pub(super) fn reply(
     query: &Query<'_>, asked: &Asked, snapshot: &ProxySnapshot, draw: u64,
 ) -> Reply {
@@ -125,7 +126,7 @@ pub(super) fn reply(
     }
 }
 
-/// The endpoints of `service` that take calls, in any order.
+/// Returns the endpoints of `service` that accept requests, shuffled.
 fn healthy<'a>(
     snapshot: &'a ProxySnapshot, service: &ServiceName, subset: Option<&SubsetName>, draw: u64,
 ) -> Vec<&'a Endpoint> {
@@ -141,7 +142,7 @@ fn healthy<'a>(
         .collect();
     let place = |(place, _): &(u64, &Endpoint)| *place;
     if found.len() > INSTANCES_MAX {
-        // of very many only these are put in order
+        // Select first, so that only the retained endpoints need sorting.
         found.select_nth_unstable_by_key(INSTANCES_MAX, place);
         found.truncate(INSTANCES_MAX);
     }
@@ -149,7 +150,7 @@ fn healthy<'a>(
     found.into_iter().map(|(_, one)| one).collect()
 }
 
-/// Ports, each with a name for its address, and those addresses beside.
+/// Builds SRV records, with their targets' addresses in the additional section.
 fn places(query: &Query<'_>, healthy: &[&Endpoint], dc: &str) -> Reply {
     let mut beside: BTreeMap<String, IpAddr> = BTreeMap::new();
     let mut answers = Vec::with_capacity(healthy.len());
@@ -169,7 +170,7 @@ fn places(query: &Query<'_>, healthy: &[&Endpoint], dc: &str) -> Reply {
     Reply { answers, beside, is_some_enough: true, ..Reply::default() }
 }
 
-/// Instances come and go: nobody is to keep where they were, as with Consul.
+/// Builds an address record. The TTL is 0, as in Consul, because instances change often.
 fn record(name: String, ip: IpAddr) -> Record {
     Record { name, ttl: 0, data: Data::Address(ip) }
 }
@@ -182,7 +183,7 @@ fn is_asked(asked: u16, record: &Record) -> bool {
     }
 }
 
-/// Where `node` is, if an instance there is known here.
+/// Returns the address of `node`, if the snapshot has an endpoint on it.
 fn address_of(snapshot: &ProxySnapshot, node: &NodeName) -> Option<IpAddr> {
     let all = snapshot.endpoints.values().flat_map(|of| &of.endpoints);
     all.into_iter().find(|one| one.node == *node).map(|one| one.address.ip())

@@ -1,7 +1,7 @@
-//! [`Forwarder`]: relays queries for other zones when the agent is the host's resolver.
+//! Relays queries for other zones when the agent is the host's resolver.
 //!
-//! Responses are passed on as they came, but for their ID. Only the header and the question are
-//! read, and nothing is cached.
+//! Responses are passed on unchanged except for their ID. Only the header and the question are
+//! parsed, and nothing is cached.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::limits::{FORWARD_NEXT_AFTER, FORWARD_TIMEOUT, FORWARDS_MAX, UDP_BYTES_MAX};
 use super::message::{Code, IS_ANSWER, TRUNCATED, Transport};
 
-/// The upstream name servers, and the bound on queries in flight to them. Ephemeral.
+/// The upstream name servers and the limit on queries in flight to them. Ephemeral.
 #[derive(Debug)]
 pub(super) struct Forwarder {
     /// In order of preference. Empty while the agent does not forward.
@@ -94,8 +94,8 @@ impl Forwarder {
     }
 }
 
-/// One query to one server, over the client's transport. The ID and the source port are random, so
-/// that responses are hard to forge whatever ID the client chose (RFC 5452 §9.2).
+/// Sends one query to one server, over the client's transport. The ID and the source port are
+/// random, so that responses are hard to forge whatever ID the client chose (RFC 5452 §9.2).
 async fn exchange(
     upstream: SocketAddr, query: &[u8], question: &[u8], transport: Transport,
 ) -> io::Result<Vec<u8>> {

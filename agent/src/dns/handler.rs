@@ -1,4 +1,4 @@
-//! [`Desk`]: from a query's bytes to an answer's, by what the agent knows, or soon will.
+//! Turns a DNS query into a response, using the current config or waiting briefly for it.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -19,29 +19,29 @@ use super::message::{Code, Query, RECURSION_AVAILABLE, Reply, Transport, read};
 use super::names::Names;
 use crate::metrics::{ControlMetrics, OutcomeLabels};
 
-/// The names that one listener answers for.
+/// The zone that a listener serves.
 #[derive(Clone, Debug)]
 pub(super) enum Zone {
-    /// The mesh's, by its labels.
+    /// The mesh zone, as labels.
     Mesh(Vec<String>),
-    /// Consul's.
+    /// The Consul zone.
     Consul,
 }
 
-/// What answers need.
+/// Handles DNS queries.
 #[derive(Debug)]
 pub(super) struct Desk {
     pub(super) live: Arc<Live>,
     pub(super) names: Arc<Names>,
-    /// What the proxy listens on for them.
+    /// The proxy's listeners for each name.
     pub(super) states: watch::Receiver<NameStates>,
     pub(super) metrics: ControlMetrics,
-    /// Answers so far, to shuffle by.
+    /// A response counter that seeds the shuffle.
     pub(super) turn: AtomicU64,
-    /// How long the first look-up of a name may wait.
+    /// The timeout for the first lookup of a name.
     pub(super) first_use: Duration,
-    /// How many may at once: fewer than there are places for queries, so that who asks for names that
-    /// nobody knows is in nobody's way.
+    /// Limits concurrent first lookups. The limit is below that for queries, so that lookups of
+    /// unknown names cannot starve the others.
     pub(super) patience: Semaphore,
     pub(super) forwarder: Forwarder,
 }
@@ -73,7 +73,8 @@ impl Desk {
         Some(answer)
     }
 
-    /// The answer to a message of `zone`'s listener; none to what is no query.
+    /// Returns the response to a message on `zone`'s listener, or `None` if the message is not a
+    /// query.
     pub(super) async fn answer(
         &self, zone: &Zone, bytes: &[u8], transport: Transport,
     ) -> Option<Vec<u8>> {
@@ -135,8 +136,9 @@ impl Desk {
         }
     }
 
-    /// Where `service` is reached on this host. Its first look-up has the agent ask for it and listen
-    /// for it, and waits for both: who is told an address connects to it at once.
+    /// Returns where `service` is reachable on this host. The first lookup subscribes to the
+    /// service and opens its listeners, and waits for both, because a client connects as soon as it
+    /// has the address.
     async fn find(&self, service: &ServiceName) -> Found {
         let mut states = self.states.clone();
         let snapshot = match self.known(service).await {
@@ -150,7 +152,7 @@ impl Desk {
         if !self.names.look_up(service, is_there) {
             return Found::Unsure("too many names of services were looked up here".to_owned());
         }
-        // also one that this host knows for another reason: that may end
+        // Subscribe even if the host already has the service for another reason, which may go away.
         self.live.want(service);
         if let Some(state) = states.borrow().get(service) {
             return reached(state);
@@ -163,7 +165,7 @@ impl Desk {
         self.wait(listens, late).await.unwrap_or_else(Found::Unsure)
     }
 
-    /// What a first look-up waits for, or why it is not there in time.
+    /// Waits for `arrives` during a first lookup, subject to the concurrency limit and timeout.
     async fn wait<T>(
         &self, arrives: impl Future<Output = Option<T>>, late: impl FnOnce() -> String,
     ) -> Result<T, String> {
@@ -174,7 +176,8 @@ impl Desk {
         arrived.ok().flatten().ok_or_else(late)
     }
 
-    /// The snapshot in force, once it knows of `service`, or that there is none.
+    /// Returns the current snapshot once it contains the servers' result for `service`, even if
+    /// that is that no such service exists.
     async fn known(&self, service: &ServiceName) -> Result<Arc<ProxySnapshot>, String> {
         let mut changed = self.live.changed();
         let snapshot = self.live.load();
@@ -201,8 +204,8 @@ fn address(snapshot: &ProxySnapshot, service: &ServiceName) -> Option<std::net::
     snapshot.endpoints.get(service)?.address
 }
 
-/// An address is told only while something of the service listens there: else whoever on this host
-/// listens on all addresses would be taken for it.
+/// Returns the address only while the service has a listener on it. Otherwise a local process that
+/// listens on all addresses could be mistaken for the service.
 fn reached(state: &NameState) -> Found {
     if state.ports.is_empty() {
         let why =
@@ -214,7 +217,8 @@ fn reached(state: &NameState) -> Found {
 
 #[cfg(feature = "fuzzing")]
 impl crate::fuzzing::Fuzzing {
-    /// The answer to `bytes` by a [`Desk`] that knows three services, in the mesh's zone or Consul's.
+    /// Returns the response to `bytes` from a handler that knows three services, in the mesh zone
+    /// or the Consul zone.
     pub async fn dns(bytes: &[u8], is_tcp: bool, is_consul: bool) -> Option<Vec<u8>> {
         static DESK: std::sync::LazyLock<Desk> = std::sync::LazyLock::new(super::sample::desk);
         let zone = if is_consul { Zone::Consul } else { super::sample::zone() };

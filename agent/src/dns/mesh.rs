@@ -1,4 +1,5 @@
-//! The mesh's own zone: `orders.mesh` is where the agent takes calls of `orders`. Pure.
+//! The mesh zone, in which `orders.mesh` resolves to the address where the agent accepts requests
+//! for `orders`. Pure.
 
 use std::net::Ipv4Addr;
 
@@ -7,35 +8,35 @@ use mesh_core::name::{NodeName, ServiceName};
 use super::limits::{GONE_SECONDS, NAME_SECONDS};
 use super::message::{Code, Data, IN, Query, Record, Reply, kind};
 
-/// What a question of this zone is about.
+/// The kind of name in a query for the mesh zone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Asked {
     /// `orders.mesh`.
     Service(ServiceName),
-    /// `_http._tcp.orders.mesh`: its ports alone.
+    /// `_http._tcp.orders.mesh`, which has only SRV records.
     Ports(ServiceName),
     /// `_tcp.orders.mesh`: it has no records, but names below it do (RFC 8020).
     EmptyNonTerminal(ServiceName),
     /// The zone itself.
     Zone,
-    /// What cannot be a service's name.
+    /// A name that cannot belong to a service.
     Nothing,
     /// A name of another zone.
     Elsewhere,
 }
 
-/// What the name of a service leads to on this host.
+/// The result of looking up a service on this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Found {
-    /// Its address, and the ports that are open there.
+    /// The service's virtual IP and the ports open on it.
     At(Ipv4Addr, Vec<u16>),
     /// There is no such service.
     Nobody,
-    /// It cannot be told, or not be reached here, and why.
+    /// The service is undetermined or unreachable from this host, for the given reason.
     Unsure(String),
 }
 
-/// Which service `labels` name in `zone`.
+/// Classifies `labels` relative to `zone`.
 pub(super) fn asked(labels: &[String], zone: &[String]) -> Asked {
     let Some(inside) = labels.strip_suffix(zone) else { return Asked::Elsewhere };
     match inside {
@@ -51,18 +52,20 @@ pub(super) fn asked(labels: &[String], zone: &[String]) -> Asked {
     }
 }
 
-/// `_http` and the like, whatever the service speaks. Not `_grpclb`: gRPC clients would take the
-/// service for its own look-aside load balancer.
+/// Returns whether `label` is a protocol label such as `_http`, regardless of the service's
+/// protocol. `_grpclb` is excluded, because gRPC clients would mistake the service for its own
+/// look-aside load balancer.
 fn is_protocol(label: &str) -> bool {
     label.strip_prefix('_').is_some_and(|name| name != "grpclb" && name.parse::<NodeName>().is_ok())
 }
 
-/// Whether nothing but a refusal is due, whatever the name: other classes, and whole zones.
+/// Returns whether the query is refused regardless of its name: classes other than IN, and meta
+/// types such as zone transfers.
 pub(super) fn is_refused(query: &Query<'_>) -> bool {
     query.class != IN || query.kind == kind::OPT || kind::META.contains(&query.kind)
 }
 
-/// What is said to a question of this `zone`; `serial` counts its changes.
+/// Builds the reply to a query for `zone`. `serial` is the SOA serial number.
 pub(super) fn reply(
     query: &Query<'_>, asked: &Asked, found: Found, (zone, serial): (&[String], u32),
 ) -> Reply {
@@ -105,7 +108,7 @@ pub(super) fn reply(
             let answers = ports.into_iter().map(place).collect();
             Reply { answers, beside: vec![address()], ..Reply::default() }
         }
-        // IPv6, texts and others: the name is there, and has none
+        // AAAA, TXT and other types: the name exists but has no such records.
         _ => nothing(),
     }
 }

@@ -1,15 +1,15 @@
-//! Messages of DNS (RFC 1035, EDNS(0) by RFC 6891): one strict reading of queries, and the writing
-//! of answers. Pure.
+//! DNS messages (RFC 1035, with EDNS(0) from RFC 6891): strict query parsing and response encoding.
+//! Pure.
 //!
-//! Only questions are read, and they have no compressed names: there is no pointer to follow, and so
-//! no loop. Forwarded responses are relayed without being parsed.
+//! Only queries are parsed, and compressed names in them are rejected, so there are no pointers to
+//! follow and no loops. Forwarded responses are relayed without being parsed.
 
 use std::net::IpAddr;
 
 use super::limits::{PLAIN_BYTES_MAX, TCP_BYTES_MAX, UDP_BYTES_MAX};
 use super::write::Writer;
 
-/// Types of records and of questions.
+/// Record and query types.
 pub(crate) mod kind {
     pub(crate) const A: u16 = 1;
     pub(crate) const SOA: u16 = 6;
@@ -21,31 +21,31 @@ pub(crate) mod kind {
     pub(crate) const ANY: u16 = 255;
 }
 
-/// The class of the internet.
+/// The Internet class.
 pub(super) const IN: u16 = 1;
 
-/// How a question was dealt with.
+/// A DNS response code.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) enum Code {
-    /// It was answered, if only by that there is no such record.
+    /// NOERROR, possibly without any records.
     #[default]
     Good,
-    /// It is no question that has one reading.
+    /// FORMERR: the query is malformed or ambiguous.
     Malformed,
-    /// Nobody knows now.
+    /// SERVFAIL: the result cannot be determined at the moment.
     Failed,
-    /// There is no such name.
+    /// NXDOMAIN: the name does not exist.
     NoName,
-    /// No such thing is done here.
+    /// NOTIMP: the opcode is not supported.
     Unsupported,
-    /// It is not for us to answer.
+    /// REFUSED: this server does not handle the query.
     Refused,
-    /// The client speaks a later EDNS.
+    /// BADVERS: the client uses a later EDNS version.
     Version,
 }
 
 impl Code {
-    /// As it is sent; beyond 15 the upper bits stand in the OPT record.
+    /// Returns the wire value. Above 15, the upper bits go in the OPT record.
     pub(super) fn number(self) -> u16 {
         match self {
             Self::Good => 0,
@@ -58,7 +58,7 @@ impl Code {
         }
     }
 
-    /// As a stable word, for metrics.
+    /// Returns the stable name used in metrics.
     pub(super) fn as_str(self) -> &'static str {
         match self {
             Self::Good => "answered",
@@ -70,48 +70,49 @@ impl Code {
     }
 }
 
-/// How a query came, which says how long its answer may be.
+/// The transport of a query, which determines the maximum response size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Transport {
     Udp,
     Tcp,
 }
 
-/// What every answer repeats of its query.
+/// The header fields that a response copies from its query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Head {
     pub(super) id: [u8; 2],
-    /// The kind of query, and whether recursion is wanted.
+    /// The opcode and the RD (recursion desired) bit.
     pub(super) flags: u8,
 }
 
-/// A question that has one reading.
+/// A well-formed query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Query<'a> {
     pub(super) head: Head,
-    /// Name, type and class as they were sent: clients may tell forged answers by the case of the
-    /// name's letters.
+    /// The name, type and class exactly as sent. Clients may use the name's letter case to detect
+    /// forged responses.
     pub(super) question: &'a [u8],
-    /// The labels in lower case, one character a byte.
+    /// The labels in lower case, with one character per byte.
     pub(super) labels: Vec<String>,
-    /// One of [`kind`], or another.
+    /// The query type, which need not be one of the constants in `kind`.
     pub(super) kind: u16,
     pub(super) class: u16,
-    /// The longest answer that is taken by UDP, from who speaks EDNS(0).
+    /// The UDP payload size advertised by an EDNS(0) client.
     pub(super) edns: Option<u16>,
 }
 
-/// Why bytes are no such question.
+/// Why a message could not be parsed as a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unread {
-    /// They are no query at all. An answer to an answer could go on for ever.
+    /// The message is not a query and gets no response, because responding to a response could loop
+    /// forever.
     Silence,
-    /// They are told so.
+    /// The query is invalid and gets an error response.
     Wrong(Head, Code),
 }
 
 impl Unread {
-    /// What to say, if anything: never more than was sent.
+    /// Returns the error response, if any. It is never larger than the query.
     pub(super) fn answer(self) -> Option<(Vec<u8>, Code)> {
         match self {
             Self::Silence => None,
@@ -126,57 +127,58 @@ impl Unread {
     }
 }
 
-/// One record of an answer. Its name has no dot at the end.
+/// A resource record. Its name has no trailing dot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Record {
     pub(super) name: String,
-    /// For how many seconds it may be kept.
+    /// The TTL in seconds.
     pub(super) ttl: u32,
     pub(super) data: Data,
 }
 
-/// What a record says.
+/// A record's data (RDATA).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Data {
     Address(IpAddr),
-    /// SRV (RFC 2782): where something listens.
+    /// An SRV record (RFC 2782).
     Place {
         weight: u16,
         port: u16,
         target: String,
     },
-    /// SOA: its TTL is also how long it may be kept that there is no such name (RFC 2308).
+    /// An SOA record. Its TTL is also the negative caching TTL (RFC 2308).
     Authority {
         serial: u32,
     },
 }
 
-/// What is said to a question.
+/// The contents of a response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Reply {
     pub(super) code: Code,
     pub(super) answers: Vec<Record>,
-    /// The zone's SOA, where there is no answer.
+    /// The zone's SOA record, in negative responses.
     pub(super) authority: Option<Record>,
-    /// What the client would ask for next.
+    /// The additional section.
     pub(super) beside: Vec<Record>,
-    /// Why there is no answer, for people (RFC 8914).
+    /// A human-readable Extended DNS Error (RFC 8914).
     pub(super) why: Option<String>,
-    /// Whether some of the answers are as good as all of them, so that nobody need ask again by TCP.
+    /// Whether a subset of the records is acceptable, so that the TC bit is not set and the client
+    /// need not retry over TCP.
     pub(super) is_some_enough: bool,
 }
 
 impl Reply {
-    /// Without an answer, for a reason.
+    /// Creates a reply with an error code and no records.
     pub(super) fn without(code: Code, why: impl Into<String>) -> Self {
         Self { code, why: Some(why.into()), ..Self::default() }
     }
 }
 
-/// Reads one message as a question to us.
+/// Parses a message as a query.
 ///
 /// # Errors
-/// [`Unread`] if it is none, or could be read in two ways.
+/// Fails if the message is not a query, or is malformed or ambiguous.
 pub(crate) fn read(bytes: &[u8]) -> Result<Query<'_>, Unread> {
     let Some((head, rest)) = bytes.split_first_chunk::<12>() else { return Err(Unread::Silence) };
     let [id0, id1, flags, _, questions @ .., more0, more1] = *head;
@@ -187,7 +189,7 @@ pub(crate) fn read(bytes: &[u8]) -> Result<Query<'_>, Unread> {
     if flags & OPCODE != 0 {
         return Err(Unread::Wrong(head, Code::Unsupported));
     }
-    // one question, no answers
+    // A query has one question and no answer or authority records.
     let is_question = questions == [0, 1, 0, 0, 0, 0] && flags & TRUNCATED == 0;
     let more = u16::from_be_bytes([more0, more1]);
     let query = is_question.then(|| Rest(rest).query(head, more)).flatten();
@@ -197,12 +199,12 @@ pub(crate) fn read(bytes: &[u8]) -> Result<Query<'_>, Unread> {
     }
 }
 
-/// Bytes that are still to be read.
+/// A cursor over the unparsed bytes.
 #[derive(Clone, Copy)]
 struct Rest<'a>(&'a [u8]);
 
 impl<'a> Rest<'a> {
-    /// The rest of a message with `more` records behind its question, and the version of EDNS.
+    /// Parses the question and `more` additional records. Returns the query and its EDNS version.
     fn query(mut self, head: Head, more: u16) -> Option<(Query<'a>, u8)> {
         let from = self.0;
         let labels = self.name()?;
@@ -210,7 +212,7 @@ impl<'a> Rest<'a> {
         let question = from.get(..from.len() - self.0.len())?;
         let mut opt = None;
         for _ in 0..more {
-            // a second one, a signature, or anything else has no place here
+            // Only a single OPT record is allowed. A signature or any other record is rejected.
             if opt.replace(self.opt()?).is_some() {
                 return None;
             }
@@ -219,7 +221,7 @@ impl<'a> Rest<'a> {
         self.0.is_empty().then_some((Query { head, question, labels, kind, class, edns }, version))
     }
 
-    /// A name in full, of at most 255 bytes as they are sent.
+    /// Parses an uncompressed name of at most 255 bytes on the wire.
     fn name(&mut self) -> Option<Vec<String>> {
         let (mut labels, mut len) = (Vec::new(), 1);
         loop {
@@ -236,7 +238,7 @@ impl<'a> Rest<'a> {
         }
     }
 
-    /// An OPT record: the client's longest datagram, and its version.
+    /// Parses an OPT record into the client's UDP payload size and EDNS version.
     fn opt(&mut self) -> Option<(u16, u8)> {
         let is_opt = self.u8()? == 0 && self.u16()? == kind::OPT;
         let (size, _code, version, _flags) = (self.u16()?, self.u8()?, self.u8()?, self.u16()?);
@@ -267,12 +269,12 @@ impl<'a> Rest<'a> {
 }
 
 impl Query<'_> {
-    /// The name as people write it.
+    /// Returns the name in dotted notation.
     pub(super) fn name(&self) -> String {
         self.labels.join(".")
     }
 
-    /// `reply` as it is sent.
+    /// Encodes `reply` as the response to this query.
     pub(super) fn answer(&self, reply: &Reply, transport: Transport) -> Vec<u8> {
         let room = match transport {
             Transport::Tcp => TCP_BYTES_MAX,
@@ -295,5 +297,5 @@ pub(super) const IS_ANSWER: u8 = 0x80;
 const OPCODE: u8 = 0x78;
 pub(super) const TRUNCATED: u8 = 0x02;
 const RECURSION: u8 = 0x01;
-/// In the header's second byte of flags.
+/// The RA bit, in the header's second flags byte.
 pub(super) const RECURSION_AVAILABLE: u8 = 0x80;

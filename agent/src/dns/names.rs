@@ -1,9 +1,9 @@
-//! [`Names`]: which services are called by name on this host.
+//! Tracks which services are addressed by name on this host.
 //!
-//! Those that its files declare as upstreams without a port of their own, and those that were ever
-//! looked up: many applications ask once, when they start, and hold on to the address. So what was
-//! looked up outlives the agent's process, in a file; and so do the ports at their addresses that other
-//! programs of the host were found on.
+//! These are the upstreams declared without a port, plus every name that was ever looked up,
+//! because many applications resolve a name once at startup and keep the address. Looked-up names
+//! are therefore stored in a file that survives agent restarts, along with the virtual IP ports
+//! found in use by other programs.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -19,18 +19,18 @@ use tokio_util::sync::CancellationToken;
 use super::limits::{FILE_BYTES_MAX, LOOKED_UP_MAX};
 use crate::registry::HostState;
 
-/// The services that are called by name. Ephemeral, but for what is kept of it on disk.
+/// The services that are addressed by name. Ephemeral, except for the part stored on disk.
 #[derive(Debug)]
 pub(crate) struct Names {
     known: Mutex<Known>,
     all: watch::Sender<BTreeSet<ServiceName>>,
     others: watch::Sender<BTreeSet<u16>>,
     path: PathBuf,
-    /// What was on disk.
+    /// The state that was on disk at startup.
     was_kept: Kept,
 }
 
-/// What is on disk.
+/// The state stored on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Kept {
@@ -45,8 +45,8 @@ struct Known {
 }
 
 impl Names {
-    /// What the process before knew, by the file `names` of the data directory; nothing if that is
-    /// damaged. Blocks on the disk.
+    /// Loads the previous process's state from the file `names` in the data directory. A corrupt
+    /// file is treated as empty. Blocks on disk I/O.
     pub(crate) fn open(data_dir: &Path) -> Self {
         let path = data_dir.join("names");
         let was_kept = read(&path);
@@ -56,8 +56,8 @@ impl Names {
         Self { known, all, others: watch::Sender::new(others), path, was_kept }
     }
 
-    /// Takes what another process answered for since this one was started, and gives all that was
-    /// looked up. Blocks on the disk.
+    /// Merges in the names that another process resolved since this one started, and returns all
+    /// looked-up names. Blocks on disk I/O.
     pub(crate) fn take_over(&self) -> BTreeSet<ServiceName> {
         let Kept { looked_up, .. } = read(&self.path);
         self.change(|known| {
@@ -66,22 +66,22 @@ impl Names {
         })
     }
 
-    /// Ports at the addresses of services that are other programs'.
+    /// Returns the virtual IP ports that other programs use.
     pub(crate) fn others(&self) -> watch::Sender<BTreeSet<u16>> {
         self.others.clone()
     }
 
-    /// All of them, as they change.
+    /// Returns a receiver of all names in use.
     pub(crate) fn all(&self) -> watch::Receiver<BTreeSet<ServiceName>> {
         self.all.subscribe()
     }
 
-    /// Those that were looked up.
+    /// Returns the names that were looked up.
     pub(crate) fn looked_up(&self) -> BTreeSet<ServiceName> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner).looked_up.clone()
     }
 
-    /// Takes the upstreams of `host` without a port.
+    /// Sets the declared names to the upstreams of `host` that have no port.
     pub(crate) fn declare(&self, host: &HostState) {
         let upstreams = host.instances.values().flat_map(|declared| &declared.file.upstreams);
         let by_name = upstreams.filter(|upstream| upstream.listen.is_none());
@@ -89,8 +89,8 @@ impl Names {
         self.change(|known| known.declared = declared);
     }
 
-    /// Remembers that `service` was looked up. At the bound those make room that `is_there` does not
-    /// hold of; says whether there was room.
+    /// Records that `service` was looked up. At the limit, names for which `is_there` is false are
+    /// evicted first. Returns `false` if there is still no capacity.
     pub(super) fn look_up(
         &self, service: &ServiceName, is_there: impl Fn(&ServiceName) -> bool,
     ) -> bool {
@@ -125,7 +125,7 @@ impl Names {
         Kept { looked_up: self.looked_up(), others: self.others.borrow().clone() }
     }
 
-    /// Keeps it on disk. Blocks on that, for one small file.
+    /// Writes the state to one small file. Blocks on disk I/O.
     fn save(&self, kept: &Kept) {
         let bytes = msgpack::to_vec(kept).map_err(|why| Chain(&why).to_string());
         let saved = bytes.and_then(|bytes| {
@@ -137,7 +137,7 @@ impl Names {
     }
 }
 
-/// What is on disk; nothing if that is damaged.
+/// Reads the stored state. A corrupt file is treated as empty.
 fn read(path: &Path) -> Kept {
     let kept = match files::read_checked(path, FILE_BYTES_MAX) {
         Ok(bytes) => msgpack::from_slice(&bytes).map_err(|why| Chain(&why).to_string()),
@@ -150,8 +150,8 @@ fn read(path: &Path) -> Kept {
     })
 }
 
-/// Keeps `names` what `host` declares, and on disk what was looked up, until `stop`: whoever answers
-/// for them next then finds all of it there.
+/// Keeps `names` in sync with the declarations in `host` and persists looked-up names until `stop`,
+/// so that the next process finds all of them.
 pub(super) async fn keep(
     names: Arc<Names>, mut host: watch::Receiver<Arc<HostState>>, stop: CancellationToken,
 ) {
@@ -166,14 +166,14 @@ pub(super) async fn keep(
         let now = names.kept();
         if now != saved {
             let (names, kept) = (names.clone(), now.clone());
-            // a panic there has been said, and costs only the file
+            // A panic is already logged, and only loses this write.
             let _ = tokio::task::spawn_blocking(move || names.save(&kept)).await;
             saved = now;
         }
         if is_last {
             return;
         }
-        // Cancel safe: nothing is taken.
+        // Cancel safe: no branch consumes anything.
         let gone = tokio::select! {
             changed = host.changed() => changed.is_err(),
             changed = all.changed() => changed.is_err(),
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_looked_up_outlives_the_process_and_damage_costs_only_that() {
+    fn names_survive_restart_and_corrupt_file_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let names = Names::open(dir.path());
         assert!(names.look_up(&name("orders"), |_| true));
@@ -210,13 +210,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_looked_up_while_another_process_takes_over_is_known_there() {
+    async fn lookup_during_hot_restart_reaches_new_process() {
         let dir = tempfile::tempdir().unwrap();
         let old = Arc::new(Names::open(dir.path()));
         let (_host, host) = watch::channel(Arc::default());
         let stop = CancellationToken::new();
         let keeping = tokio::spawn(keep(old.clone(), host, stop.clone()));
-        // it has read the file, and does not answer yet
+        // The new process has read the file but is not serving yet.
         let new = Names::open(dir.path());
         assert!(old.look_up(&name("late"), |_| true));
         stop.cancel();
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_are_nobodys_any_more_make_room() {
+    fn names_of_removed_services_are_evicted() {
         let dir = tempfile::tempdir().unwrap();
         let names = Names::open(dir.path());
         for number in 0..LOOKED_UP_MAX {

@@ -1,7 +1,7 @@
 //! Finds the upstream name servers in resolv.conf(5) files, and follows changes to them.
 //!
-//! The agent forwards only if it listens on port 53 and either [`HOST_FILE`] lists it or
-//! [`UPSTREAM_FILE`] exists. Its own address is never an upstream.
+//! The agent forwards only if it listens on port 53 and either `HOST_FILE` lists it or
+//! `UPSTREAM_FILE` exists. Its own address is never an upstream.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::os::unix::net::UnixDatagram;
@@ -13,7 +13,7 @@ use mesh_net::telemetry::Chain;
 use super::forward::Forwarder;
 use super::limits::{RESOLV_CONF_BYTES_MAX, UPSTREAM_SERVERS_MAX};
 
-/// Keeps a [`Forwarder`]'s upstreams equal to what the files say. Ephemeral.
+/// Keeps a `Forwarder`'s upstreams in sync with the files. Ephemeral.
 #[derive(Debug)]
 pub(super) struct UpstreamWatcher {
     own: IpAddr,
@@ -21,7 +21,7 @@ pub(super) struct UpstreamWatcher {
     last: Result<Upstreams, String>,
 }
 
-/// What the files say.
+/// The name servers found in the files, and any warnings about them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Upstreams {
     pub(super) servers: Vec<SocketAddr>,
@@ -57,7 +57,7 @@ impl UpstreamWatcher {
     }
 }
 
-/// Blocks on the disk.
+/// Reads both files and selects the upstreams. Blocks on disk I/O.
 fn load(own: IpAddr) -> Result<Upstreams, FileError> {
     let read = |path: &str| match files::read_bounded(Path::new(path), RESOLV_CONF_BYTES_MAX) {
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),

@@ -1,4 +1,4 @@
-//! A desk that knows three services, for tests and `tests/fuzz`.
+//! A sample query handler with three services, for tests and `tests/fuzz`.
 #![allow(clippy::unwrap_used, reason = "a sample is right or its tests fail")]
 
 use std::collections::BTreeMap;
@@ -21,7 +21,8 @@ use super::handler::{Desk, Zone};
 use super::limits::FIRST_USES_MAX;
 use super::names::Names;
 
-/// Nothing is waited for: `orders` is listened for, `db` is not, and `ghost` is nobody.
+/// Returns a handler that never waits. `orders` has listeners, `db` has none, and `ghost` does not
+/// exist.
 pub(super) fn desk() -> Desk {
     let states = NameStates::new(BTreeMap::from([
         state("orders", 1, &[80, 8080], None),

@@ -1,4 +1,4 @@
-//! The sockets: UDP and TCP at one address.
+//! The DNS server's UDP and TCP sockets, which share one address.
 
 use std::convert::Infallible;
 use std::io;
@@ -17,8 +17,8 @@ use super::limits::{
 };
 use super::message::Transport;
 
-/// Answers for `zone` at `address`. An address that cannot be had is tried again and again, and
-/// `tell` hears why not, or that it is had.
+/// Serves `zone` on `address`. A failed bind is retried indefinitely. `tell` is called with each
+/// new bind error, and with `None` on success.
 pub(super) async fn serve(
     desk: Arc<Desk>, zone: Zone, (address, sockets): (SocketAddr, &Listeners),
     tell: impl Fn(Option<String>),
@@ -44,7 +44,8 @@ pub(super) async fn serve(
 
 type Held = (Listening<StdUdp>, Listening<StdTcp>);
 
-/// The last two do not keep the sockets open for the next process, the first does.
+/// Binds both sockets. The first element keeps them open for the next process; the other two do
+/// not.
 fn bind(address: SocketAddr, sockets: &Listeners) -> io::Result<(Held, UdpSocket, TcpListener)> {
     let (udp, tcp) = (sockets.udp(address)?, sockets.tcp(address)?);
     let datagrams = UdpSocket::from_std(udp.try_clone()?)?;
@@ -70,7 +71,7 @@ async fn datagrams(desk: Arc<Desk>, zone: Arc<Zone>, socket: UdpSocket) -> Infal
                 continue;
             }
         };
-        // who gets no answer asks again
+        // Drop the query when overloaded. The client will retry.
         let (Some(bytes), true) = (buffer.get(..len), waiting.len() < WAITING_MAX) else {
             continue;
         };
@@ -89,7 +90,7 @@ async fn datagrams(desk: Arc<Desk>, zone: Arc<Zone>, socket: UdpSocket) -> Infal
 async fn streams(desk: Arc<Desk>, zone: Arc<Zone>, listener: TcpListener) -> Infallible {
     let mut open = JoinSet::new();
     loop {
-        // Cancel safe, as above.
+        // Cancel safe: each branch takes one connection, one task, or nothing.
         let accepted = tokio::select! {
             accepted = listener.accept(), if open.len() < CONNECTIONS_MAX => accepted,
             Some(_) = open.join_next() => continue,
@@ -111,8 +112,8 @@ async fn streams(desk: Arc<Desk>, zone: Arc<Zone>, listener: TcpListener) -> Inf
     }
 }
 
-/// Answers one query after the other, each behind its length (RFC 7766), until the client ends or
-/// rests, or says what is no query.
+/// Serves length-prefixed queries one at a time (RFC 7766), until the client closes, goes idle or
+/// sends something other than a query.
 async fn converse(
     desk: &Desk, zone: &Zone, mut stream: TcpStream, client: IpAddr,
 ) -> io::Result<()> {

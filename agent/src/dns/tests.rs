@@ -18,7 +18,7 @@ use super::handler::{Desk, Zone};
 use super::message::{Transport, kind};
 use super::sample;
 
-/// A question for `name`, as `dig` sends it: with EDNS(0) if `size` is given.
+/// Builds a query for `name` as `dig` does, with EDNS(0) if `size` is given.
 fn question(name: &str, kind: u16, size: Option<u16>) -> Vec<u8> {
     let mut bytes = vec![0x12, 0x34, 0x01, 0x20, 0, 1, 0, 0, 0, 0, 0, u8::from(size.is_some())];
     for label in name.split('.').filter(|label| !label.is_empty()) {
@@ -38,7 +38,7 @@ async fn ask(desk: &Desk, zone: &Zone, bytes: &[u8], transport: Transport) -> Op
     Some(reader::read(&desk.answer(zone, bytes, transport).await?))
 }
 
-/// The code and the records of the answer by UDP, without EDNS.
+/// Returns the response code and records for a UDP query without EDNS.
 async fn said(desk: &Desk, zone: &Zone, name: &str, kind: u16) -> (u16, [Vec<String>; 3]) {
     let message = ask(desk, zone, &question(name, kind, None), Transport::Udp).await.unwrap();
     assert_eq!(message.id, 0x1234);
@@ -51,12 +51,12 @@ const NONE: [&str; 0] = [];
 const SOA: &str = "mesh 5 SOA mesh 42";
 
 #[tokio::test]
-async fn names_of_services_lead_to_their_addresses() {
+async fn service_names_resolve_to_virtual_ips() {
     let (desk, zone) = (sample::desk(), sample::zone());
     type Case<'a> = (&'a str, u16, u16, &'a [&'a str], &'a [&'a str]);
     let cases: &[Case<'_>] = &[
         ("orders.mesh", kind::A, 0, &["orders.mesh 30 A 127.64.0.1"], &[]),
-        // clients may tell forged answers by the case of their letters
+        // Clients may use letter case to detect forged responses.
         ("OrDeRs.MESH", kind::A, 0, &["OrDeRs.MESH 30 A 127.64.0.1"], &[]),
         ("orders.mesh", kind::AAAA, 0, &[], &[SOA]),
         ("orders.mesh", 16, 0, &[], &[SOA]),
@@ -80,9 +80,10 @@ async fn names_of_services_lead_to_their_addresses() {
         ("a.orders.mesh", kind::A, 3, &[], &[SOA]),
         ("mesh", kind::SOA, 0, &[SOA], &[]),
         ("mesh", kind::A, 0, &[], &[SOA]),
-        // nothing listens there: whoever does on all addresses must not be taken for it
+        // The service has no listener, and a process that listens on all addresses must not be
+        // mistaken for it.
         ("db.mesh", kind::A, 2, &[], &[]),
-        // nobody has said whether there is one
+        // No server has reported whether this service exists.
         ("late.mesh", kind::A, 2, &[], &[]),
         ("example.com", kind::A, 5, &[], &[]),
         ("orders.mesh.example.com", kind::A, 5, &[], &[]),
@@ -100,7 +101,7 @@ async fn names_of_services_lead_to_their_addresses() {
 }
 
 #[tokio::test]
-async fn who_speaks_edns_is_told_why() {
+async fn edns_clients_get_extended_error() {
     let (desk, zone) = (sample::desk(), sample::zone());
     for (name, code, why) in [
         ("ghost.mesh", 3, "ghost.mesh: the mesh has no such service"),
@@ -116,7 +117,7 @@ async fn who_speaks_edns_is_told_why() {
 }
 
 #[tokio::test]
-async fn consuls_names_lead_to_the_instances() {
+async fn consul_names_resolve_to_instances() {
     let desk = sample::desk();
     let of = |last: u8, name: &str| format!("{name} 0 A 10.88.0.{last}");
     let cases: &[(&str, u16, &[u8])] = &[
@@ -180,9 +181,9 @@ async fn consul_any_query_returns_the_addresses() {
     assert_eq!((code, answers), (0, vec![format!("{name} 0 A 10.88.0.1")]));
 }
 
-/// Who asks first often connects to the first, so that must not always be the same.
+/// Clients often connect to the first address, so it must vary.
 #[tokio::test]
-async fn consuls_answers_are_shuffled() {
+async fn consul_records_are_shuffled() {
     let desk = sample::desk();
     let mut first = [0; 2];
     for _ in 0..200 {
@@ -192,9 +193,9 @@ async fn consuls_answers_are_shuffled() {
     assert!(first.iter().all(|times| *times > 60), "{first:?}");
 }
 
-/// Who is told an address connects to it at once: something must listen there by then.
+/// A client connects as soon as it has the address, so the listener must exist by then.
 #[tokio::test]
-async fn a_first_look_up_waits_until_something_listens() {
+async fn first_lookup_waits_for_listener() {
     let (states, watched) = watch::channel(NameStates::default());
     let first_use = Duration::from_secs(5);
     let desk = Arc::new(Desk { states: watched, first_use, ..sample::desk() });
@@ -204,7 +205,7 @@ async fn a_first_look_up_waits_until_something_listens() {
         let desk = desk.clone();
         tokio::spawn(async move { said(&desk, &sample::zone(), "orders.mesh", kind::A).await })
     };
-    // the proxy is told of the name, and listens
+    // Act as the proxy, which learns of the name and starts listening.
     names.wait_for(|names| names.contains(&orders)).await.unwrap();
     assert!(desk.live.wanted().contains(&orders), "it stays known while its name is in use");
     assert!(!asking.is_finished());

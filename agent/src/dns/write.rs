@@ -1,4 +1,4 @@
-//! [`Writer`]: an answer's bytes, within the room that the client has.
+//! Encodes a DNS response within the client's size limit.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,17 +10,17 @@ use super::message::{Code, Data, Head, IN, IS_ANSWER, Record, Reply, TRUNCATED, 
 #[derive(Debug)]
 pub(super) struct Writer {
     bytes: Vec<u8>,
-    /// Where names stand that may be pointed to.
+    /// The offsets of names that compression pointers may refer to.
     known: BTreeMap<String, u16>,
-    /// Answers, authorities, and what stands beside.
+    /// The record counts of the answer, authority and additional sections.
     counts: [u16; 3],
-    /// The OPT record, which comes last and always has its place.
+    /// The OPT record, which comes last and always has space reserved.
     opt: Vec<u8>,
     is_cut: bool,
 }
 
 impl Writer {
-    /// A message that answers `question`, or none.
+    /// Starts a response to `question`, which may be empty.
     pub(super) fn new(head: Head, question: &[u8], code: Code) -> Self {
         let ours = match code {
             Code::Good | Code::NoName => AUTHORITATIVE,
@@ -35,21 +35,21 @@ impl Writer {
         Self { bytes, known: BTreeMap::new(), counts: [0; 3], opt: Vec::new(), is_cut: false }
     }
 
-    /// Lets other names point to parts of the question's.
+    /// Registers the suffixes of the question's name as compression targets.
     pub(super) fn know(&mut self, labels: &[String]) {
         if labels.iter().any(|label| label.contains('.')) {
-            return; // as text it would be another name
+            return; // In dotted notation this would be a different name.
         }
         let mut at = HEAD_LEN;
         for (index, label) in labels.iter().enumerate() {
             let rest = labels.get(index..).unwrap_or_default();
             self.known.insert(rest.join("."), at);
-            // a character a byte
+            // Each character stands for one byte.
             at += 1 + label.chars().count() as u16;
         }
     }
 
-    /// Speaks EDNS(0), and says why there is no answer.
+    /// Adds an EDNS(0) OPT record, with `why` as an Extended DNS Error.
     pub(super) fn edns(&mut self, code: Code, why: Option<&str>) {
         let option = why.map_or(Vec::new(), |why| {
             let why: String = why.chars().take(WHY_CHARS_MAX).collect();
@@ -65,7 +65,7 @@ impl Writer {
         self.opt.extend(option);
     }
 
-    /// Writes what of `reply` there is room for.
+    /// Writes as many of `reply`'s records as fit in `room` bytes.
     pub(super) fn records(&mut self, reply: &Reply, room: usize) {
         let room = room.saturating_sub(self.opt.len());
         let written = reply.answers.iter().take_while(|record| self.record(0, record, room));
@@ -75,12 +75,12 @@ impl Writer {
             return;
         }
         if reply.authority.iter().all(|record| self.record(1, record, room)) {
-            // nobody misses what is beside (RFC 2181 §9)
+            // Omitting additional records does not require the TC bit (RFC 2181 §9).
             let _all = reply.beside.iter().all(|record| self.record(2, record, room));
         }
     }
 
-    /// The message.
+    /// Returns the encoded message.
     pub(super) fn finish(mut self) -> Vec<u8> {
         if !self.opt.is_empty() {
             self.counts[2] += 1;
@@ -96,7 +96,8 @@ impl Writer {
         self.bytes
     }
 
-    /// Writes one record into `section`; or nothing, if that would take more than `room`.
+    /// Writes one record into `section`. Writes nothing and returns `false` if the message would
+    /// exceed `room`.
     fn record(&mut self, section: usize, record: &Record, room: usize) -> bool {
         let before = self.bytes.len();
         self.name(&record.name);
@@ -131,13 +132,13 @@ impl Writer {
             Data::Address(IpAddr::V4(ip)) => self.bytes.extend(ip.octets()),
             Data::Address(IpAddr::V6(ip)) => self.bytes.extend(ip.octets()),
             Data::Place { weight, port, target } => {
-                // all have the same priority
+                // All targets have the same priority.
                 self.words(&[1, *weight, *port]);
-                // in full (RFC 2782), though others may point to it
+                // The target must not be compressed (RFC 2782), but other names may point to it.
                 self.labels(target, false);
             }
             Data::Authority { serial } => {
-                // who serves the zone, and who answers for it
+                // The primary server (MNAME) and the responsible mailbox (RNAME).
                 self.name(&record.name);
                 self.name(&record.name);
                 let times = [*serial, REFRESH, RETRY, EXPIRE, record.ttl];
@@ -181,7 +182,7 @@ const POINTER: u16 = 0xc000;
 const POINTERS_END: u16 = 0x4000;
 const EXTENDED_ERROR: u16 = 15;
 const OTHER_ERROR: u16 = 0;
-/// For secondaries, of which there are none, in seconds.
+/// SOA timers in seconds. They are for secondaries, of which there are none.
 const REFRESH: u32 = 3600;
 const RETRY: u32 = 600;
 const EXPIRE: u32 = 86_400;

@@ -1,11 +1,12 @@
-//! [`Outbox`]: reports on their way to the servers.
+//! Flow reports waiting to be delivered to the servers.
 //!
-//! A report lies on disk from before it is sent until servers have it for good, so that neither their
-//! absence nor the end of this process loses it. It keeps its name (process and number) whoever
-//! sends it, how often ever: servers count it once. What is lost all the same is reported as a gap.
+//! A report is on disk from before it is sent until the servers have stored it durably, so neither
+//! a server outage nor an agent restart loses it. Its id (process and number) never changes,
+//! regardless of which process sends it or how often, so the servers count it once. Anything that
+//! is lost anyway is reported as a gap.
 //!
-//! While one process takes over from another, both count, and each sends its own reports. What the old
-//! one leaves at its end, the new one sends.
+//! During a hot restart both processes count, and each sends its own reports. The new process sends
+//! whatever the old one leaves behind.
 
 mod watermark;
 
@@ -21,54 +22,56 @@ use mesh_net::{files, msgpack};
 use tokio::sync::Notify;
 use watermark::{Fate, Mark};
 
-/// Reports that wait for servers: one a minute while there are none, so six hours.
+/// Maximum number of undelivered reports. With one per minute during an outage, this covers six
+/// hours.
 const KEPT_MAX: usize = 360;
 
-/// Flows in all of them, of some hundred bytes each.
+/// Maximum number of flows in all undelivered reports. Each takes a few hundred bytes.
 const KEPT_FLOWS_MAX: usize = 50_000;
 
-/// Reports that are sent and not answered: fewer than a server lets wait.
+/// Maximum number of unacknowledged reports in flight. It is below a server's queue limit.
 const SENT_MAX: usize = 16;
 
-/// Bytes of a report's file.
+/// Maximum size of a report file, in bytes.
 const REPORT_BYTES_MAX: u64 = 4 << 20;
 
-/// See the module.
+/// A disk-backed queue of flow reports that the servers have not acknowledged.
 #[derive(Debug)]
 pub(crate) struct Outbox {
     dir: PathBuf,
-    /// `None` if the disk does not take it.
+    /// `None` if the watermark file cannot be written.
     mark: Option<Mark>,
     kept: Mutex<Kept>,
-    /// There may be something to send.
+    /// Notified when there may be a report to send.
     news: Notify,
 }
 
 #[derive(Debug, Default)]
 struct Kept {
     process: u64,
-    /// Of the last report.
+    /// The number of the last report.
     number: u64,
     reports: VecDeque<Entry>,
-    /// To be told with the next report.
+    /// Gaps to include in the next report.
     gaps: Vec<Gap>,
-    /// Files of reports that servers have.
+    /// Reports whose files can be deleted.
     done: Vec<FlowsTaken1>,
-    /// Processes that may still count: what they leave is not taken over yet.
+    /// Other processes that may still be counting, whose reports are not adopted yet.
     others: BTreeSet<u64>,
 }
 
 #[derive(Debug)]
 struct Entry {
     report: Arc<FlowReport1>,
-    /// It was sent on the stream that is open.
+    /// Whether the report was sent on the current stream.
     is_sent: bool,
-    /// It was sent on any, and may not change any more.
+    /// Whether the report was sent on any stream, after which it must not change.
     is_fixed: bool,
 }
 
 impl Outbox {
-    /// Takes over what earlier processes left in `dir`. Blocks.
+    /// Opens the outbox and adopts the reports that earlier processes left in `dir`. Blocks on disk
+    /// I/O.
     pub(crate) fn open(dir: &Path, process: u64, now: UnixMillis) -> Arc<Self> {
         let made = fs::create_dir_all(dir);
         let mut others = processes_in(dir);
@@ -82,7 +85,7 @@ impl Outbox {
         Arc::new(outbox)
     }
 
-    /// Adds what was counted up to `now`. Blocks.
+    /// Adds the flows counted up to `now`. Blocks on disk I/O.
     pub(crate) fn add(&self, flows: Vec<(FlowKey, Sums)>, now: UnixMillis) {
         self.take_over(now);
         let (added, done) = {
@@ -98,20 +101,20 @@ impl Outbox {
             tracing::debug!(%error, "what was called lately is in memory only");
         }
         for taken in done {
-            // one that stays is sent again, and not counted
+            // If removal fails, the report is sent again and the servers ignore the duplicate.
             let _ = fs::remove_file(self.file(taken.process, taken.number));
         }
         self.news.notify_one();
     }
 
-    /// This process counts no more: there is no gap after it. Blocks.
+    /// Records a clean exit, so that no gap is reported after it. Blocks on disk I/O.
     pub(crate) fn end(&self) {
         if let Some(mark) = &self.mark {
             mark.remove();
         }
     }
 
-    /// Takes over the reports of processes that count no more. Blocks.
+    /// Adopts the reports of processes that have exited. Blocks on disk I/O.
     fn take_over(&self, now: UnixMillis) {
         let others = std::mem::take(&mut self.lock().others);
         let (mut counting, mut gaps, mut left) = (BTreeSet::new(), Vec::new(), Vec::new());
@@ -137,13 +140,14 @@ impl Outbox {
         }
     }
 
-    /// A new stream: its server has nothing yet.
+    /// Marks all reports as unsent, for a new stream.
     pub(crate) fn start(&self) {
         self.lock().reports.iter_mut().for_each(|entry| entry.is_sent = false);
         self.news.notify_one();
     }
 
-    /// Waits for the next report to send, and takes it for sent. For one taker; cancel safe.
+    /// Waits for the next report to send and marks it as sent. There must be only one consumer.
+    /// Cancel safe.
     pub(crate) async fn next(&self) -> FlowReport1 {
         loop {
             if let Some(report) = self.lock().next() {
@@ -153,7 +157,7 @@ impl Outbox {
         }
     }
 
-    /// Servers have a report for good.
+    /// Removes a report that the servers have stored durably.
     pub(crate) fn taken(&self, taken: FlowsTaken1) {
         let mut kept = self.lock();
         let is_it = |entry: &Entry| {
@@ -167,7 +171,8 @@ impl Outbox {
         self.news.notify_one();
     }
 
-    /// Replaces the report's file, without a sync: it is to outlive the process, not the power.
+    /// Replaces the report's file. There is no fsync, because it must survive a restart but not a
+    /// power loss.
     fn write(&self, report: &FlowReport1) -> io::Result<()> {
         let bytes = msgpack::to_vec(report).map_err(io::Error::other)?;
         let beside = beside(&self.dir, report.process);
@@ -185,8 +190,8 @@ impl Outbox {
 }
 
 impl Kept {
-    /// The report that has `flows` now: the last one if that is of the same minute and nobody has seen
-    /// it, which is so while there are no servers.
+    /// Adds `flows` and returns the report that holds them. They are merged into the last report if
+    /// that is from the same minute and was never sent, as happens while no server is reachable.
     fn add(&mut self, flows: Vec<(FlowKey, Sums)>, now: UnixMillis) -> Option<Arc<FlowReport1>> {
         if flows.is_empty() && self.gaps.is_empty() {
             return None;
@@ -213,7 +218,7 @@ impl Kept {
         Some(report)
     }
 
-    /// Forgets the oldest reports beyond the bounds, and notes what is missing.
+    /// Drops the oldest reports that exceed the limits, and records them as gaps.
     fn bound(&mut self) {
         let mut flows: usize = self.reports.iter().map(|entry| entry.report.flows.len()).sum();
         while self.reports.len() > KEPT_MAX || flows > KEPT_FLOWS_MAX {
@@ -225,7 +230,7 @@ impl Kept {
         }
     }
 
-    /// Notes gaps; the last one grows where there are many.
+    /// Records gaps. At the limit, the last gap is extended instead.
     fn miss(&mut self, gaps: impl Iterator<Item = Gap>) {
         for gap in gaps {
             let is_full = self.gaps.len() >= FLOW_GAPS_MAX;
@@ -249,14 +254,14 @@ impl Kept {
     }
 }
 
-/// The processes that left anything in `dir`.
+/// Returns the processes that have files in `dir`.
 fn processes_in(dir: &Path) -> BTreeSet<u64> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let process = |name: &str| name.split_once('-').and_then(|(process, _)| process.parse().ok());
     entries.filter_map(|entry| process(&entry.file_name().to_string_lossy())).collect()
 }
 
-/// The reports of `process` in `dir` that can be read, in order.
+/// Returns the readable reports of `process` in `dir`, in order.
 fn left_by(process: u64, dir: &Path) -> Vec<FlowReport1> {
     let start = format!("{process}-");
     let is_its = |name: &str| name.starts_with(&start) && name.ends_with(ENDING);
@@ -278,7 +283,7 @@ fn left_by(process: u64, dir: &Path) -> Vec<FlowReport1> {
     reports
 }
 
-/// Where `process` writes a report before it has its name.
+/// Returns the temporary file that `process` writes a report to before renaming it.
 fn beside(dir: &Path, process: u64) -> PathBuf {
     dir.join(format!("{process}-new"))
 }

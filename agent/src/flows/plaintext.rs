@@ -1,5 +1,6 @@
-//! [`PlainCalls`]: calls that came to services of this host around its agent. Only the packet filter sees
-//! them, which an agent may not ask: `mesh net count` does, and tells it.
+//! Counts connections that reached this host's services while bypassing the agent. Only nftables
+//! sees them, and the agent may not query it, so `mesh net count` does and reports the result to
+//! the agent.
 
 use std::cmp::Reverse;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,15 +11,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::registry::HostState;
 
-/// Addresses of one report that are named: anybody can send a SYN from many.
+/// Maximum number of source addresses listed per report, because SYNs are easy to spoof.
 const PLAIN_SOURCES_MAX: usize = 16;
 
-/// What was told and is in no report of flows yet. State kind: *ephemeral*.
+/// Reported plaintext connections that are not in a flow report yet. State kind: *ephemeral*.
 #[derive(Debug, Default)]
 pub(crate) struct PlainCalls(Mutex<Flows>);
 
 impl PlainCalls {
-    /// Takes `report`, of a host that declares `host`. Ports that are no service's any more are left out.
+    /// Adds the counts in `report`. Ports that no longer belong to a service in `host` are ignored.
     pub(crate) fn add(&self, host: &HostState, report: &PlainReport) {
         let service_at = |port: u16| {
             let mut all = host.instances.values().map(|declared| &declared.file);
@@ -31,7 +32,7 @@ impl PlainCalls {
             flows.entry(key).or_default().add(&Sums { calls, ..Sums::default() });
         };
         for port in &report.watched {
-            // none, which is something to know: nobody else says whether they are counted
+            // Record a zero count, because nothing else shows that the port is being watched.
             add("unknown".to_owned(), *port, 0);
         }
         let mut calls: Vec<&PlainCall> = report.calls.iter().collect();
@@ -43,7 +44,7 @@ impl PlainCalls {
         fold(&mut flows, FLOWS_PER_REPORT_MAX);
     }
 
-    /// What was told since this was asked last.
+    /// Takes the flows added since the previous call.
     pub(crate) fn take(&self) -> Flows {
         std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -67,21 +68,21 @@ fn flow(src: String, dst: String) -> FlowKey {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PlainCall {
-    /// Where from.
+    /// The source address.
     pub from: IpAddr,
-    /// Which port.
+    /// The destination port.
     pub port: u16,
-    /// How many were asked for, those tried again included.
+    /// The number of connection attempts, including retries.
     pub connections: u64,
 }
 
-/// What was counted since the last report.
+/// The plaintext connections counted since the last report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PlainReport {
-    /// The ports at which calls are counted, whether any came or not.
+    /// The ports that are being counted, whether or not they had connections.
     pub watched: Vec<u16>,
-    /// Who called.
+    /// The counts, by source and port.
     pub calls: Vec<PlainCall>,
 }
 
@@ -93,7 +94,7 @@ mod tests {
     use crate::registry::tests::host;
 
     #[test]
-    fn calls_belong_to_the_service_that_has_its_port_watched() {
+    fn connections_are_attributed_to_watched_services() {
         let host = host(
             "[instance.a]\nservice = \"a\"\nport = 80\nplaintext = \"permissive\"\n\
              [instance.b]\nservice = \"b\"\nport = 81\n",
@@ -114,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crowd_of_addresses_leaves_the_busiest_named() {
+    fn only_busiest_sources_are_listed_individually() {
         let host = host("[instance.a]\nservice = \"a\"\nport = 80\nplaintext = \"permissive\"\n");
         let call =
             |last, connections| PlainCall { from: [10, 0, 0, last].into(), port: 80, connections };

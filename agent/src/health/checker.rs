@@ -1,4 +1,4 @@
-//! [`Checker`]: what is known of each instance's checks, and what runs to know more.
+//! Tracks the state of each instance's checks and the tasks that run them.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -21,19 +21,19 @@ use super::store::Said;
 use super::{Report, Word, folded};
 use crate::registry::{Declared, HostState};
 
-/// A word on a `ttl` check may come from so far ahead, by a clock that was set back since.
+/// How far in the future a TTL update's time may be, in case the clock was set back since.
 const AHEAD_MS_MAX: u64 = 60_000;
 
-/// Tries under way at once.
+/// Maximum number of concurrent probes.
 const TRIES_MAX: usize = 64;
 
-/// What is known and running for each instance.
+/// The check state and tasks of all instances.
 pub(super) struct Checker {
     pub(super) instances: BTreeMap<InstanceId, Watched>,
     pub(super) tasks: JoinSet<()>,
     results: mpsc::Sender<Outcome>,
     restored: BTreeMap<InstanceId, BTreeMap<String, CheckStatus>>,
-    /// When that was said which is restored.
+    /// The TTL update times that belong to `restored`.
     pub(super) restored_said: Said,
     permits: Arc<Semaphore>,
     cgroups: Option<Arc<PathBuf>>,
@@ -43,7 +43,7 @@ pub(super) struct Checker {
 pub(super) struct Watched {
     declared: Arc<Declared>,
     pub(super) checks: Vec<Watch>,
-    /// Which run of its unit the checks are of.
+    /// The invocation of the instance's unit that the check results apply to.
     unit_run: Option<u64>,
 }
 
@@ -51,14 +51,14 @@ pub(super) struct Watch {
     name: String,
     check: CheckFile,
     state: CheckState,
-    /// When somebody said how it is, if it is told.
+    /// For a TTL check, the time of the last update.
     said: Option<UnixMillis>,
-    /// Tells the outcomes of this task from those of one before it.
+    /// Distinguishes this task's outcomes from those of an earlier task.
     pub(super) run: u64,
     task: AbortHandle,
 }
 
-/// What a check said last, and when, if somebody told it.
+/// A check's last status and, for a TTL check, its update time.
 type Known = (CheckStatus, Option<UnixMillis>);
 
 impl Checker {
@@ -72,7 +72,7 @@ impl Checker {
         Self { instances, tasks, results, restored, restored_said, permits, cgroups, next_run: 0 }
     }
 
-    /// Starts and stops checks so that those of `host` run, and no others.
+    /// Starts and stops checks so that exactly those in `host` run.
     pub(super) fn reconcile(&mut self, host: &HostState) {
         let gone: Vec<InstanceId> =
             self.instances.keys().filter(|id| !host.instances.contains_key(*id)).cloned().collect();
@@ -96,7 +96,7 @@ impl Checker {
         self.restored_said.clear();
     }
 
-    /// Stops the checks of `id`; what they last said, by name.
+    /// Stops the checks of `id` and returns their last results, by name.
     fn stop(&mut self, id: &InstanceId) -> BTreeMap<String, Known> {
         let Some(held) = self.instances.remove(id) else {
             let known = self.restored.remove(id).unwrap_or_default();
@@ -134,7 +134,7 @@ impl Checker {
         Target { declared: declared.clone(), cgroups: self.cgroups.clone() }
     }
 
-    /// Has a check tried from now on; its number, and how to end that.
+    /// Spawns the task for a check. Returns its run number and abort handle.
     fn schedule(
         &mut self, id: &InstanceId, declared: &Arc<Declared>, check: &CheckFile, begin: Begin,
     ) -> (u64, AbortHandle) {
@@ -151,13 +151,13 @@ impl Checker {
         (self.next_run, self.tasks.spawn(schedule.run()))
     }
 
-    /// Takes somebody's word; who said it may be gone by now.
+    /// Applies a TTL update and sends the reply. The requester may be gone.
     pub(super) fn hear(&mut self, word: Word) {
         let taken = word.instances.iter().try_for_each(|id| self.told(id, &word.tried));
         drop(word.reply.send(taken));
     }
 
-    /// Puts what was said of `id` in force, and has it end in time.
+    /// Applies a TTL update to `id` and restarts its expiry timer.
     fn told(&mut self, id: &InstanceId, tried: &Try) -> Result<(), String> {
         let Some(held) = self.instances.get(id) else {
             return Err(format!("{id} is not declared any more"));
@@ -176,7 +176,7 @@ impl Checker {
             let held = self.instances.get_mut(id).and_then(|held| held.checks.get_mut(at));
             let Some(watch) = held else { continue };
             watch.task.abort();
-            // A word decides at once, and is shown as it is.
+            // An update takes effect immediately, and its output is shown unchanged.
             watch.state = CheckState::Unknown.after(tried, 1, 1);
             watch.said = Some(clock::now());
             (watch.run, watch.task) = (run, task);
@@ -198,7 +198,7 @@ impl Checker {
             let (passing, output) = (after.passing, &after.output);
             tracing::info!(%instance, %check, passing, %output, "check changed");
         }
-        // it may come back in the same cgroup
+        // The unit may restart in the same cgroup.
         if !outcome.tried.good && matches!(watch.check.kind, CheckKind::Unit) {
             held.unit_run = None;
         }
@@ -207,8 +207,8 @@ impl Checker {
         }
     }
 
-    /// Whether the unit of `id` is seen to run as it did when its checks were tried. That it is another
-    /// run is noted.
+    /// Returns whether the unit of `id` is still in the invocation that its checks were run
+    /// against, and records the current one.
     fn runs_on(&mut self, id: &InstanceId) -> bool {
         let Some(declared) = self.instances.get(id).map(|held| held.declared.clone()) else {
             return false;
@@ -219,8 +219,8 @@ impl Checker {
         run.is_some() && before == run
     }
 
-    /// `id` has just started, or may have: until its checks were tried anew it is out of service, whatever
-    /// they said of the run before.
+    /// Marks `id` as possibly just started. It stays out of service until its checks pass again,
+    /// regardless of earlier results.
     fn begin(&mut self, id: &InstanceId) {
         let Some(held) = self.instances.get(id) else { return };
         let declared = held.declared.clone();
@@ -253,7 +253,7 @@ impl Checker {
         });
     }
 
-    /// When somebody said last how instances are.
+    /// Returns the time of each TTL check's last update.
     pub(super) fn said(&self) -> Said {
         let times = |held: &Watched| -> BTreeMap<String, UnixMillis> {
             let told =
@@ -278,7 +278,7 @@ impl Checker {
         folded(&held.declared, checks.collect())
     }
 
-    /// How `other` is by its own checks, whether it is out of service or not.
+    /// Returns the status of `other` by its own checks, ignoring maintenance and drain.
     fn follow(&self, other: &InstanceId) -> CheckStatus {
         let fails = |why: &str| {
             let output = clip(&format!("{other} {why}"));
@@ -287,7 +287,7 @@ impl Checker {
         let Some(held) = self.instances.get(other) else {
             return fails("is no instance of this host");
         };
-        // A ring of them would wait for itself.
+        // Aliases of aliases could form a cycle.
         if held.checks.iter().any(|watch| matches!(watch.check.kind, CheckKind::Alias(_))) {
             return fails("is an alias itself: name the instance that it follows");
         }
@@ -298,8 +298,8 @@ impl Checker {
     }
 }
 
-/// How long ago `said` was. The clock may have been set back a little since; a time further ahead tells
-/// nothing, and is taken for long ago.
+/// Returns how long ago `said` was. The clock may have been set back slightly since. A time further
+/// in the future is meaningless and counts as long ago.
 pub(super) fn age(said: UnixMillis, now: UnixMillis) -> Duration {
     if said.since(now) > AHEAD_MS_MAX {
         return Duration::MAX;
@@ -307,7 +307,7 @@ pub(super) fn age(said: UnixMillis, now: UnixMillis) -> Duration {
     Duration::from_millis(now.since(said))
 }
 
-/// Whether the same tries would be made for both.
+/// Returns whether both declarations result in the same probes.
 fn same_checks(a: &Declared, b: &Declared) -> bool {
     let (this, that) = (&a.file, &b.file);
     a.address() == b.address()
@@ -316,7 +316,7 @@ fn same_checks(a: &Declared, b: &Declared) -> bool {
         && (&this.unit, &this.user) == (&that.unit, &that.user)
 }
 
-/// Checks with names that are unique in their instance, such as `http:/health` and `tcp#2`.
+/// Gives each check a name that is unique within its instance, such as `http:/health` or `tcp#2`.
 pub(super) fn named(checks: &[CheckFile]) -> Vec<(String, &CheckFile)> {
     let mut seen: BTreeMap<String, u32> = BTreeMap::new();
     let mut out = Vec::with_capacity(checks.len());
@@ -333,7 +333,7 @@ pub(super) fn named(checks: &[CheckFile]) -> Vec<(String, &CheckFile)> {
             CheckKind::Unit => "unit".to_owned(),
             CheckKind::Alias(other) => format!("alias:{other}"),
         };
-        // A character has at most 4 bytes, and a name at most 256 with its number.
+        // A character takes at most 4 bytes, and a name with its number may take at most 256.
         let base: String = base.chars().take(60).collect();
         let count = seen.entry(base.clone()).or_default();
         *count += 1;

@@ -1,4 +1,4 @@
-//! One try of a check. Each is bounded by the check's timeout and by what it reads.
+//! Runs one probe of a check. Every probe is limited in time and in the amount that it reads.
 
 mod exec;
 mod grpc;
@@ -19,28 +19,28 @@ use crate::registry::{Declared, EXEC_REFUSED, Exec};
 
 const BODY_BYTES_MAX: usize = 64 << 10;
 
-/// What is tried, and on whom.
+/// The instance that a probe runs against.
 #[derive(Clone, Debug)]
 pub(super) struct Target {
     /// The instance.
     pub(super) declared: Arc<Declared>,
-    /// Where cgroup v2 is mounted, if it is.
+    /// The cgroup v2 mount point, if there is one.
     pub(super) cgroups: Option<Arc<PathBuf>>,
 }
 
 impl Target {
-    /// Which run of the instance's unit this is, while it runs.
+    /// Returns the id of the current invocation of the instance's unit, if it is running.
     ///
-    /// Not async on purpose: it reads what the kernel makes up, in microseconds.
+    /// This is deliberately synchronous, because reading cgroupfs takes microseconds.
     pub(super) fn run_inline(&self) -> Option<u64> {
         let root = self.cgroups.as_ref().map(|root| root.as_path());
         unit::run_inline(root, self.declared.file.unit.as_deref())
     }
 }
 
-/// Tries `check` once.
+/// Probes `check` once.
 ///
-/// Ends within the check's timeout. Cancel safe: a command under way is killed.
+/// Finishes within the check's timeout. Cancel safe: a running command is killed.
 pub(super) async fn probe(check: &CheckFile, target: &Target) -> Try {
     let limit = Duration::from_millis(check.timeout_ms);
     let (address, file) = (target.declared.address(), &target.declared.file);
@@ -56,7 +56,7 @@ pub(super) async fn probe(check: &CheckFile, target: &Target) -> Try {
             let root = target.cgroups.as_ref().map(|root| root.as_path());
             unit::runs_inline(root, file.unit.as_deref())
         }
-        // Nothing is tried: they are told.
+        // These checks are not probed. Their status comes from elsewhere.
         CheckKind::Ttl(_) | CheckKind::Alias(_) => Err("nobody has said yet".to_owned()),
     };
     match result {

@@ -1,4 +1,4 @@
-//! [`Schedule`]: when one check of one instance is tried.
+//! Schedules the probes of one check of one instance.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,64 +12,65 @@ use super::probe::{Target, probe};
 use super::state::{Try, wait_before};
 use crate::backoff::random_permille;
 
-/// How often it is looked whether a unit runs: one that stopped is out of service within a second.
+/// How often a unit is checked, so that a stopped one is out of service within a second.
 const UNIT_EVERY: Duration = Duration::from_millis(250);
 
-/// How often a unit that has just started is tried until it answers: for half a minute or so ...
+/// Maximum number of rapid probes of a unit that has just started, which take about half a minute.
 const START_TRIES_MAX: u32 = 64;
 
-/// ... at once, and then after pauses that are longer by this each time ...
+/// The first rapid probe is immediate, and each later delay grows by this much.
 const START_PAUSE: Duration = Duration::from_millis(50);
 
-/// ... up to this.
+/// The maximum delay between rapid probes.
 const START_PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// How a try of a check ended.
+/// The result of one probe, addressed to its check.
 pub(super) struct Outcome {
     pub(super) instance: InstanceId,
-    /// Tells the outcomes of one schedule from those of one before it.
+    /// Distinguishes this schedule's outcomes from those of an earlier one.
     pub(super) run: u64,
     pub(super) tried: Try,
-    /// The instance's unit has started since the last one: what other checks said was of another run.
+    /// Whether the instance's unit has started since the last outcome, which makes the other
+    /// checks' results stale.
     pub(super) began: bool,
 }
 
-/// How a schedule begins.
+/// The situation in which a schedule starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Begin {
-    /// With what may have run for long.
+    /// The instance may have been running for a long time.
     Now,
-    /// With a unit that has just started, and may take a while to answer.
+    /// The unit has just started and may take a while to respond.
     Started,
-    /// With a word on it that was said so long ago.
+    /// A TTL update arrived this long ago.
     Said(Duration),
 }
 
-/// One check's task; stopped by being aborted.
+/// The task of one check. It is stopped by aborting it.
 pub(super) struct Schedule {
     pub(super) instance: InstanceId,
     pub(super) run: u64,
     pub(super) check: CheckFile,
     pub(super) target: Target,
     pub(super) begin: Begin,
-    /// Of the tries that are under way at once.
+    /// Limits the number of concurrent probes.
     pub(super) permits: Arc<Semaphore>,
     pub(super) results: mpsc::Sender<Outcome>,
 }
 
-/// The checker is gone.
+/// The checker has stopped.
 struct Over;
 
 impl Schedule {
     pub(super) async fn run(self) {
-        // It ends with the checker, or when there is nothing more to say.
+        // The task ends with the checker, or when it has nothing more to report.
         let _: Result<(), Over> = match self.check.kind {
             CheckKind::Http(_) | CheckKind::Tcp | CheckKind::Exec(_) | CheckKind::Grpc(_) => {
                 self.tries().await
             }
             CheckKind::Ttl(ms) => self.expires(ms).await,
             CheckKind::Unit => self.watches().await,
-            // It is as another instance, which has tasks of its own.
+            // An alias mirrors another instance, which has its own tasks.
             CheckKind::Alias(_) => Ok(()),
         };
     }
@@ -86,7 +87,8 @@ impl Schedule {
         Ok(())
     }
 
-    /// Tries often, and says nothing until it is well: the first word decides at once.
+    /// Probes rapidly and reports nothing until a probe passes or the attempts run out, because the
+    /// first result takes effect immediately.
     async fn answers(&self) -> Result<(), Over> {
         for number in 0..START_TRIES_MAX {
             let tried = self.tried_after((START_PAUSE * number).min(START_PAUSE_MAX)).await?;
@@ -97,7 +99,7 @@ impl Schedule {
         Ok(())
     }
 
-    /// How try `number` ends, when it is its time.
+    /// Waits until probe `number` is due and runs it.
     async fn tried(&self, number: u64) -> Result<Try, Over> {
         self.tried_after(wait_before(&self.check, number, random_permille())).await
     }
@@ -108,7 +110,7 @@ impl Schedule {
         Ok(probe(&self.check, &self.target).await)
     }
 
-    /// Fails once nobody has said anything for so long; whoever does begins a new schedule.
+    /// Fails the check once the TTL expires. An update replaces this schedule with a new one.
     async fn expires(&self, ms: u64) -> Result<(), Over> {
         let ttl = Duration::from_millis(ms);
         let age = match self.begin {
@@ -120,14 +122,15 @@ impl Schedule {
         self.say(Try { good: false, output }, false).await
     }
 
-    /// Looks often, and says only what is new.
+    /// Polls the unit frequently and reports only changes.
     async fn watches(&self) -> Result<(), Over> {
         let (mut last, mut last_run) = (None, None);
         loop {
             let tried = probe(&self.check, &self.target).await;
-            // later, or a unit that starts between the two would be well with what was said before
+            // Read this after the probe. Otherwise a unit that starts between the two would pass
+            // with stale results.
             let run = self.target.run_inline();
-            // seen for the first time it may have run for long
+            // A unit seen for the first time may have been running for a long time.
             let began = run.is_some() && last_run.is_some_and(|last| last != run);
             last_run = Some(run);
             if began || last.as_ref() != Some(&tried) {

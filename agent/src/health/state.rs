@@ -1,4 +1,4 @@
-//! When to try a check, and what its tries say. Pure.
+//! Probe timing, and the rise and fall logic of a check. Pure.
 
 use std::time::Duration;
 
@@ -8,37 +8,37 @@ use mesh_core::limits::CHECK_OUTPUT_BYTES_MAX;
 
 const FIRST_WITHIN_MS: u64 = 1_000;
 
-/// What is known of one check.
+/// The state of one check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum CheckState {
-    /// No try has ended yet.
+    /// No probe has finished yet.
     #[default]
     Unknown,
-    /// As it was before the agent restarted; the first try decides.
+    /// Restored from before the agent restarted. The first probe overrides it.
     Restored(CheckStatus),
-    /// Decided by tries.
+    /// Determined by probes.
     Known {
-        /// The outcome in force.
+        /// The current status.
         status: CheckStatus,
-        /// Tries in a row that said the opposite.
+        /// The number of consecutive probes with the opposite result.
         against: u32,
     },
 }
 
-/// How one try ended.
+/// The result of one probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Try {
     /// Whether it passed.
     pub good: bool,
-    /// What it said, for people.
+    /// Human-readable output.
     pub output: String,
 }
 
 impl CheckState {
-    /// This state after one more try.
+    /// Returns the state after one more probe.
     ///
-    /// The first try decides at once; from then on the outcome changes after `rise` good tries in
-    /// a row, or `fall` bad ones.
+    /// The first probe takes effect immediately. After that, the status changes after `rise`
+    /// consecutive passes or `fall` consecutive failures.
     #[must_use]
     pub fn after(self, tried: &Try, rise: u32, fall: u32) -> Self {
         let decided = || Self::Known { status: status(tried), against: 0 };
@@ -56,7 +56,7 @@ impl CheckState {
         }
     }
 
-    /// The outcome to report; a check that never answered does not pass.
+    /// Returns the status to report. A check without any result does not pass.
     pub fn status(&self) -> CheckStatus {
         match self {
             Self::Unknown => {
@@ -67,18 +67,19 @@ impl CheckState {
     }
 }
 
-/// The health of an instance: passing if all its checks pass, or it has none.
+/// Returns the health of an instance: passing if all of its checks pass, or it has none.
 pub fn fold<'a>(checks: impl IntoIterator<Item = &'a CheckStatus>) -> Health {
     if checks.into_iter().all(|check| check.passing) { Health::Passing } else { Health::Critical }
 }
 
-/// How long to wait before try `number` (from 0) of a check.
+/// Returns the delay before probe `number` of a check, counted from 0.
 ///
-/// The first comes within a second, so that a started host is soon known; the others an interval
-/// apart, give or take a tenth. `jitter_permille` (0 to 1000) spreads the checks of a host.
+/// The first probe runs within a second, so that a new host's health is known quickly. Later ones
+/// are one interval apart, plus or minus 10%. `jitter_permille` (0 to 1000) spreads out a host's
+/// checks.
 ///
 /// # Panics
-/// If `jitter_permille` is over 1000: the caller's bug.
+/// Panics if `jitter_permille` exceeds 1000.
 pub(super) fn wait_before(check: &CheckFile, number: u64, jitter_permille: u32) -> Duration {
     assert!(jitter_permille <= 1000, "jitter is a fraction of one");
     let jitter = u64::from(jitter_permille);
@@ -93,7 +94,7 @@ fn status(tried: &Try) -> CheckStatus {
     CheckStatus { passing: tried.good, output: clip(&tried.output) }
 }
 
-/// `text` on one line, cut to what a report may hold.
+/// Returns `text` on one line, truncated to the size that a report allows.
 pub(super) fn clip(text: &str) -> String {
     let plain = |c: char| if c.is_control() { ' ' } else { c };
     let mut out: String = text.trim().chars().map(plain).collect();
@@ -118,7 +119,7 @@ mod tests {
         Try { good, output: if good { "up" } else { "down" }.to_owned() }
     }
 
-    /// The outcome after each letter of `tries`: `+` good, `-` bad.
+    /// Returns the status after each probe in `tries`, with `+` for passing and `-` for failing.
     fn run(state: CheckState, tries: &str, rise: u32, fall: u32) -> String {
         let mut state = state;
         let mut out = String::new();
@@ -130,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn outcomes_change_by_rise_and_fall() {
+    fn status_follows_rise_and_fall() {
         let restored =
             |passing| CheckState::Restored(CheckStatus { passing, output: String::new() });
         let cases = [
@@ -152,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn instances_pass_by_all_their_checks() {
+    fn instance_passes_only_if_all_checks_pass() {
         let check = |passing| CheckStatus { passing, output: String::new() };
         assert_eq!(fold(&[]), Health::Passing);
         assert_eq!(fold(&[check(true), check(true)]), Health::Passing);
@@ -160,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn outputs_are_cut_to_whole_characters() {
+    fn output_is_truncated_on_character_boundary() {
         let long = "é".repeat(CHECK_OUTPUT_BYTES_MAX);
         assert_eq!(clip(&long).len(), CHECK_OUTPUT_BYTES_MAX);
         assert_eq!(clip(&format!("a{long}")).len(), CHECK_OUTPUT_BYTES_MAX - 1);
@@ -168,9 +169,9 @@ mod tests {
     }
 
     proptest! {
-        /// An outcome changes only after as many equal tries as its side needs.
+        /// The status changes only after `rise` or `fall` consecutive equal results.
         #[test]
-        fn changes_need_a_run(tries in "[+-]{1,60}", rise in 1..6u32, fall in 1..6u32) {
+        fn status_change_requires_consecutive_results(tries in "[+-]{1,60}", rise in 1..6u32, fall in 1..6u32) {
             let outcomes = run(CheckState::Unknown, &tries, rise, fall);
             let (tries, outcomes) = (tries.as_bytes(), outcomes.as_bytes());
             for at in 1..tries.len() {

@@ -1,4 +1,4 @@
-//! The last outcomes of checks, on disk. Losing them costs one round of first tries.
+//! Stores the latest check results on disk. Losing them only costs one round of initial probes.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,10 +15,11 @@ use super::Report;
 
 const FILE_BYTES_MAX: u64 = 32 << 20;
 
-/// When somebody said last how instances are, by the names of their `ttl` checks.
+/// The time of the last update of each `ttl` check, by instance and check name.
 pub(super) type Said = BTreeMap<InstanceId, BTreeMap<String, UnixMillis>>;
 
-/// Keeps outcomes in `health` of the data directory, and in `health-said` when they were told.
+/// Stores check results in the data directory's `health` file, and TTL update times in
+/// `health-said`.
 #[derive(Clone, Debug)]
 pub struct HealthStore {
     path: PathBuf,
@@ -26,18 +27,18 @@ pub struct HealthStore {
 }
 
 impl HealthStore {
-    /// The store of the agent with this data directory.
+    /// Creates the store in `data_dir`.
     pub fn new(data_dir: &Path) -> Self {
         Self { path: data_dir.join("health"), said: data_dir.join("health-said") }
     }
 
-    /// The outcomes of the process before; empty if there are none or they are damaged.
+    /// Returns the previous process's results, or none if the file is missing or corrupt.
     pub fn load(&self) -> BTreeMap<InstanceId, BTreeMap<String, CheckStatus>> {
         read(&self.path)
     }
 
-    /// When those were told that are; empty if the outcomes are newer. An agent of an earlier version
-    /// keeps no times: after it, those here are of words long past.
+    /// Returns the stored TTL update times, or none if the results file is newer. An older agent
+    /// release does not write the times, so they would be stale after it has run.
     pub(super) fn load_said(&self) -> Said {
         let modified = |path: &Path| path.metadata().and_then(|found| found.modified()).ok();
         if modified(&self.said) < modified(&self.path) {
@@ -46,15 +47,15 @@ impl HealthStore {
         read(&self.said)
     }
 
-    /// Keeps the outcomes of `report`. Blocks on the disk, for one small file.
+    /// Saves the results in `report` to one small file. Blocks on disk I/O.
     pub fn save(&self, report: &Report) {
         let outcomes: BTreeMap<&InstanceId, &BTreeMap<String, CheckStatus>> =
             report.iter().map(|(id, change)| (id, &change.checks)).collect();
         write(&self.path, &outcomes);
     }
 
-    /// Keeps `said`, if it is news: most hosts have no check that is told. Comes after [`Self::save`],
-    /// which makes the times on disk the older ones.
+    /// Saves `said` if it has changed. Most hosts have no TTL checks. Call this after `save`, which
+    /// makes the stored times look stale.
     pub(super) fn save_said(&self, said: &Said) {
         if self.load_said() != *said {
             write(&self.said, said);
@@ -95,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn outcomes_come_back_and_damage_costs_only_them() {
+    fn results_round_trip_and_corrupt_file_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let store = HealthStore::new(dir.path());
         assert!(store.load().is_empty());
@@ -110,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_of_a_word_comes_back() {
+    fn ttl_update_times_round_trip() {
         let dir = tempfile::tempdir().unwrap();
         let store = HealthStore::new(dir.path());
         store.save_said(&Said::new());

@@ -48,7 +48,7 @@ fn check_names_are_unique_and_short() {
 }
 
 #[tokio::test]
-async fn instances_follow_their_checks_and_files() {
+async fn health_follows_checks_and_host_files() {
     let dir = tempfile::tempdir().unwrap();
     let up = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = up.local_addr().unwrap().port();
@@ -82,7 +82,7 @@ async fn instances_follow_their_checks_and_files() {
 }
 
 #[test]
-fn the_first_health_is_the_last_one_kept() {
+fn initial_health_is_restored_from_disk() {
     let dir = tempfile::tempdir().unwrap();
     let store = HealthStore::new(dir.path());
     let status = CheckStatus { passing: true, output: "up".to_owned() };
@@ -102,7 +102,7 @@ fn the_first_health_is_the_last_one_kept() {
 }
 
 #[tokio::test]
-async fn outcomes_survive_a_restart_until_the_first_try() {
+async fn restored_results_last_until_first_probe() {
     let (results, _outcomes) = mpsc::channel(1);
     let status = CheckStatus { passing: true, output: "up".to_owned() };
     let restored = BTreeMap::from([(id("a"), BTreeMap::from([("tcp".to_owned(), status)]))]);
@@ -119,7 +119,7 @@ async fn outcomes_survive_a_restart_until_the_first_try() {
     assert_eq!(health(&checker), Health::Critical);
 }
 
-/// A running health part, and what it says.
+/// A running health checker and its channels.
 struct Checked {
     hosts: watch::Sender<Arc<HostState>>,
     words: mpsc::Sender<Word>,
@@ -157,7 +157,7 @@ impl Checked {
 }
 
 #[tokio::test]
-async fn a_word_holds_for_its_time() {
+async fn ttl_update_expires() {
     let text = "[instance.a]\nservice = \"a\"\nport = 1\ncheck = [{ ttl = \"3s\" }]\n\
                 [instance.b]\nservice = \"b\"\nport = 2\n";
     let mut checked = Checked::start(text, None);
@@ -176,7 +176,7 @@ async fn a_word_holds_for_its_time() {
 }
 
 #[test]
-fn a_word_is_as_old_as_the_clock_says() {
+fn ttl_age_tolerates_small_clock_steps() {
     let now = UnixMillis(1_000_000);
     let cases = [
         ("just now", 1_000_000, Duration::ZERO),
@@ -190,7 +190,7 @@ fn a_word_is_as_old_as_the_clock_says() {
 }
 
 #[tokio::test]
-async fn a_restart_or_an_edit_gives_a_word_no_more_time() {
+async fn restart_or_edit_does_not_extend_ttl() {
     let text = |port| {
         format!("[instance.a]\nservice = \"a\"\nport = {port}\ncheck = [{{ ttl = \"1h\" }}]\n")
     };
@@ -210,7 +210,7 @@ async fn a_restart_or_an_edit_gives_a_word_no_more_time() {
 }
 
 #[tokio::test]
-async fn the_same_word_again_costs_one_small_file() {
+async fn repeated_ttl_update_writes_only_the_times_file() {
     let text = "[instance.a]\nservice = \"a\"\nport = 1\ncheck = [{ ttl = \"1h\" }]\n";
     let checked = Checked::start(text, None);
     let store = HealthStore::new(checked.dir.path());
@@ -233,9 +233,9 @@ async fn the_same_word_again_costs_one_small_file() {
     checked.stop().await;
 }
 
-/// Whatever writes to the disk waits for the one thread that may block.
+/// All disk writes wait for the single blocking thread.
 #[test]
-fn a_disk_that_stalls_holds_up_no_health() {
+fn stalled_disk_does_not_delay_health() {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().max_blocking_threads(1).build().unwrap();
     runtime.block_on(async {
@@ -260,7 +260,7 @@ fn a_disk_that_stalls_holds_up_no_health() {
 }
 
 #[tokio::test]
-async fn a_stopped_unit_is_out_within_a_second() {
+async fn stopped_unit_fails_within_a_second() {
     let root = tempfile::tempdir().unwrap();
     let cgroup = root.path().join("system.slice/web.service");
     std::fs::create_dir_all(&cgroup).unwrap();
@@ -293,9 +293,9 @@ async fn a_stopped_unit_is_out_within_a_second() {
     checked.stop().await;
 }
 
-/// What its port said before it stopped is worth nothing: it may start slowly.
+/// A port check from before the unit stopped is stale, because the unit may start slowly.
 #[tokio::test]
-async fn a_unit_that_starts_again_is_out_until_its_port_answers() {
+async fn restarted_unit_is_critical_until_its_port_responds() {
     let root = tempfile::tempdir().unwrap();
     let cgroup = root.path().join("system.slice/web.service");
     std::fs::create_dir_all(&cgroup).unwrap();
@@ -307,7 +307,7 @@ async fn a_unit_that_starts_again_is_out_until_its_port_answers() {
     let up = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = up.local_addr().unwrap();
     let port = address.port();
-    // of its own accord the port is tried again much later
+    // The regular interval would probe the port much later.
     let text = format!(
         "[instance.a]\nservice = \"a\"\nport = {port}\nunit = \"web.service\"\n\
          check = [{{ unit = true }}, {{ tcp = true, interval = \"1h\" }}]\n"
@@ -331,7 +331,7 @@ async fn a_unit_that_starts_again_is_out_until_its_port_answers() {
 }
 
 #[tokio::test]
-async fn what_is_out_of_service_drains_and_its_checks_go_on() {
+async fn instance_in_maintenance_drains_while_checks_continue() {
     let text = "[instance.a]\nservice = \"a\"\nport = 1\n\
                 [instance.b]\nservice = \"b\"\nport = 2\ncheck = [{ alias = \"a\" }]\n";
     let mut checked = Checked::start(text, None);
@@ -349,7 +349,7 @@ async fn what_is_out_of_service_drains_and_its_checks_go_on() {
 }
 
 #[tokio::test]
-async fn who_comes_back_after_a_restart_is_tried_before_it_is_called() {
+async fn undrained_instance_is_probed_first_if_its_unit_restarted() {
     let root = tempfile::tempdir().unwrap();
     let runs = |name: &str| {
         let cgroup = root.path().join(name);
@@ -384,7 +384,7 @@ async fn who_comes_back_after_a_restart_is_tried_before_it_is_called() {
     std::fs::rename(runs("second"), &unit).unwrap();
     checker.reconcile(&host(text));
     assert_eq!(health(&checker), Health::Critical, "nobody knows yet whether it answers");
-    // its first word decides; that it has started is no news then
+    // The first result takes effect, and the restart is already known by then.
     let outcome = outcomes.recv().await.unwrap();
     let good = Try { good: true, output: "up".to_owned() };
     checker.take(Outcome { tried: good, began: true, ..outcome });
@@ -392,7 +392,7 @@ async fn who_comes_back_after_a_restart_is_tried_before_it_is_called() {
 }
 
 #[tokio::test]
-async fn who_comes_back_without_a_unit_is_tried_in_any_case() {
+async fn undrained_instance_without_unit_is_always_probed_first() {
     let text = "[instance.a]\nservice = \"a\"\nport = 1\ncheck = [{ tcp = true }]\n";
     let mut drained = HostState::clone(&host(text));
     let one = Arc::make_mut(drained.instances.get_mut(&id("a")).unwrap());

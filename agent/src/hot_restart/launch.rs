@@ -1,4 +1,4 @@
-//! How another process of the agent is started, from the binary that is on disk now.
+//! Starts a new agent process from the binary that is currently on disk.
 
 use std::env;
 use std::ffi::OsString;
@@ -11,18 +11,18 @@ use mesh_net::notify;
 
 use super::Launch;
 
-/// What a process of the agent was started for.
+/// The role that an agent process was started in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// To be the agent.
+    /// Run as the agent.
     Agent,
-    /// To start one that takes over, and end.
+    /// Start the successor, then exit.
     Launcher,
-    /// To take over from the process at the other end of its standard input.
+    /// Take over from the process at the other end of standard input.
     Successor,
 }
 
-/// What this process was started for.
+/// Returns this process's role.
 pub fn role() -> Role {
     match env::var(ROLE).as_deref() {
         Ok(LAUNCHER) => Role::Launcher,
@@ -31,11 +31,11 @@ pub fn role() -> Role {
     }
 }
 
-/// How a successor of this process is started: by the same words. `None` without a service manager,
-/// which could not be told of it.
+/// Returns a function that starts a successor with this process's command line. Returns `None` if
+/// there is no service manager to notify.
 ///
-/// Call it at the start: later another file may stand where this process's binary did, and that is
-/// the one to start.
+/// Call this at startup. An upgrade may later replace the binary at that path, and the replacement
+/// is the one to start.
 pub fn launch() -> Option<Launch> {
     let mut words = env::args_os();
     let named = words.next().map(PathBuf::from).filter(|program| program.is_absolute());
@@ -44,7 +44,7 @@ pub fn launch() -> Option<Launch> {
     Some(Arc::new(move |wire: OwnedFd| {
         let mut command = tokio::process::Command::new(&program);
         command.args(&words).env(ROLE, LAUNCHER).stdin(wire).kill_on_drop(true);
-        // they are meant for this process
+        // These variables apply only to the current process.
         for name in ["LISTEN_PID", "LISTEN_FDS", "LISTEN_FDNAMES", "WATCHDOG_PID"] {
             command.env_remove(name);
         }
@@ -56,11 +56,11 @@ pub fn launch() -> Option<Launch> {
     }))
 }
 
-/// Starts the successor and leaves it to the service manager: who started it is about to end, and
-/// systemd watches its own children only.
+/// Starts the successor and lets systemd adopt it. The launcher exits right away, because systemd
+/// only monitors its own children.
 pub fn pass_on() -> ExitCode {
     let mut words = env::args_os();
-    // as `launch` named it
+    // The program path as `launch` passed it.
     let mut command = Command::new(words.next().unwrap_or_default());
     match command.args(words).env(ROLE, SUCCESSOR).stdin(Stdio::inherit()).spawn() {
         Ok(_left_alone) => ExitCode::SUCCESS,
@@ -71,7 +71,7 @@ pub fn pass_on() -> ExitCode {
     }
 }
 
-/// Tells a process of the agent its [`Role`].
+/// The environment variable that sets a process's `Role`.
 const ROLE: &str = "MESH_AGENT_ROLE";
 const LAUNCHER: &str = "launcher";
 const SUCCESSOR: &str = "successor";

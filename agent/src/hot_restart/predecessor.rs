@@ -1,4 +1,4 @@
-//! The new process's side.
+//! The new process's side of a hot restart.
 
 use std::error::Error;
 use std::fs::File;
@@ -14,58 +14,59 @@ use tokio::time::timeout;
 use super::HandoverError;
 use super::wire::{Message, Wire, refused};
 
-/// Listening sockets that are taken over.
+/// Maximum number of listening sockets passed to the new process.
 const SOCKETS_MAX: usize = 16_384;
 
-/// How long the new one waits for the data directory: the old one ends what it is writing.
+/// How long the new process waits for the data directory while the old one finishes writing.
 const TAKE_WITHIN: Duration = Duration::from_secs(30);
 
-/// ... and then to be the main process.
+/// How long the new process waits to become the main process.
 const LEAD_WITHIN: Duration = Duration::from_secs(10);
 
-/// For the old process to say how many calls it still carries.
+/// The timeout for the old process to report its in-flight requests.
 const CALLS_WITHIN: Duration = Duration::from_secs(1);
 
-/// The process that this one takes over from.
+/// A handle to the process that this one takes over from.
 #[derive(Debug)]
 pub struct Predecessor {
     wire: Wire,
-    /// The number of the last question. Held while one is open, for there is one wire.
+    /// The number of the last query. The lock is held during a query, because all queries share one
+    /// socket.
     asked: Mutex<u64>,
 }
 
 impl Predecessor {
-    /// The one at the other end of `wire`, which it gave to this process.
+    /// Creates a handle from the socket that the old process passed to this one.
     pub fn new(wire: OwnedFd) -> Self {
         Self { wire: Wire::new(wire), asked: Mutex::default() }
     }
 
-    /// The one that passed its wire as standard input. That stays open, so that the other one hears
-    /// when this process ends.
+    /// Creates a handle from the socket passed as standard input. That stays open, so that the old
+    /// process notices when this one exits.
     ///
     /// # Errors
-    /// If there are no descriptors left.
+    /// Fails if no file descriptors are available.
     pub fn on_stdin() -> io::Result<Self> {
         io::stdin().as_fd().try_clone_to_owned().map(Self::new)
     }
 
-    /// Tells it why this process cannot take over. It stays in charge.
+    /// Reports why this process cannot take over. The old process keeps running.
     pub fn refuse(&self, why: &(dyn Error + 'static)) {
         if let Err(error) = self.wire.say(&refused(&Chain(why).to_string()), &[]) {
             tracing::debug!("the old process does not hear: {error}");
         }
     }
 
-    /// Has it end soon what it has begun, however long that would last: this process hands over
-    /// itself, and there are two at a time.
+    /// Asks the old process to finish draining soon, because this process is about to hand over in
+    /// turn and only two may run at a time.
     pub(crate) fn press(&self) {
-        // one that has ended already does not mind
+        // An error means that the process has already exited.
         let _gone = self.wire.say(&Message::Over, &[]);
     }
 
-    /// How many calls it still carries to the instance of `service` on `port`, with those of the process
-    /// before it: none once it has ended. One that does not say so in time may have some: that counts as
-    /// one.
+    /// Returns the number of requests to the instance of `service` on `port` that the old process
+    /// and its own predecessor still have in flight. Returns 0 once it has exited, and 1 if it does
+    /// not respond in time.
     pub(crate) async fn calls(&self, service: &ServiceName, port: u16) -> u64 {
         let asking = async {
             let mut asked = self.asked.lock().await;
@@ -80,7 +81,7 @@ impl Predecessor {
                     Ok((Message::Carries { number: of, calls }, _)) if of == number => {
                         return calls;
                     }
-                    // late, or of a later release
+                    // A late response, or a message from a later release.
                     Ok(_) => {}
                     Err(why) if is_end(&why) => return 0,
                     Err(why) if why.kind() == io::ErrorKind::InvalidData => {}
@@ -91,12 +92,12 @@ impl Predecessor {
         timeout(CALLS_WITHIN, asking).await.unwrap_or(1)
     }
 
-    /// Resolves once it has ended. Cancel safe.
+    /// Resolves once the old process has exited. Cancel safe.
     pub(crate) async fn ended(&self) {
         self.wire.gone().await;
     }
 
-    /// Its listening sockets.
+    /// Receives the old process's listening sockets.
     pub(crate) async fn sockets(&self) -> Result<Vec<OwnedFd>, HandoverError> {
         let mut all = Vec::new();
         loop {
@@ -110,8 +111,8 @@ impl Predecessor {
         }
     }
 
-    /// Tells it that this process could take over, and waits for the lock of the data directory:
-    /// from then on this one writes there.
+    /// Reports that this process is ready to take over, and waits for the data directory lock.
+    /// After that, this process is the writer.
     pub(crate) async fn prepared(&self) -> Result<File, HandoverError> {
         let message = Message::Prepared { pid: std::process::id() };
         match self.ask(&message, TAKE_WITHIN).await? {
@@ -123,7 +124,7 @@ impl Predecessor {
         }
     }
 
-    /// Tells it that this process serves, and waits until it is the service's main one.
+    /// Reports that this process is serving, and waits until it is the service's main process.
     pub(crate) async fn serving(&self) -> Result<(), HandoverError> {
         match self.ask(&Message::Serving, LEAD_WITHIN).await? {
             (Message::Lead, _) => Ok(()),
@@ -142,7 +143,7 @@ impl Predecessor {
     }
 }
 
-/// Whether the other process has ended.
+/// Returns whether the error means that the other process has exited.
 fn is_end(why: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, NotConnected, UnexpectedEof};
     matches!(why.kind(), BrokenPipe | ConnectionReset | NotConnected | UnexpectedEof)

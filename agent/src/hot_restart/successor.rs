@@ -1,4 +1,4 @@
-//! The old process's side.
+//! The old process's side of a hot restart.
 
 use std::fs::File;
 use std::io;
@@ -13,54 +13,56 @@ use tokio::time::timeout;
 use super::wire::{Message, Wire};
 use super::{Carried, Handover, HandoverError};
 
-/// For the binary to start another process and end.
+/// The timeout for the launcher to start the new process and exit.
 const LAUNCHED_WITHIN: Duration = Duration::from_secs(10);
 
-/// For the new process to read what it needs.
+/// The timeout for the new process to load its state.
 const PREPARED_WITHIN: Duration = Duration::from_secs(30);
 
-/// For the new one to serve, once nobody else writes.
+/// The timeout for the new process to start serving once it is the only writer.
 const SERVING_WITHIN: Duration = Duration::from_secs(15);
 
-/// For a process that said why it cannot take over ...
+/// How long a new process that failed to take over gets to exit on its own.
 const ENDS_WITHIN: Duration = Duration::from_secs(1);
 
-/// ... and for one that was killed.
+/// How long to wait for a killed process to exit.
 const ENDED_WITHIN: Duration = Duration::from_secs(5);
 
-/// The process that is to take over from this one.
+/// A handle to the process that takes over from this one.
 #[derive(Debug)]
 pub(crate) struct Successor {
     wire: Wire,
     pid: u32,
 }
 
-/// Why an old process is to end before all that it has begun is done.
+/// Why an old process must exit before it has finished draining.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Over {
-    /// The new one hands over itself.
+    /// The new process is about to hand over in turn.
     Pressed,
-    /// The new one has ended.
+    /// The new process has exited.
     Ended,
 }
 
 impl Successor {
-    /// Starts it, and waits until it could take over. Nothing has changed for this process then.
+    /// Starts the new process and waits until it is ready to take over. Nothing has changed for
+    /// this process at that point.
     ///
     /// # Errors
-    /// [`HandoverError`]; the other one ends by itself, and has written nothing.
+    /// Returns `HandoverError`. The new process then exits on its own, without having written
+    /// anything.
     pub(crate) async fn start(handover: &Handover) -> Result<Self, HandoverError> {
         let launch = handover.launch.as_ref().ok_or(HandoverError::Alone)?;
         let (wire, other) = Wire::pair().map_err(HandoverError::Wire)?;
         let launched = timeout(LAUNCHED_WITHIN, launch(other)).await;
         let launched = launched.map_err(|_| HandoverError::Late(LAUNCHED_WITHIN))?;
         launched.map_err(HandoverError::Launch)?;
-        // The other one takes for granted that the service manager keeps these and no others. Some may have
-        // come or gone while it was started.
+        // The new process assumes that systemd stores exactly these sockets, and some may have been
+        // opened or closed while it was starting.
         handover.settle().await;
         let sockets = handover.listeners.copies();
         match sockets.and_then(|all| give(&wire, &all)) {
-            // it has ended, and its last words say why
+            // The new process has exited, and its last message has the reason.
             Err(why)
                 if matches!(
                     why.kind(),
@@ -74,11 +76,11 @@ impl Successor {
         }
     }
 
-    /// Hands the data directory over, in which nobody writes now, and waits until the other process
-    /// serves.
+    /// Hands over the data directory, which must have no writers, and waits until the new process
+    /// is serving.
     ///
     /// # Errors
-    /// [`HandoverError`]; the other one has ended, and this one may write again.
+    /// Returns `HandoverError`. The new process has then exited, and this one may write again.
     pub(crate) async fn take(&self, lock: &File) -> Result<(), HandoverError> {
         let said = self.wire.say(&Message::Take, &[lock.as_fd()]);
         let served = match said {
@@ -94,7 +96,8 @@ impl Successor {
         Err(failed)
     }
 
-    /// Makes it the main process. This one has told the service manager all that it had to.
+    /// Makes the new process the service's main process. This one must have sent all of its systemd
+    /// notifications.
     pub(crate) fn lead(&self) {
         notify::main_pid(self.pid);
         if let Err(why) = self.wire.say(&Message::Lead, &[]) {
@@ -102,35 +105,37 @@ impl Successor {
         }
     }
 
-    /// Its process.
+    /// Returns the new process's pid.
     pub(crate) fn pid(&self) -> u32 {
         self.pid
     }
 
-    /// Resolves once this process is to end; until then it tells the other one what it still carries.
+    /// Resolves once this process must exit. Until then, responds to the new process's queries
+    /// about in-flight requests.
     pub(crate) async fn over(&self, carried: &Carried) -> Over {
         loop {
             match self.wire.hear().await {
                 Ok((Message::Over, _)) => return Over::Pressed,
                 Ok((Message::Calls { number, service, port }, _)) => {
                     let calls = carried.calls(&service, port).await;
-                    // who does not hear it takes it that there are some
+                    // Without a response, the new process assumes that requests are in flight.
                     let _ = self.wire.say(&Message::Carries { number, calls }, &[]);
                 }
                 Ok(_) => {}
-                // a later release may say more
+                // A later release may send unknown messages.
                 Err(why) if why.kind() == io::ErrorKind::InvalidData => {}
                 Err(_) => return Over::Ended,
             }
         }
     }
 
-    /// Ends it, unless it does so itself: two processes must not write.
+    /// Kills the new process unless it exits on its own, because two processes must never write at
+    /// once.
     async fn end(&self) {
         if timeout(ENDS_WITHIN, self.wire.gone()).await.is_ok() {
             return;
         }
-        // it holds its end of the wire, so that the number is still its own
+        // The process still holds its end of the socket, so the pid has not been reused.
         let pid = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
         if let Some(pid) = pid.filter(|_| self.pid != std::process::id())
             && let Err(why) = kill_process(pid, Signal::KILL)
@@ -180,7 +185,7 @@ mod tests {
     use crate::hot_restart::{Launch, Predecessor};
 
     #[tokio::test]
-    async fn a_socket_that_is_closed_while_the_new_process_starts_is_not_kept() {
+    async fn socket_closed_during_launch_is_removed_from_fd_store() {
         let free = std::net::TcpListener::bind("127.9.0.1:0").unwrap().local_addr().unwrap();
         let listeners = Listeners::of_successor();
         listeners.lead();
@@ -198,9 +203,10 @@ mod tests {
         assert!(handover.listeners.is_settled(), "the service manager listens there for ever");
     }
 
-    /// The newest of three processes is asked: the oldest has four calls, the next one two.
+    /// The newest of three processes is queried. The oldest has four requests in flight and the
+    /// next one two.
     #[tokio::test]
-    async fn calls_of_all_processes_are_counted_until_they_end() {
+    async fn in_flight_counts_include_old_processes_until_they_exit() {
         let carried = |calls: u64, before| {
             let here = Arc::new(move |_: &_, port| if port == 8080 { calls } else { 0 });
             Carried { here, before }
@@ -227,7 +233,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_does_not_say_what_it_carries_may_carry_something() {
+    async fn unresponsive_process_counts_as_one_request() {
         let (_silent, other) = Wire::pair().unwrap();
         let before = Predecessor::new(other);
         assert_eq!(before.calls(&"orders".parse().unwrap(), 8080).await, 1);

@@ -1,7 +1,8 @@
-//! What the two processes say to each other: messages of JSON over a pair of sockets that keeps
-//! their borders, some with descriptors.
+//! The hot restart protocol: JSON messages, some with file descriptors, over a `SOCK_SEQPACKET`
+//! socket pair.
 //!
-//! They may be of two releases. Messages and fields may be added; none changes its meaning.
+//! The two processes may be of different releases. Messages and fields may be added, but none may
+//! change its meaning.
 
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
@@ -13,43 +14,44 @@ use serde::{Deserialize, Serialize};
 use tokio::io::Interest;
 use tokio::net::UnixDatagram;
 
-/// Of what two processes say to each other.
+/// Maximum size of a hot restart message, in bytes.
 const MESSAGE_BYTES_MAX: usize = 16 << 10;
 
-/// A character takes up to 6 bytes there, and some up to 12.
+/// Maximum length of an error message in characters. One takes up to 6 bytes in JSON, and some up
+/// to 12.
 const WHY_CHARS_MAX: usize = 1_000;
 
-/// In the order in which they are said, if all goes well.
+/// The protocol's messages, in the order of a successful hot restart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Message {
-    /// Old to new: some of the listening sockets; whether more follow.
+    /// Old to new: a batch of listening sockets, and whether more follow.
     Sockets { more: bool },
-    /// New to old: it could take over.
+    /// New to old: the new process is ready to take over.
     Prepared { pid: u32 },
-    /// Old to new, with the lock of the data directory: it writes no more.
+    /// Old to new, with the data directory lock: the old process has stopped writing.
     Take,
-    /// New to old: it serves.
+    /// New to old: the new process is serving.
     Serving,
-    /// Old to new: the service manager listens to it from now on.
+    /// Old to new: systemd treats the new process as the main one.
     Lead,
-    /// New to old: another one takes over from the new one, so that the old one is to end soon.
+    /// New to old: the new process is being replaced in turn, so the old one must exit soon.
     Over,
-    /// New to old, before it serves: it cannot take over.
+    /// New to old, before serving: the new process cannot take over.
     Refused { why: String },
-    /// New to old, at any time after [`Self::Lead`]: how many calls to the instance of a service on a port
-    /// does it still carry? Questions are numbered.
+    /// New to old, any time after `Lead`: a numbered query for the in-flight requests to a
+    /// service's instance on a port.
     Calls { number: u64, service: ServiceName, port: u16 },
-    /// Old to new: so many, with those of the process before it.
+    /// Old to new: the count, including that of the old process's own predecessor.
     Carries { number: u64, calls: u64 },
 }
 
-/// One end of the wire.
+/// One end of the socket pair.
 #[derive(Debug)]
 pub(super) struct Wire(OwnedFd);
 
 impl Wire {
-    /// An end, and the other one for another process.
+    /// Creates a socket pair. The second end is for the other process.
     pub(super) fn pair() -> io::Result<(Self, OwnedFd)> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let (own, other) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
@@ -60,20 +62,22 @@ impl Wire {
         Self(end)
     }
 
-    /// Says `message`. The kernel holds more than the other side may be owed, so that this never
-    /// waits.
+    /// Sends `message`. This never blocks, because the kernel buffer exceeds what can be
+    /// outstanding.
     pub(super) fn say(&self, message: &Message, fds: &[BorrowedFd<'_>]) -> io::Result<()> {
         let bytes = serde_json::to_vec(message)?;
         send_fds(&self.0, &bytes, fds).map(drop)
     }
 
-    /// What the other side says next; `UnexpectedEof` once its process has ended. Cancel safe.
+    /// Receives the next message, or `UnexpectedEof` once the other process has exited. Cancel
+    /// safe.
     pub(super) async fn hear(&self) -> io::Result<(Message, Vec<OwnedFd>)> {
-        // not quite what it is, but what has a message at a time and can be waited for
+        // This is not a datagram socket, but `UnixDatagram` offers readiness with message
+        // boundaries.
         let end = UnixDatagram::from_std(self.0.try_clone()?.into())?;
         let mut buffer = vec![0; MESSAGE_BYTES_MAX];
         let receive = || match recv_fds(&end, &mut buffer) {
-            // it ended without having read all; what it said before comes next
+            // The peer exited with unread input. Its earlier messages can still be read.
             Err(why) if why.kind() == io::ErrorKind::ConnectionReset => recv_fds(&end, &mut buffer),
             received => received,
         };
@@ -84,17 +88,17 @@ impl Wire {
         }
     }
 
-    /// Resolves once the other side's process has ended. Cancel safe.
+    /// Resolves once the other process has exited. Cancel safe.
     pub(super) async fn gone(&self) {
         let goes_on = |heard: &io::Result<_>| {
-            // a later release may say more
+            // A later release may send unknown messages.
             !matches!(heard, Err(why) if why.kind() != io::ErrorKind::InvalidData)
         };
         while goes_on(&self.hear().await) {}
     }
 }
 
-/// `why`, as long as a message may be.
+/// Builds a `Refused` message, truncating `why` to fit.
 pub(super) fn refused(why: &str) -> Message {
     Message::Refused { why: why.chars().take(WHY_CHARS_MAX).collect() }
 }
@@ -108,7 +112,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn messages_keep_their_borders_and_an_end_is_heard() {
+    async fn message_boundaries_are_kept_and_exit_is_detected() {
         let (one, other) = Wire::pair().unwrap();
         let other = Wire::new(other);
         let long = refused(&"\"é".repeat(5_000));
@@ -127,7 +131,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn last_words_are_heard_also_from_one_that_did_not_listen() {
+    async fn last_message_is_received_after_connection_reset() {
         let (one, other) = Wire::pair().unwrap();
         let other = Wire::new(other);
         other.say(&refused("no room"), &[]).unwrap();
@@ -138,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_release_may_say_more() {
+    fn unknown_fields_are_ignored() {
         let heard = serde_json::from_str::<Message>(r#"{"prepared":{"pid":7,"version":"9"}}"#);
         assert_eq!(heard.unwrap(), Message::Prepared { pid: 7 });
     }

@@ -1,4 +1,4 @@
-//! Enrolment: a join token, once; afterwards what is on disk.
+//! Node enrollment. A join token is used once, and after that the identity is loaded from disk.
 
 use std::ffi::OsString;
 use std::net::IpAddr;
@@ -18,52 +18,52 @@ use mesh_net::token::{InvalidToken, JoinToken, Secret, TOKEN_BYTES_MAX, TokenKin
 use super::{Enrolled, IdentityStore, LeafError, StoreError, leaf};
 use crate::backoff;
 
-/// What an enrolment asks for.
+/// The parameters of an enrollment.
 #[derive(Clone, Copy, Debug)]
 pub struct Join<'a> {
-    /// The name wanted.
+    /// The requested node name.
     pub node: &'a NodeName,
-    /// API addresses of servers.
+    /// The servers' API addresses.
     pub servers: &'a [String],
-    /// The join token.
+    /// The file that holds the join token.
     pub token_file: Option<&'a Path>,
-    /// Where other agents dial this one.
+    /// The address advertised to other agents.
     pub address: IpAddr,
-    /// On which port.
+    /// The advertised port.
     pub port: u16,
 }
 
-/// Why a host has no identity.
+/// Why the host could not obtain its identity.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EnrolError {
-    /// What is on disk cannot be used.
+    /// The identity on disk cannot be used.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The certificate on disk, or the one issued, cannot be used.
+    /// The stored or newly issued certificate cannot be used.
     #[error(transparent)]
     Leaf(#[from] LeafError),
-    /// Not enrolled, and nothing to enrol with.
+    /// The host is not enrolled and has no join token.
     #[error(
         "this host has not joined a mesh: make a token with \"mesh token create\" on a server, and give it to \"mesh join\" here"
     )]
     NoToken,
-    /// The token's file cannot be read.
+    /// The token file cannot be read.
     #[error("cannot read the join token")]
     TokenFile(#[source] FileError),
-    /// It holds no token.
+    /// The file does not contain a token.
     #[error("{} holds no join token", .0.display())]
     Token(PathBuf, #[source] InvalidToken),
-    /// It holds another kind of token.
+    /// The file contains a different kind of token.
     #[error(
         "{} holds a token of another kind, expected one of \"mesh token create\" for a node",
         .0.display()
     )]
     TokenKind(PathBuf),
-    /// No key could be made.
+    /// The key could not be generated.
     #[error("cannot make the node's key")]
     Key(#[from] CsrError),
-    /// The config names another node than the one that enrolled.
+    /// The configured node name differs from the enrolled one.
     #[error(
         "this host joined the mesh as node {enrolled}, and agent.toml says {configured}: names are kept for life; set node = \"{enrolled}\", or empty the data directory and join anew"
     )]
@@ -73,38 +73,40 @@ pub enum EnrolError {
         /// The name in the config.
         configured: NodeName,
     },
-    /// A server refused, for good.
+    /// A server rejected the enrollment permanently.
     #[error("the mesh refused this host")]
     Refused(#[source] ClientError),
-    /// A host of that name is in the mesh, with another key.
+    /// A node with this name and a different key already exists.
     #[error(
         "the mesh knows another {node}; if it is this one, whose keys are gone, run \"mesh node remove {node}\" \
          and start this agent again"
     )]
     Known {
-        /// The name.
+        /// The node name.
         node: NodeName,
-        /// What the server says.
+        /// The server's error.
         source: Box<ClientError>,
     },
-    /// The client could not be set up.
+    /// The API client could not be set up.
     #[error("cannot set up the client of the servers' API")]
     Client(#[source] ClientError),
 }
 
 impl EnrolError {
-    /// Whether it stays so until somebody hands over a token.
+    /// Returns whether the error persists until an operator provides a token.
     pub fn wants_token(&self) -> bool {
         matches!(self, Self::NoToken | Self::Token(..) | Self::TokenKind(_))
     }
 }
 
-/// The host's identity: from disk, or else by enrolling, which is tried until it succeeds or is
-/// refused. The caller bounds it by dropping it: cancel safe, a later call repeats the request
-/// with the same key.
+/// Loads the host's identity from disk, or else enrolls, retrying until that succeeds or is
+/// rejected.
+///
+/// Cancel safe: the caller may apply a timeout, and a later call repeats the request with the same
+/// key.
 ///
 /// # Errors
-/// [`EnrolError`].
+/// Returns `EnrolError` on a permanent failure.
 pub async fn load_or_enrol(
     store: &IdentityStore, join: Join<'_>,
 ) -> Result<(Enrolled, Svid), EnrolError> {
@@ -117,7 +119,7 @@ pub async fn load_or_enrol(
         return Ok((enrolled, svid));
     }
     let token = read_token(join.token_file.ok_or(EnrolError::NoToken)?)?;
-    // On disk before the token is spent: after a crash the same key repeats the request.
+    // Store the key before spending the token, so that a retry after a crash uses the same key.
     let key = node_key(store)?;
     let client = ClientBuilder::new(join.servers)
         .trust(Trust::Pin(token.ca))
@@ -193,15 +195,16 @@ fn read_token(path: &Path) -> Result<JoinToken, EnrolError> {
     }
 }
 
-/// The systemd credential `join-token` in `directory`, the value of `CREDENTIALS_DIRECTORY` in the
-/// environment; `None` if the unit says there that it has no token.
+/// Returns the path of the systemd credential `join-token` in `directory`, the value of
+/// `CREDENTIALS_DIRECTORY`. Returns `None` if it is missing or contains the unit's placeholder
+/// `none`.
 pub fn credential(directory: Option<OsString>) -> Option<PathBuf> {
     let path = PathBuf::from(directory.filter(|one| !one.is_empty())?).join("join-token");
     let text = files::read_bounded(&path, TOKEN_BYTES_MAX).ok()?;
     (text.trim_ascii() != b"none").then_some(path)
 }
 
-/// The node's key, made at the first call.
+/// Returns the node's key, generating it on first use.
 fn node_key(store: &IdentityStore) -> Result<Vec<u8>, EnrolError> {
     if let Some(key) = store.node_key()? {
         return Ok(key);
@@ -211,7 +214,7 @@ fn node_key(store: &IdentityStore) -> Result<Vec<u8>, EnrolError> {
     Ok(key.to_vec())
 }
 
-/// A used token is worth nothing, so that it does not matter if it stays.
+/// Deletes the used token. Failure is harmless, because the token cannot be used again.
 fn forget_token(path: Option<&Path>) {
     let Some(path) = path else { return };
     if let Err(why) = std::fs::remove_file(path) {
@@ -226,14 +229,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_credential_is_used_if_there_is_one() {
+    fn systemd_credential_is_used_if_present() {
         let dir = tempfile::tempdir().unwrap();
         let given = || credential(Some(dir.path().as_os_str().to_owned()));
         assert_eq!(
             (credential(None), credential(Some(OsString::new())), given()),
             (None, None, None)
         );
-        // what the unit gives where there is no token
+        // The unit supplies this placeholder when there is no token.
         std::fs::write(dir.path().join("join-token"), "none").unwrap();
         assert_eq!(given(), None);
         std::fs::write(dir.path().join("join-token"), "no token").unwrap();

@@ -1,4 +1,5 @@
-//! The keeper: renews the node's certificate, gets and renews one for each local service.
+//! The certificate manager, which renews the node certificate and obtains and renews one for each
+//! local service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,47 +29,48 @@ use crate::{Clock, backoff};
 
 const UNUSED_GRACE_MS: u64 = 10 * 60 * 1000;
 
-/// Over how long hosts spread the renewal of certificates that no anchor vouches for any more.
+/// The period over which hosts spread the renewal of certificates that no longer chain to a trusted
+/// root CA.
 const FOREIGN_MS_MAX: u64 = 5_000;
 const WAIT_LEAST: Duration = Duration::from_millis(50);
 const WAIT_MOST: Duration = Duration::from_secs(30);
 
-/// What the keeper works with.
+/// The dependencies of the certificate manager.
 pub(crate) struct Keeper {
     pub(crate) identities: Arc<Identities>,
     pub(crate) store: IdentityStore,
     pub(crate) enrolled: Enrolled,
     pub(crate) clients: Arc<Clients>,
     pub(crate) host: watch::Receiver<Arc<HostState>>,
-    /// Changes when instances were registered: their services can have certificates from then on.
+    /// Changes when instances were registered, after which their services can get certificates.
     pub(crate) registered: watch::Receiver<u64>,
-    /// Changes with the config in force, and so with whom to believe.
+    /// Changes with the active config, and therefore with the trust bundle.
     pub(crate) live: watch::Receiver<u64>,
     pub(crate) board: Arc<Board>,
     pub(crate) clock: Clock,
 }
 
-/// Whose certificate.
+/// The subject of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Owner {
     Node,
     Service(ServiceName),
 }
 
-/// When an owner's certificate is tried next.
+/// The renewal schedule of one certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Slot {
     due: UnixMillis,
-    /// Whether it is tried after a pause, not at a date that its certificate sets.
+    /// Whether `due` comes from a backoff delay rather than from the certificate's validity.
     paused: bool,
     /// Failures since the last success.
     attempt: u32,
-    /// Since when its service has no instance here.
+    /// When the service lost its last local instance.
     unused: Option<UnixMillis>,
 }
 
-/// Keeps every certificate fresh until `shutdown`. What is under way then is dropped: a request
-/// that a server carried out meanwhile costs one unused certificate.
+/// Keeps all certificates renewed until `shutdown`. A request in flight at that point is dropped,
+/// which at worst wastes one certificate.
 pub(crate) async fn run(mut keeper: Keeper, shutdown: CancellationToken) {
     let (mut slots, mut checked) = (BTreeMap::new(), None);
     let node = keeper.identities.node().current();
@@ -99,8 +101,8 @@ pub(crate) async fn run(mut keeper: Keeper, shutdown: CancellationToken) {
     let _: Option<()> = stopped.run_until_cancelled(work).await;
 }
 
-/// Puts the certificates in force that the process before had for `services`. To be called before the
-/// first connection: without one, calls of and to a service are refused.
+/// Loads the previous process's certificates for `services`. Call this before the first connection,
+/// because traffic from and to a service without a certificate is rejected.
 pub(crate) fn restore(
     store: &IdentityStore, host: &HostIdentity, identities: &Identities, services: &[ServiceName],
     now: UnixMillis,
@@ -128,15 +130,15 @@ impl Slot {
         Self { due, paused: false, attempt: 0, unused: None }
     }
 
-    /// The slot of a certificate that is held.
+    /// Returns the schedule for an existing certificate.
     fn after(svid: &Svid) -> Self {
         let at = renew_at(svid.not_before, svid.not_after, backoff::random_permille());
-        // One that cannot be understood is renewed at once.
+        // A certificate with an invalid validity period is renewed immediately.
         Self::new(at.unwrap_or_default())
     }
 
-    /// The slot of a certificate that came at `now`. If it is due already, this host's clock is ahead:
-    /// without a pause it would be renewed again and again.
+    /// Returns the schedule for a certificate issued at `now`. If it is already due, this host's
+    /// clock is ahead, and a delay prevents a renewal loop.
     fn renewed(svid: &Svid, now: UnixMillis) -> Self {
         let mut slot = Self::after(svid);
         if slot.due <= now {
@@ -150,7 +152,8 @@ impl Slot {
     }
 }
 
-/// Gives each of `services`, which are in order, a slot, and marks those of others as unused.
+/// Ensures that each of the sorted `services` has a slot, and marks all other services' slots as
+/// unused.
 fn follow(slots: &mut BTreeMap<Owner, Slot>, services: &[ServiceName], now: UnixMillis) {
     for service in services {
         let slot = slots.entry(Owner::Service(service.clone())).or_insert(Slot::new(now));
@@ -168,8 +171,8 @@ fn follow(slots: &mut BTreeMap<Owner, Slot>, services: &[ServiceName], now: Unix
     }
 }
 
-/// Has no pause end later than any may last: the clock may have been ahead when it began, and was set
-/// back since.
+/// Caps every backoff delay at the maximum, because the clock may have been ahead when it began and
+/// set back since.
 fn bound_pauses(slots: &mut BTreeMap<Owner, Slot>, now: UnixMillis) {
     for slot in slots.values_mut().filter(|slot| slot.paused && slot.unused.is_none()) {
         slot.due = slot.due.min(now.plus(RECONNECT_MS_MAX));
@@ -177,9 +180,9 @@ fn bound_pauses(slots: &mut BTreeMap<Owner, Slot>, now: UnixMillis) {
 }
 
 impl Keeper {
-    /// Forgets what has been unused for long: a file that is written anew must not cost its
-    /// service the certificate. What this node may not host any more, `forbidden`, goes at once: nobody here
-    /// is to call as that.
+    /// Removes certificates that have been unused for the grace period, which keeps a rewritten
+    /// host file from costing a service its certificate. Those of `forbidden` services are removed
+    /// immediately, so that nothing on this host can act as them.
     fn forget(
         &self, slots: &mut BTreeMap<Owner, Slot>, forbidden: &BTreeSet<ServiceName>,
         now: UnixMillis,
@@ -196,7 +199,8 @@ impl Keeper {
         });
     }
 
-    /// Has certificates replaced that do no longer, each time whom to believe has changed.
+    /// Schedules the replacement of certificates that are no longer valid, whenever the trust
+    /// bundle has changed.
     fn recheck(
         &mut self, slots: &mut BTreeMap<Owner, Slot>, checked: &mut Option<Arc<Bundle>>,
         now: UnixMillis,
@@ -222,7 +226,7 @@ impl Keeper {
                     continue;
                 }
                 Standing::Denied => 0,
-                // every host does this now
+                // Add jitter, because every host does this at the same time.
                 Standing::Foreign => u64::from(backoff::random_permille()) * FOREIGN_MS_MAX / 1000,
             };
             tracing::warn!(id = %svid.id, serial = svid.serial, "a certificate does no longer");
@@ -230,7 +234,8 @@ impl Keeper {
         }
     }
 
-    /// Tries those that are due. If no server can be reached for one, the others wait with it.
+    /// Renews the certificates that are due. If no server is reachable for one, the rest back off
+    /// with it.
     async fn round(&mut self, slots: &mut BTreeMap<Owner, Slot>, due: Vec<Owner>) {
         let mut due = due.into_iter();
         while let Some(owner) = due.next() {
@@ -278,8 +283,8 @@ impl Keeper {
     async fn renew_node(&mut self) -> Result<Arc<Svid>, Failure> {
         let key = self.store.node_key()?.ok_or_else(|| Failure::here("the node's key is gone"))?;
         let csr_pem = csr::csr_for(&key)?;
-        // A connection that was opened with an expired certificate stays one of an expired node,
-        // so that renewal has a client of its own.
+        // Renewal uses its own client, because a connection opened with an expired certificate
+        // stays bound to it.
         let answer = self.clients.fresh()?.renew(&RenewRequest { csr_pem }).await?;
         let svid = leaf(&answer.chain_pem, &key, &self.enrolled.host.node_id())?;
         self.enrolled.chain_pem = answer.chain_pem;
@@ -305,15 +310,16 @@ impl Keeper {
         source.map(|s| s.current()).ok_or_else(|| Failure::here("identity was taken back"))
     }
 
-    /// Waits until something is due, or changed: also `forbidden`, what this node may not host.
+    /// Waits until a renewal is due or an input changes, including the set of `forbidden` services.
     async fn wait(&mut self, slots: &mut BTreeMap<Owner, Slot>, forbidden: &BTreeSet<ServiceName>) {
         let now = (self.clock)();
         let next = slots.values().map(|slot| slot.due.since(now)).min().unwrap_or(u64::MAX);
-        // The wall clock may jump, so that it is looked at from time to time.
+        // Wake up periodically, because the wall clock may jump.
         let next = Duration::from_millis(next).clamp(WAIT_LEAST, WAIT_MOST);
         let mut board = self.board.changed();
         let policy = async { drop(board.wait_for(|status| status.barred != *forbidden).await) };
-        // Cancel safe: nothing is taken. A closed channel means that the agent stops.
+        // Cancel safe: no branch consumes anything. A closed channel means that the agent is
+        // stopping.
         tokio::select! {
             () = tokio::time::sleep(next) => {}
             () = policy => {}
@@ -356,14 +362,14 @@ impl Keeper {
     }
 }
 
-/// What is said of a node's certificate that is denied.
+/// The status message for a revoked node certificate.
 const LOST: &str =
     "its certificate is on the deny list, so that no server renews it: this host has to join anew";
 
-/// Why a certificate was not had.
+/// Why a certificate could not be obtained.
 struct Failure {
     why: String,
-    /// Whether a server was reached, or none was needed to fail.
+    /// `false` only if the failure was that no server could be reached.
     reached: bool,
 }
 
@@ -382,9 +388,9 @@ impl<E: std::error::Error + 'static> From<E> for Failure {
     }
 }
 
-/// Writes on a thread that may block.
-/// Keeps a certificate that is in force for the next start. A full disk must not cut this host off: that
-/// start has the last one that was kept, and gets another.
+/// Saves an active certificate for the next start, on the blocking pool. Failure is not fatal, so
+/// that a full disk does not cut the host off: the next start uses the last saved certificate and
+/// renews it.
 async fn on_disk(write: impl FnOnce() -> Result<(), StoreError> + Send + 'static) {
     let why = match tokio::task::spawn_blocking(write).await {
         Ok(Ok(())) => return,
@@ -410,7 +416,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slots_follow_the_services() {
+    fn slots_track_local_services() {
         let service = |name: &str| name.parse::<ServiceName>().unwrap();
         let owner = |name: &str| Owner::Service(service(name));
         let mut slots = BTreeMap::from([(Owner::Node, Slot::new(UnixMillis(9_000)))]);
@@ -431,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_ahead_holds_up_no_retry() {
+    fn clock_set_back_does_not_delay_retry() {
         let owner = |name: &str| Owner::Service(name.parse().unwrap());
         let (ahead, now) = (UnixMillis(90_000_000), UnixMillis(50_000_000));
         let dated = Slot::new(UnixMillis(60_000_000));
@@ -446,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn by_a_clock_that_is_ahead_certificates_are_not_renewed_without_a_pause() {
+    fn clock_ahead_does_not_cause_renewal_loop() {
         let ca = mesh_net::testing::TestCa::new("td.example");
         let (svid, now) = (ca.svid(&ca.service_id("web")), mesh_net::clock::now());
         let slot = Slot::renewed(&svid, now);

@@ -1,27 +1,27 @@
-//! When a certificate is renewed. Pure.
+//! Computes when a certificate is renewed. Pure.
 
 use mesh_core::time::UnixMillis;
 
-/// A life that ends before it begins (RFC 5280 §4.1.2.5).
+/// A validity period that ends before it begins (RFC 5280 §4.1.2.5).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("certificate ends at {not_after}, before it begins at {not_before}")]
 pub struct Inverted {
-    /// Its begin.
+    /// The start of the validity period.
     pub not_before: UnixMillis,
-    /// Its end.
+    /// The end of the validity period.
     pub not_after: UnixMillis,
 }
 
-/// The instant at which to renew a certificate valid from `not_before` to `not_after`.
+/// Returns the time at which to renew a certificate that is valid from `not_before` to `not_after`.
 ///
-/// `jitter_permille` (0 to 1000) spreads a fleet over the tenth of the life before its half: 0
-/// renews at 4/10, 1000 at 5/10, so at least half of the life is left when the servers are gone.
+/// `jitter_permille` (0 to 1000) spreads a fleet's renewals between 40% and 50% of the lifetime, so
+/// at least half of it remains if the servers become unavailable.
 ///
 /// # Errors
-/// [`Inverted`] if `not_after` precedes `not_before`.
+/// Fails if `not_after` precedes `not_before`.
 ///
 /// # Panics
-/// If `jitter_permille` is over 1000: the caller's bug, never the peer's.
+/// Panics if `jitter_permille` exceeds 1000. A peer cannot cause that.
 pub fn renew_at(
     not_before: UnixMillis, not_after: UnixMillis, jitter_permille: u32,
 ) -> Result<UnixMillis, Inverted> {
@@ -45,7 +45,7 @@ mod tests {
     const HOUR: u64 = 3_600_000;
 
     #[test]
-    fn renewal_leaves_half_of_the_life() {
+    fn renewal_leaves_half_of_lifetime() {
         let (from, to) = (UnixMillis(100 * HOUR), UnixMillis(124 * HOUR));
         let at = |jitter| renew_at(from, to, jitter).unwrap().since(from);
         assert_eq!(at(0), 24 * HOUR * 4 / 10);
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn inverted_lives_are_refused() {
+    fn inverted_validity_is_rejected() {
         let error = renew_at(UnixMillis(2), UnixMillis(1), 0);
         assert_eq!(error, Err(Inverted { not_before: UnixMillis(2), not_after: UnixMillis(1) }));
         assert_eq!(renew_at(UnixMillis(2), UnixMillis(2), 1000), Ok(UnixMillis(2)));

@@ -1,4 +1,4 @@
-//! Whether a certificate that is held still does, after whom to believe has changed.
+//! Rechecks this host's certificates after the trust bundle has changed.
 
 use mesh_core::identity::Subject;
 use mesh_core::time::UnixMillis;
@@ -9,22 +9,23 @@ use rustls_pki_types::CertificateDer;
 /// What to do with a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Standing {
-    /// Keep it until it is due, or nothing better can be had.
+    /// Keep it until it is due, because it is valid or a replacement would be no better.
     Keep,
-    /// Get another at once: it is denied by its serial alone.
+    /// Replace it immediately, because only its serial number is revoked.
     Denied,
-    /// Get another soon: no anchor in force vouches for it.
+    /// Replace it soon, because it no longer chains to a trusted root CA.
     Foreign,
-    /// Keep it, for no other can be had: it is a node's, which asks for the next one by it.
+    /// It cannot be replaced, because it is the node certificate that authenticates renewal
+    /// requests.
     Lost,
 }
 
-/// How the certificates of a host stand with `trust` at one time.
+/// Checks a host's certificates against `trust` at one point in time.
 pub(super) struct Standings<'a> {
     trust: &'a TrustStore,
     now: UnixMillis,
-    /// The issuers of those that were found good. A thousand services have the same, and to verify each
-    /// chain would hold up the agent for half a second.
+    /// The issuer chains that are already verified. A thousand services may share one, and
+    /// verifying each would stall the agent for half a second.
     vouched: Vec<Vec<CertificateDer<'static>>>,
 }
 
@@ -33,7 +34,8 @@ impl<'a> Standings<'a> {
         Self { trust, now, vouched: Vec::new() }
     }
 
-    /// One that has ended is renewed anyway; one whose identity or key is denied would be denied again.
+    /// Decides what to do with `svid`. An expired certificate is renewed anyway, and one whose
+    /// identity or key is revoked would be revoked again, so both are kept.
     pub(super) fn of(&mut self, svid: &Svid) -> Standing {
         let issuers = svid.chain.get(1..).unwrap_or_default();
         let is_named = self.trust.is_named(&svid.id, &svid.key_hash, &svid.serial);
@@ -56,7 +58,8 @@ fn refused(svid: &Svid, why: &TlsError, trust: &TrustStore) -> Standing {
         TlsError::Revoked { .. } => {
             let bundle = trust.bundle();
             let denies = |what: &Revoked| match what {
-                // all of this node's: the next one would be denied too
+                // This revokes all of the node's certificates, so a replacement would be revoked
+                // too.
                 Revoked::Serial(serial) if *serial == serials_of_node(svid) => (false, true),
                 Revoked::Serial(serial) => (true, *serial == svid.serial),
                 Revoked::Identity(id) => (false, *id == svid.id),
@@ -71,7 +74,7 @@ fn refused(svid: &Svid, why: &TlsError, trust: &TrustStore) -> Standing {
                 .collect();
             let is_node = matches!(svid.id.subject, Subject::Node { .. });
             match by.is_empty() {
-                // its issuer is: who is on record renews by its key
+                // The issuer is revoked. A registered node still renews with its key.
                 true => Standing::Keep,
                 false if is_node => Standing::Lost,
                 false if by.iter().all(|serial| *serial) => Standing::Denied,
@@ -82,7 +85,7 @@ fn refused(svid: &Svid, why: &TlsError, trust: &TrustStore) -> Standing {
     }
 }
 
-/// How the deny list names all certificates of the node that `svid` was issued to.
+/// Returns the deny list pattern for all certificates of the node that `svid` was issued to.
 fn serials_of_node(svid: &Svid) -> String {
     svid.serial.get(..2 * SERIAL_TAG_LEN).map_or_else(String::new, |digits| format!("{digits}*"))
 }
@@ -102,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_good_speaks_for_its_issuers_alone() {
+    fn verified_chain_is_cached_per_issuer() {
         let (ca, other) = (TestCa::new("td.example"), TestCa::new("td.example"));
         let [good, denied, alike] = ["web", "db", "mail"].map(|name| ca.svid(&ca.service_id(name)));
         let foreign = other.svid(&other.service_id("old"));
@@ -115,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_replaced_where_another_would_do() {
+    fn certificate_is_replaced_only_if_that_helps() {
         let (ca, other) = (TestCa::new("td.example"), TestCa::new("td.example"));
         let svid = ca.svid(&ca.service_id("web"));
         let (id, key) = (Revoked::Identity(svid.id.clone()), Revoked::Key(svid.key_hash));

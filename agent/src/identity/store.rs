@@ -1,4 +1,4 @@
-//! Keys and certificates on disk: checksummed, synced, readable by the agent alone.
+//! Stores keys and certificates on disk: checksummed, synced and readable only by the agent.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -12,27 +12,27 @@ use serde::{Deserialize, Serialize};
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Keeps the host's identities in `keys` and `identity` of the data directory.
+/// Stores the host's identities in the `keys` and `identity` subdirectories of the data directory.
 #[derive(Clone, Debug)]
 pub struct IdentityStore {
     dir: PathBuf,
 }
 
-/// What enrolment gave, and renewal refreshes.
+/// The result of enrollment, which renewal updates.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Enrolled {
-    /// Who the host is.
+    /// The host's identity.
     pub host: HostIdentity,
     /// The node's certificate and its intermediate, as PEM.
     pub chain_pem: String,
-    /// The roots as last seen, as PEM: to verify servers until the bundle is known.
+    /// The last known root CAs, as PEM. They verify servers until the trust bundle is received.
     pub roots_pem: String,
-    /// API addresses of the servers, as last told.
+    /// The last known API addresses of the servers.
     pub servers: Vec<String>,
 }
 
-/// A service's key and certificate. Not printed: it holds a key.
+/// A service's key and certificate. It does not implement `Debug`, because it holds a key.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct KeptSvid {
@@ -41,38 +41,38 @@ pub(super) struct KeptSvid {
     pub(super) key_der: Vec<u8>,
 }
 
-/// Why an identity cannot be kept or read.
+/// An error while storing or reading an identity.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
-    /// The directory cannot be made.
+    /// The directory cannot be created.
     #[error("cannot make {path}", path = path.display())]
     Directory {
-        /// Which.
+        /// The directory's path.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// A file cannot be read or written, or is damaged.
+    /// A file cannot be read or written, or is corrupt.
     #[error("identity on disk")]
     File(#[from] FileError),
-    /// A file holds something else.
+    /// A file's contents cannot be decoded.
     #[error("identity in {path} is not understood", path = path.display())]
     Content {
-        /// Which.
+        /// The file's path.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: PackError,
     },
 }
 
 impl IdentityStore {
-    /// Opens the store, and makes its directories (0700).
+    /// Opens the store and creates its directories with mode 0700.
     ///
     /// # Errors
-    /// [`StoreError::Directory`].
+    /// Returns `StoreError::Directory` if that fails.
     pub fn open(data_dir: &Path) -> Result<Self, StoreError> {
         let store = Self { dir: data_dir.to_owned() };
         for dir in [store.dir.join("keys"), store.dir.join("identity")] {
@@ -81,17 +81,17 @@ impl IdentityStore {
         Ok(store)
     }
 
-    /// The node's key (PKCS#8, DER), if it has been made.
+    /// Returns the node's key (PKCS#8, DER), if it has been generated.
     pub(crate) fn node_key(&self) -> Result<Option<Vec<u8>>, StoreError> {
         found(files::read_checked_key(&self.node_key_path(), FILE_BYTES_MAX))
     }
 
-    /// Keeps the node's key. It is on disk when this returns.
+    /// Stores the node's key durably.
     pub(crate) fn put_node_key(&self, der: &[u8]) -> Result<(), StoreError> {
         Ok(files::write_checked(&self.node_key_path(), der)?)
     }
 
-    /// What enrolment gave, if the host has enrolled.
+    /// Returns the enrollment record, if the host has enrolled.
     pub(crate) fn enrolled(&self) -> Result<Option<Enrolled>, StoreError> {
         self.get(&self.dir.join("identity/node"))
     }
@@ -100,7 +100,7 @@ impl IdentityStore {
         self.put(&self.dir.join("identity/node"), enrolled)
     }
 
-    /// The key and certificate of `service`, if it has one.
+    /// Returns the key and certificate of `service`, if it has one.
     pub(super) fn svid(&self, service: &ServiceName) -> Result<Option<KeptSvid>, StoreError> {
         self.get(&self.svid_path(service))
     }
@@ -111,7 +111,7 @@ impl IdentityStore {
         self.put(&self.svid_path(service), kept)
     }
 
-    /// Forgets the key and certificate of `service`.
+    /// Deletes the key and certificate of `service`.
     pub(super) fn remove_svid(&self, service: &ServiceName) {
         let path = self.svid_path(service);
         match fs::remove_file(&path) {
@@ -145,7 +145,7 @@ impl IdentityStore {
     }
 }
 
-/// Makes `dir` and what is above it, for the agent alone.
+/// Creates `dir` and its parents, accessible only to the agent.
 pub(crate) fn private_dir(dir: &Path) -> io::Result<()> {
     use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn identities_come_back_and_are_private() {
+    fn identities_round_trip_and_are_private() {
         let dir = tempfile::tempdir().unwrap();
         let store = IdentityStore::open(dir.path()).unwrap();
         assert_eq!(store.node_key().unwrap(), None);
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_an_error_and_not_a_missing_identity() {
+    fn corrupt_key_is_an_error_not_a_missing_identity() {
         let dir = tempfile::tempdir().unwrap();
         let store = IdentityStore::open(dir.path()).unwrap();
         fs::write(dir.path().join("keys/node.key"), "damaged").unwrap();

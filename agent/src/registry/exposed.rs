@@ -1,4 +1,4 @@
-//! Finds ports of local services that answer without the agent.
+//! Finds ports of local services that are reachable without going through the agent.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -13,27 +13,28 @@ use tokio_util::sync::CancellationToken;
 
 use super::HostState;
 
-/// Applications see each look as a connection that says nothing, so there are few.
+/// How often ports are probed for exposure, and below how often while one is exposed. Probes are
+/// rare because applications see each as an empty connection.
 const EXPOSED_EVERY: Duration = Duration::from_secs(60);
 const EVERY_EXPOSED: Duration = Duration::from_secs(5);
 
-/// The address is this host's own: it answers or refuses at once.
+/// The timeout for one probe. The address is local, so it accepts or refuses immediately.
 const EXPOSED_TRY: Duration = Duration::from_millis(250);
 
-/// What is already known of a host's ports, and what must be tried.
+/// The ports that are known to be exposed, and those that must be probed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// Exposed by their own declaration.
+    /// Ports that are exposed according to their own declaration.
     pub exposed: Vec<ExposedPort>,
-    /// Exposed if something answers there.
+    /// Ports that are exposed if they accept a connection.
     pub to_try: Vec<ExposedPort>,
 }
 
-/// Sorts the ports of `host`, whose agent is reached at `advertised`. Pure.
+/// Classifies the ports of `host`, whose agent is reached at `advertised`. Pure.
 ///
-/// An application on another address than loopback can be reached around the agent, unless the
-/// packet filter refuses that, as its `plaintext = "strict"` asks for. One that declares loopback may
-/// still listen on all addresses.
+/// An application on a non-loopback address can be reached directly, unless nftables blocks that
+/// because of `plaintext = "strict"`. One that declares loopback may still be listening on all
+/// addresses.
 pub fn plan(host: &HostState, advertised: IpAddr) -> Plan {
     let mut plan = Plan::default();
     for (id, declared) in &host.instances {
@@ -47,7 +48,7 @@ pub fn plan(host: &HostState, advertised: IpAddr) -> Plan {
         }
         let outside = SocketAddr::new(advertised, address.port());
         let other = host.instances.values().any(|other| other.address() == outside);
-        // What answers there then is the other instance, not this one.
+        // If another instance has that address, a probe would reach that one.
         if !advertised.is_loopback() && !other {
             plan.to_try.push(port(outside));
         }
@@ -55,15 +56,16 @@ pub fn plan(host: &HostState, advertised: IpAddr) -> Plan {
     plan
 }
 
-/// Publishes the exposed ports until `shutdown`: looks at each change of `host` or `advertised`, every
-/// minute, and every five seconds while one is exposed, so that who mends it soon sees that it is mended.
+/// Publishes the exposed ports until `shutdown`. They are probed whenever `host` or `advertised`
+/// changes and every minute, or every five seconds while one is exposed, so that a fix shows up
+/// quickly.
 pub async fn run(
     mut host: watch::Receiver<Arc<HostState>>, mut advertised: watch::Receiver<Option<IpAddr>>,
     exposed: watch::Sender<Vec<ExposedPort>>, shutdown: CancellationToken,
 ) {
     loop {
         let state = host.borrow_and_update().clone();
-        // one that nobody can tell is nowhere to be reached around the agent
+        // Without a known address, there is nowhere to probe for a bypass.
         let address = *advertised.borrow_and_update();
         let plan = plan(&state, address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)));
         let Some(found) = shutdown.run_until_cancelled(look(plan)).await else { return };
@@ -79,7 +81,7 @@ pub async fn run(
             changed
         });
         let pause = if exposed.borrow().is_empty() { EXPOSED_EVERY } else { EVERY_EXPOSED };
-        // Cancel safe: nothing is taken.
+        // Cancel safe: no branch consumes anything.
         tokio::select! {
             () = shutdown.cancelled() => return,
             () = tokio::time::sleep(pause) => {}
@@ -100,8 +102,8 @@ async fn look(plan: Plan) -> Vec<ExposedPort> {
     found
 }
 
-/// Connects to `address` of this host as another host would: whoever comes from loopback to an outer
-/// address is that to our rules of the packet filter.
+/// Connects to `address` on this host as a remote host would. The mesh's nftables rules treat a
+/// connection from loopback to a non-loopback address as remote.
 async fn knock(address: SocketAddr) -> std::io::Result<TcpStream> {
     let (socket, from) = match address {
         SocketAddr::V4(_) => (TcpSocket::new_v4()?, IpAddr::V4(Ipv4Addr::LOCALHOST)),
@@ -119,7 +121,7 @@ mod tests {
     use crate::registry::tests::host;
 
     #[test]
-    fn ports_are_sorted_by_where_they_listen() {
+    fn ports_are_classified_by_listen_address() {
         let host = host(
             "[instance.a]\nservice = \"a\"\nport = 80\n\
              [instance.b]\nservice = \"b\"\nport = 81\naddress = \"10.0.0.7\"\n\

@@ -1,4 +1,4 @@
-//! Reads host files. A broken file keeps its last good content; the others still load.
+//! Reads host files. A broken file keeps its last valid contents, and the other files still load.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -22,12 +22,12 @@ use crate::registry::Exec;
 const FILES_MAX: usize = 1024;
 const PROBLEMS_MAX: usize = 100;
 
-/// Reads the host's files, and remembers what was good in each.
+/// Reads the host's files and remembers the last valid contents of each.
 #[derive(Debug)]
 pub struct Loader {
     /// The administrator's directory.
     services_dir: PathBuf,
-    /// What came over the socket.
+    /// The directory for declarations added over the socket.
     socket_dir: PathBuf,
     kept: Kept,
     out: OutStore,
@@ -42,19 +42,19 @@ struct Held {
     problems: Vec<Problem>,
 }
 
-/// What changes when a file does.
+/// File metadata that changes whenever the file does.
 type Stamp = (u64, u64, i64, i64, i64, i64, u32, u32);
 
-/// The answer to a command, held back until its effect is visible.
+/// The reply to a command, deferred until its effect is visible.
 pub(super) enum Reply {
-    /// Or changed.
+    /// The result of adding or changing instances.
     Added(oneshot::Sender<Result<Vec<InstanceId>, String>>, Result<Vec<InstanceId>, String>),
     Removed(oneshot::Sender<Result<(), String>>, Result<(), String>),
 }
 
 impl Reply {
     pub(super) fn send(self) {
-        // Who asked may be gone.
+        // The requester may be gone.
         match self {
             Self::Added(to, answer) => drop(to.send(answer)),
             Self::Removed(to, answer) => drop(to.send(answer)),
@@ -63,7 +63,8 @@ impl Reply {
 }
 
 impl Loader {
-    /// A loader of `services_dir`, and of `data_dir/services` for what comes over the socket.
+    /// Creates a loader for `services_dir`, and for `data_dir/services`, which holds declarations
+    /// added over the socket.
     pub fn new(services_dir: &Path, data_dir: &Path) -> Self {
         let socket_dir = data_dir.join("services");
         let (services_dir, kept) = (services_dir.to_owned(), Kept::new(data_dir));
@@ -71,19 +72,19 @@ impl Loader {
         Self { services_dir, socket_dir, kept, out, held: BTreeMap::new() }
     }
 
-    /// The same that sees by the cgroup v2 tree at `root` that a drained unit has started anew.
+    /// Sets the cgroup v2 mount point, which is used to detect that a drained unit has restarted.
     #[must_use]
     pub fn with_cgroups(mut self, root: Option<&Path>) -> Self {
         self.out.cgroups = root.map(Path::to_owned);
         self
     }
 
-    /// The directories to watch.
+    /// Returns the directories to watch.
     pub fn dirs(&self) -> Vec<PathBuf> {
         vec![self.services_dir.clone(), self.socket_dir.clone()]
     }
 
-    /// What the files declare now. Blocks on the disk.
+    /// Reads the current declarations. Blocks on disk I/O.
     pub fn scan(&mut self) -> HostState {
         let mut problems = Vec::new();
         let mut paths = Vec::new();
@@ -95,7 +96,7 @@ impl Loader {
                     }
                     paths.extend(found);
                 }
-                // Nothing came over the socket yet.
+                // Nothing has been added over the socket yet.
                 Err(why) if why.kind() == io::ErrorKind::NotFound && dir == self.socket_dir => {}
                 Err(why) => {
                     problems.push(problem(&dir, format!("cannot list: {why}")));
@@ -116,8 +117,8 @@ impl Loader {
         self.fold(&paths, problems)
     }
 
-    /// The files that were in `dir` when it could be listed last: also by the process before, if this
-    /// one has just started.
+    /// Returns the files that were in `dir` when it was last listed successfully. Right after
+    /// startup, this uses the previous process's copies.
     fn known(&self, dir: &Path) -> Vec<PathBuf> {
         let held: Vec<PathBuf> =
             self.held.keys().filter(|path| path.starts_with(dir)).cloned().collect();
@@ -130,7 +131,7 @@ impl Loader {
         let ours = path.starts_with(&self.services_dir);
         let kept = || match old {
             Some(held) => held.good.clone(),
-            // this agent has just started
+            // The agent has just started.
             None if ours => self.kept.get(path).unwrap_or_default(),
             None => Vec::new(),
         };
@@ -144,7 +145,7 @@ impl Loader {
                     Held { stamp: Some(stamp), good, exec, problems: Vec::new() }
                 }
                 Err(problems) => {
-                    // What stays in force keeps the rights it was read with.
+                    // The retained contents keep the privileges that they were read with.
                     let exec = old.map_or(exec, |held| held.exec);
                     Held { stamp: Some(stamp), good: kept(), exec, problems }
                 }
@@ -158,7 +159,7 @@ impl Loader {
         self.held.insert(path.to_owned(), held);
     }
 
-    /// All files together; what two of them claim is the first one's.
+    /// Merges all files. On a conflict, the first file wins.
     fn fold(&self, paths: &[PathBuf], problems: Vec<Problem>) -> HostState {
         let mut state = HostState { problems, ..HostState::default() };
         let mut listens: BTreeMap<SocketAddr, InstanceId> = BTreeMap::new();
@@ -185,7 +186,7 @@ impl Loader {
         state
     }
 
-    /// Writes or removes files in the socket's directory, as `command` asks. Blocks on the disk.
+    /// Applies `command` by writing or removing files in the data directory. Blocks on disk I/O.
     pub(super) fn carry_out(&mut self, command: HostCommand) -> Reply {
         match command {
             HostCommand::Add { text, reply } => Reply::Added(reply, self.add(&text)),
@@ -264,7 +265,7 @@ impl Loader {
     }
 }
 
-/// Why `file` cannot join `state`.
+/// Returns the reason why `file` cannot be added to `state`, if any.
 fn refusal(state: &HostState, path: &Path, file: &InstanceFile) -> Option<Problem> {
     if let Some(first) = state.instances.get(&file.id) {
         let (id, line, other) = (&file.id, file.origin.line, &first.file.origin);
@@ -278,7 +279,8 @@ fn refusal(state: &HostState, path: &Path, file: &InstanceFile) -> Option<Proble
     })
 }
 
-/// Gives each listen address to the first who asks; the others lose that port, not more.
+/// Assigns each listen address to the first instance that declares it. Later instances lose only
+/// that listener.
 fn take_listens(
     listens: &mut BTreeMap<SocketAddr, InstanceId>, path: &Path, file: &mut InstanceFile,
 ) -> Vec<Problem> {
@@ -304,9 +306,10 @@ fn runs_commands(file: &InstanceFile) -> bool {
     file.checks.iter().any(|check| matches!(check.kind, CheckKind::Exec(_)))
 }
 
-/// What a host file declares, where it was `before`.
+/// Parses a host file. `before` returns its previous declarations.
 ///
-/// One that declared something and is empty now was cut short: by an editor, a full disk, a power cut.
+/// A file that had declarations and is empty was probably truncated by an editor, a full disk or a
+/// power loss, so that is an error.
 fn parse(
     path: &Path, bytes: &[u8], before: impl Fn() -> Vec<InstanceFile>,
 ) -> Result<Vec<InstanceFile>, Vec<Problem>> {
@@ -318,7 +321,7 @@ fn parse(
     read.map_err(|found| found.iter().map(|d| problem(path, d.to_string())).collect())
 }
 
-/// The host files of `dir`, in name order; hidden ones are left out, editors make such.
+/// Lists the host files in `dir` by name. Hidden files, which editors create, are skipped.
 fn list(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -332,7 +335,7 @@ fn list(dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// The bytes of a file and what it is trusted to do; `None` if it is as at `old`.
+/// Returns a file's stamp, privileges and contents, or `None` if its stamp equals `old`.
 fn read(path: &Path, old: Option<Stamp>) -> io::Result<Option<(Stamp, Exec, Vec<u8>)>> {
     let file = File::open(path)?;
     let meta = file.metadata()?;
@@ -353,7 +356,7 @@ fn read(path: &Path, old: Option<Stamp>) -> io::Result<Option<(Stamp, Exec, Vec<
         return Ok(None);
     }
     let mut bytes = Vec::new();
-    // One more than allowed, so that the parser sees that it is too long.
+    // Read one byte over the limit, so that the parser detects an oversized file.
     file.take(POLICY_FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
     let exec = if is_roots(&meta) && path.parent().is_some_and(is_roots_dir) {
         Exec::Allowed

@@ -1,5 +1,5 @@
-//! [`Kept`]: what was good last in each host file, on disk, so that an agent that starts while one is
-//! broken does not take its instances for removed.
+//! Stores the last valid contents of each host file, so that an agent that starts while a file is
+//! broken does not treat its instances as removed.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use mesh_core::limits::POLICY_FILE_BYTES_MAX;
 use mesh_net::files::{read_checked, write_checked};
 use mesh_net::telemetry::Chain;
 
-/// A directory with a copy of each host file that was good.
+/// A directory with the last valid copy of each host file.
 #[derive(Debug)]
 pub(super) struct Kept(PathBuf);
 
@@ -19,7 +19,7 @@ impl Kept {
         Self(data_dir.join("good-services"))
     }
 
-    /// Keeps `bytes`, which `path` held and which were good.
+    /// Stores `bytes` as the last valid contents of `path`.
     pub(super) fn put(&self, path: &Path, bytes: &[u8]) {
         let Some(copy) = self.copy_of(path) else { return };
         if read_checked(&copy, POLICY_FILE_BYTES_MAX as u64).is_ok_and(|held| held == bytes) {
@@ -32,16 +32,16 @@ impl Kept {
         }
     }
 
-    /// What was good last in `path`, if that is known.
+    /// Returns the last valid declarations of `path`, if any are stored.
     pub(super) fn get(&self, path: &Path) -> Option<Vec<InstanceFile>> {
         let bytes = read_checked(&self.copy_of(path)?, POLICY_FILE_BYTES_MAX as u64).ok()?;
         hostfile::parse_bytes(&path.display().to_string(), &bytes).ok()
     }
 
-    /// The files of `dir` of which something is kept, in name order.
+    /// Returns the files of `dir` that have a stored copy, sorted by name.
     pub(super) fn paths(&self, dir: &Path) -> Vec<PathBuf> {
         let copies = fs::read_dir(&self.0).into_iter().flatten().flatten();
-        // what a write that was cut off left behind is hidden
+        // Skip hidden files, which interrupted writes leave behind.
         let names = copies.map(|copy| copy.file_name());
         let names = names.filter(|name| !name.as_encoded_bytes().starts_with(b"."));
         let mut paths: Vec<PathBuf> = names.map(|name| dir.join(name)).collect();
@@ -49,7 +49,7 @@ impl Kept {
         paths
     }
 
-    /// Forgets files that are not among `paths`: what was removed stays removed.
+    /// Deletes the copies of files that are not in `paths`, so that removed files stay removed.
     pub(super) fn retain(&self, paths: &[PathBuf]) {
         let entries = match fs::read_dir(&self.0) {
             Ok(entries) => entries,

@@ -1,8 +1,8 @@
-//! Which instances of this host are out of service, and why. On disk: they stay so when the agent, or
-//! the host, starts again.
+//! Tracks which of this host's instances are out of service, and why. The state is on disk, so it
+//! survives agent restarts and reboots.
 //!
-//! But for one that was drained and whose unit has started anew since: it is back, though nobody may have
-//! been there to hear it say so.
+//! The exception is a drained instance whose unit has since restarted. It returns to service even
+//! if the agent was not running to be notified.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -19,41 +19,41 @@ use serde::{Deserialize, Serialize};
 
 use super::HostState;
 
-/// Bytes of the file that says who is out of service.
+/// Maximum size of the out-of-service file, in bytes.
 const OUT_BYTES_MAX: u64 = 4 << 20;
 
-/// What becomes of an instance.
+/// A change to an instance's maintenance or drain state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A person takes it out of service for this reason, or back into it.
+    /// An operator starts maintenance for this reason, or ends it with `None`.
     Maintenance(Option<String>),
-    /// It is about to stop, for this reason, or is back.
+    /// The instance is about to stop for this reason, or is back with `None`.
     Drain(Option<String>),
 }
 
-/// The instances that are out of service, as on disk.
+/// The on-disk record of instances that are out of service.
 #[derive(Debug)]
 pub(super) struct OutStore {
     path: PathBuf,
     held: BTreeMap<InstanceId, Held>,
-    /// Where cgroup v2 is mounted, if it is.
+    /// The cgroup v2 mount point, if there is one.
     pub(super) cgroups: Option<PathBuf>,
-    /// What the kernel calls this boot of the host, if that can be told.
+    /// The kernel's boot id, if available.
     boot: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Held {
     out: Out,
-    /// Which run of its unit was drained, if that could be told.
+    /// The invocation of the unit that was drained, if known.
     run: Option<u64>,
-    /// In which boot of the host: each counts its runs anew.
+    /// The boot id at that time. Invocation ids are only unique within a boot.
     #[serde(default)]
     boot: Option<String>,
 }
 
 impl OutStore {
-    /// What `data_dir` holds. A file that is damaged takes nobody out of service, and is said.
+    /// Loads the store from `data_dir`. A corrupt file is logged and treated as empty.
     pub(super) fn open(data_dir: &Path) -> Self {
         let path = data_dir.join("out-of-service");
         let read = files::read_checked(&path, OUT_BYTES_MAX);
@@ -73,7 +73,7 @@ impl OutStore {
         Self { path, held, cgroups: None, boot }
     }
 
-    /// Why the instance that `file` declares is out of service.
+    /// Returns why the instance that `file` declares is out of service.
     pub(super) fn of(&self, file: &InstanceFile) -> Out {
         let Some(Held { out, run, boot }) = self.held.get(&file.id) else { return Out::default() };
         let mut out = out.clone();
@@ -85,16 +85,15 @@ impl OutStore {
         out
     }
 
-    /// The number of the cgroup in which the instance's unit runs: another one each time that it starts
-    /// in this boot.
+    /// Returns the cgroup id of the instance's unit, which changes on every start within a boot.
     fn run(&self, file: &InstanceFile) -> Option<u64> {
         let unit: UnitPath = file.unit.as_deref()?.parse().ok()?;
         let cgroup = self.cgroups.as_ref()?.join(unit.as_str().trim_start_matches('/'));
         std::fs::metadata(cgroup).ok().map(|found| found.ino())
     }
 
-    /// Changes what `name` means on a host that declares `state`: an instance, or all of a service.
-    /// Gives them. Blocks on the disk: once it returns, the change survives a power cut.
+    /// Applies `change` to the instance `name`, or to all instances of the service `name`, and
+    /// returns them. Blocks until the change is durable on disk.
     pub(super) fn change(
         &mut self, state: &HostState, name: &InstanceId, change: &Change,
     ) -> Result<Vec<InstanceId>, String> {
@@ -106,7 +105,7 @@ impl OutStore {
         }
         let meant = state.meant(name)?;
         let mut next = self.held.clone();
-        // What is no longer declared need not be remembered.
+        // Forget instances that are no longer declared.
         next.retain(|id, _| state.instances.contains_key(id));
         for id in &meant {
             let held = next.entry(id.clone()).or_default();
@@ -130,10 +129,10 @@ impl OutStore {
 }
 
 impl HostState {
-    /// The instances that `name` means: that one, or all of the service of that name.
+    /// Returns the instance `name`, or all instances of the service `name`.
     ///
     /// # Errors
-    /// What is declared, if neither is.
+    /// Fails if there is neither, listing the declared instances.
     pub fn meant(&self, name: &InstanceId) -> Result<Vec<InstanceId>, String> {
         if self.instances.contains_key(name) {
             return Ok(vec![name.clone()]);
@@ -168,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_out_of_service_stays_so_over_a_restart() {
+    fn out_of_service_state_survives_restart() {
         let dir = tempfile::tempdir().unwrap();
         let state = host(FILES);
         let mut store = OutStore::open(dir.path());
@@ -188,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_that_starts_anew_is_drained_no_more() {
+    fn restarted_unit_is_undrained() {
         let dir = tempfile::tempdir().unwrap();
         let text = "[instance.web]\nservice = \"web\"\nport = 1\nunit = \"web.service\"\n";
         let state = host(text);
@@ -201,7 +200,7 @@ mod tests {
         store.change(&state, &id("web"), &Change::Drain(why.clone())).unwrap();
         store.change(&state, &id("web"), &Change::Maintenance(why.clone())).unwrap();
         assert_eq!(out(&store).drained, why, "the run that is about to end");
-        // not removed: the next one may not get its number
+        // Rename instead of removing, so that the next cgroup cannot reuse the inode number.
         std::fs::rename(&cgroup, dir.path().join("other")).unwrap();
         assert_eq!(out(&store).drained, why, "it does not run");
         std::fs::create_dir(&cgroup).unwrap();
@@ -209,12 +208,13 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_that_runs_in_another_boot_is_drained_no_more() {
+    fn unit_is_undrained_after_reboot() {
         let dir = tempfile::tempdir().unwrap();
         let state = host("[instance.web]\nservice = \"web\"\nport = 1\nunit = \"web.service\"\n");
         let cgroup = dir.path().join("system.slice/web.service");
         let why = Some("the host stops".to_owned());
-        // in which boot it is drained and looked at, and whether it still is
+        // The boot id at the drain, the boot id at the check, and whether the instance is still
+        // drained.
         let cases =
             [(Some("a"), Some("a"), true), (Some("a"), Some("b"), false), (None, Some("b"), true)];
         for (before, after, stays) in cases {
@@ -226,14 +226,14 @@ mod tests {
             };
             std::fs::create_dir_all(&cgroup).unwrap();
             open(before).change(&state, &id("web"), &Change::Drain(why.clone())).unwrap();
-            // the cgroup has its old number
+            // The cgroup has the same id as before.
             let out = open(after).of(&state.instances[&id("web")].file);
             assert_eq!(out.drained.is_some(), stays, "{before:?} {after:?}");
         }
     }
 
     #[test]
-    fn who_is_not_meant_is_left_alone() {
+    fn invalid_changes_are_rejected_and_corrupt_file_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let mut store = OutStore::open(dir.path());
         let unknown = store.change(&host(FILES), &id("mail"), &Change::Drain(None)).unwrap_err();

@@ -62,7 +62,7 @@ fn names(state: &HostState) -> Vec<&str> {
 }
 
 #[test]
-fn a_broken_file_keeps_its_last_good_content() {
+fn broken_file_keeps_last_good_content() {
     let host = Host::new(&[("a.toml", WEB), ("b.toml", DB), (".c.toml", "x"), ("d.txt", "x")]);
     let mut loader = host.loader();
     let state = loader.scan();
@@ -85,7 +85,7 @@ fn a_broken_file_keeps_its_last_good_content() {
 }
 
 #[test]
-fn an_agent_that_starts_while_a_file_is_broken_forgets_nothing() {
+fn restart_with_broken_file_keeps_its_instances() {
     let host = Host::new(&[("a.toml", WEB), ("b.toml", DB)]);
     assert_eq!(names(&host.loader().scan()), ["db-1", "web-1"]);
     host.write("a.toml", "[instance.web-1\n");
@@ -94,7 +94,7 @@ fn an_agent_that_starts_while_a_file_is_broken_forgets_nothing() {
     assert_eq!(names(&state), ["db-1", "web-1"]);
     assert!(state.problems[0].message.contains("a.toml:1:"), "{state:?}");
 
-    // what was removed, by itself or while no agent ran, does not come back
+    // A removed file does not come back, even if it was removed while no agent was running.
     fs::remove_file(host.path("a.toml")).unwrap();
     assert_eq!(names(&host.loader().scan()), ["db-1"]);
     host.write("a.toml", "[instance.web-1\n");
@@ -117,10 +117,10 @@ fn an_emptied_file_removes_nothing() {
 }
 
 #[test]
-fn an_agent_that_starts_and_cannot_list_its_files_forgets_nothing() {
+fn restart_with_unlistable_directory_keeps_instances() {
     let host = Host::new(&[("a.toml", WEB), ("b.toml", DB)]);
     assert_eq!(names(&host.loader().scan()), ["db-1", "web-1"]);
-    // who is root may read any directory: a file is none
+    // Root can read any directory, so replace it with a file.
     fs::remove_dir_all(host.services.path()).unwrap();
     fs::write(host.services.path(), "").unwrap();
     let mut restarted = host.loader();
@@ -145,7 +145,7 @@ fn duplicates_name_both_files() {
 }
 
 #[test]
-fn listen_addresses_belong_to_the_first() {
+fn first_instance_keeps_listen_address() {
     let up = |id: &str| {
         format!(
             "[instance.{id}]\nservice = \"{id}\"\nport = 1\nupstreams = \
@@ -160,7 +160,7 @@ fn listen_addresses_belong_to_the_first() {
 }
 
 #[test]
-fn commands_need_a_file_of_roots() {
+fn exec_checks_require_root_owned_file() {
     let text = format!("{WEB}check = [{{ exec = [\"/bin/true\"] }}]\n");
     let host = Host::new(&[("a.toml", &text)]);
     let mode = |path: &Path, mode| {
@@ -178,7 +178,7 @@ fn commands_need_a_file_of_roots() {
 }
 
 #[test]
-fn a_missing_directory_is_said() {
+fn missing_directory_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let state = Loader::new(&dir.path().join("none"), dir.path()).scan();
     assert!(state.instances.is_empty());
@@ -227,7 +227,7 @@ async fn ask(stream: &mut BufReader<UnixStream>, line: &str) -> serde_json::Valu
 }
 
 #[tokio::test]
-async fn changed_files_are_seen_soon() {
+async fn file_changes_are_detected_promptly() {
     let host = Host::new(&[("a.toml", WEB)]);
     let mut running = start(&host);
     host.write("b.toml", DB);
@@ -288,7 +288,7 @@ async fn the_socket_adds_and_removes() {
 }
 
 #[tokio::test]
-async fn the_socket_takes_out_of_service_and_back() {
+async fn socket_sets_and_clears_maintenance_and_drain() {
     let host = Host::new(&[("a.toml", WEB), ("b.toml", &WEB.replace("web-1", "web-2"))]);
     let running = start(&host);
     let mut stream = BufReader::new(UnixStream::connect(&running.socket).await.unwrap());

@@ -1,14 +1,15 @@
-//! Tells when a watched directory changed. Best effort: the caller also looks from time to time.
+//! Detects changes in watched directories. This is best effort, so the caller also rescans
+//! periodically.
 
 use std::path::PathBuf;
 
 use notify::{EventKind, RecommendedWatcher, RecursiveMode, Watcher as _};
 use tokio::sync::mpsc;
 
-/// Watches directories, as far as the kernel lets it.
+/// Watches directories, as far as the kernel allows.
 pub(super) struct Watcher {
     dirs: Vec<PathBuf>,
-    /// `None` if there are no watches to be had.
+    /// `None` if file watching is unavailable.
     inner: Option<RecommendedWatcher>,
     watched: Vec<PathBuf>,
     dirty: mpsc::Receiver<()>,
@@ -18,10 +19,10 @@ impl Watcher {
     pub(super) fn new(dirs: Vec<PathBuf>) -> Self {
         let (tell, dirty) = mpsc::channel(1);
         let inner = notify::recommended_watcher(move |event: notify::Result<notify::Event>| {
-            // Reading a file is an event too, and this agent's scans are reads.
+            // Ignore access events, which the agent's own scans cause.
             let reads = matches!(&event, Ok(event) if matches!(event.kind, EventKind::Access(_)));
             if !reads {
-                // Full means that it is already known.
+                // A full channel means that a change is already pending.
                 let _ = tell.try_send(());
             }
         });
@@ -33,8 +34,8 @@ impl Watcher {
         watcher
     }
 
-    /// Watches the directories that could not be watched before, such as missing ones, and again
-    /// those that were replaced.
+    /// Watches directories that could not be watched before, such as missing ones, and those that
+    /// were replaced.
     pub(super) fn rewatch(&mut self) {
         let Some(inner) = &mut self.inner else { return };
         self.watched.retain(|dir| dir.is_dir());
@@ -56,7 +57,7 @@ impl Watcher {
         }
     }
 
-    /// Forgets changes so far: the caller is about to look.
+    /// Clears pending changes, because the caller is about to scan.
     pub(super) fn seen(&mut self) {
         while self.dirty.try_recv().is_ok() {}
     }

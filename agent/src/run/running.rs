@@ -1,4 +1,4 @@
-//! An agent that runs: until it is told to stop, a part of it fails, or another process takes over.
+//! A running agent, until it is asked to stop, a component fails, or another process takes over.
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -37,15 +37,15 @@ use crate::status::{Board, ListenerLine, NameLine};
 
 const STATUS_EVERY: Duration = Duration::from_secs(1);
 
-/// How long sockets of the process before are kept that nobody has asked for yet.
+/// How long inherited sockets are kept while nothing has claimed them.
 const UNCLAIMED: Duration = Duration::from_secs(10);
 
-/// What an agent knows of its process.
+/// What an agent knows about its process.
 pub(super) struct Process<'a> {
     pub(super) handover: Handover,
-    /// The one that it takes over from.
+    /// The process that this one takes over from.
     pub(super) before: Option<&'a Arc<Predecessor>>,
-    /// Held by whoever writes to the data directory.
+    /// The lock that the writer of the data directory holds.
     pub(super) lock: File,
     pub(super) shutdown: CancellationToken,
 }
@@ -55,27 +55,28 @@ pub(super) struct Running {
     parts: Parts,
     cells: Cells,
     files: Files,
-    /// Where this agent is dialled.
+    /// The address that other agents dial.
     place: Place,
     proxy: ProxyHandle,
     stop_proxy: CancellationToken,
-    /// Go on until the last call is done.
+    /// Tasks that run until the last request has finished.
     lasting: Group,
-    /// Write to the data directory and speak for the host: of one process at a time.
+    /// Tasks that write to the data directory and represent the host to the servers. Only one
+    /// process runs them at a time.
     writing: Group,
-    /// Answer people and the service manager: of the main process.
+    /// Tasks that respond to operators and systemd. Only the main process runs them.
     facing: Group,
-    /// What they answer from, until this is the main process.
+    /// The state for the admin tasks, held until this becomes the main process.
     face: Option<Face>,
 }
 
-/// Why an agent no longer serves.
+/// The reason an agent stops serving.
 enum End {
-    /// It was told to stop.
+    /// It was asked to stop.
     Asked,
-    /// A part of it failed.
+    /// One of its components failed.
     Failed(RunError),
-    /// Another process does.
+    /// Another process has taken over.
     Replaced(Successor),
 }
 
@@ -86,7 +87,7 @@ impl From<TaskError<Infallible>> for End {
 }
 
 impl Running {
-    /// Serves by what is on disk, and begins to follow the servers.
+    /// Starts serving from the state on disk, and begins to sync with the servers.
     pub(super) async fn start(
         parts: Parts, address: Option<IpAddr>, mut registry: Registry, listeners: &Listeners,
     ) -> Result<Self, RunError> {
@@ -99,7 +100,7 @@ impl Running {
         let store = HealthStore::new(&parts.config.data_dir);
         let cells = Cells::new(health::initial(&found, &store), found);
         let doors = Doors::open(&parts.config, listeners)?;
-        // The host's part is in force before the first connection is accepted.
+        // Apply the host's own config before the first connection is accepted.
         let mut local = parts.local(&cells);
         local.publish();
         let mut recognised = Recognised::default();
@@ -146,7 +147,7 @@ impl Running {
         })
     }
 
-    /// Serves until the end, and ends well.
+    /// Serves until the agent has to stop, and then shuts down gracefully.
     pub(super) async fn serve(mut self, process: &Process<'_>) -> Result<(), RunError> {
         let end = match self.lead(process).await {
             Ok(()) => self.wait(process).await,
@@ -159,7 +160,8 @@ impl Running {
         }
     }
 
-    /// Becomes the main process: at once, or in place of the one before, which serves until then.
+    /// Becomes the main process, either immediately or by replacing the previous one, which serves
+    /// until then.
     async fn lead(&mut self, process: &Process<'_>) -> Result<(), RunError> {
         let Process { handover, before, .. } = process;
         if let Some(before) = before {
@@ -183,7 +185,7 @@ impl Running {
         let Process { handover, shutdown, .. } = process;
         let began = Instant::now();
         loop {
-            // Cancel safe: `failure` loses none, the others take nothing.
+            // Cancel safe: `failure` loses no failure, and the other branches consume nothing.
             tokio::select! {
                 () = shutdown.cancelled() => return End::Asked,
                 failure = self.lasting.tasks.failure() => return failure.into(),
@@ -208,12 +210,12 @@ impl Running {
         }
     }
 
-    /// Has another process serve besides this one, with the data directory as its own.
+    /// Starts another process that serves alongside this one, and gives it the data directory.
     async fn hand_over(&mut self, process: &Process<'_>) -> Result<Successor, HandoverError> {
         let Process { handover, lock, shutdown, .. } = process;
         tracing::info!("another process is to take over");
         self.parts.board.status().ready().map_err(HandoverError::NotReady)?;
-        // Dropped, the other one has written nothing, and ends.
+        // If this is dropped, the new process has not written anything yet, and exits.
         let starting = shutdown.run_until_cancelled(Successor::start(handover));
         let successor = starting.await.ok_or(HandoverError::Stopping)??;
         if let Err(why) = mem::take(&mut self.writing).end().await {
@@ -222,13 +224,14 @@ impl Running {
         let taken = successor.take(lock).await;
         if taken.is_err() {
             self.writing = self.parts.writing(&self.cells, &self.files, &self.place);
-            // The other one may have told the servers something else.
+            // The new process may have reported something else to the servers.
             self.cells.registered.send_modify(|count| *count += 1);
         }
         taken.map(|()| successor)
     }
 
-    /// Lets what is open go on for as long as it may, while another process serves what is new.
+    /// Lets open connections continue for as long as allowed, while the new process serves new
+    /// ones.
     async fn retire(
         mut self, successor: &Successor, process: &Process<'_>,
     ) -> Result<(), RunError> {
@@ -238,7 +241,7 @@ impl Running {
         }
         handover.listeners.hand_over();
         self.cells.leaving.hand_over();
-        // The service manager listens to one process; this one says nothing from here on.
+        // systemd only listens to one process, so this one sends no more notifications.
         if let Err(why) = mem::take(&mut self.facing).end().await {
             tracing::warn!("{}", Chain(&why));
         }
@@ -252,12 +255,12 @@ impl Running {
         let pressed = async {
             tokio::select! {
                 over = successor.over(&carried) => if over == Over::Ended {
-                    // nobody serves what is new until this process has ended as well
+                    // No process serves new connections until this one has exited too.
                     return;
                 },
                 () = shutdown.cancelled() => {}
             }
-            // it still says what it carries
+            // Keep reporting the requests in flight to the new process.
             let asked = async { while successor.over(&carried).await == Over::Pressed {} };
             let _late = timeout(limits.drain, asked).await;
         };
@@ -272,7 +275,7 @@ impl Running {
         tasks::end([self.lasting, self.writing]).await
     }
 
-    /// Drains while the control side still serves the proxy, then stops the rest.
+    /// Drains the proxy while the control-plane tasks still support it, and then stops those.
     async fn stop(self, process: &Process<'_>) -> Result<(), RunError> {
         let Process { handover, before, .. } = process;
         let leads = self.face.is_none();
@@ -280,16 +283,18 @@ impl Running {
             notify::stopping();
             handover.settle().await;
         }
-        // They stay open for the next process.
+        // Keep the listeners open for the next process.
         handover.listeners.leave();
         if leads && self.parts.board.status().server.is_some() {
             self.cells.leaving.tell(handover.listeners.outlive()).await;
         }
         if handover.listeners.outlive() {
-            // Served here until the last moment, nobody waits for the next process for long.
+            // Keep serving until the last moment, so that clients only wait briefly for the next
+            // process.
             let lasts = self.parts.config.limits.drain.saturating_sub(CLOSING);
             let rests = async {
-                // The next one starts after both, and what the former still carries has the same time.
+                // The next process only starts after both have exited, so the previous one gets the
+                // same time to drain.
                 if let Some(before) = before {
                     before.ended().await;
                 }
@@ -299,7 +304,8 @@ impl Running {
             self.stop_proxy.cancel();
             self.proxy.closed().await;
             if let Some(before) = before {
-                // It ends with this process, and what it carries has all of the drain.
+                // The previous process exits with this one, so give its connections the full drain
+                // time.
                 let _late = timeout(CLOSING, before.ended()).await;
             }
         } else {
@@ -310,14 +316,16 @@ impl Running {
     }
 }
 
-/// What is under way to services of this host, also in the process before.
+/// Returns the counters of requests in flight to this host's services, including those in the
+/// previous process.
 fn carried(proxy: &ProxyHandle, before: Option<&Arc<Predecessor>>) -> Carried {
     let viewer = proxy.viewer();
     let here = Arc::new(move |service: &ServiceName, port| viewer.serving(service, port));
     Carried { here, before: before.cloned() }
 }
 
-/// Puts the explicit ports and those of names on the board, with those that could not be opened.
+/// Publishes the state of the explicit ports and virtual IP listeners, including those that could
+/// not be bound.
 fn show_listeners(board: &Board, proxy: &ProxyHandle) {
     let line = |state: ListenerState| {
         let ListenerState { address, instance, service, error } = state;

@@ -1,4 +1,4 @@
-//! Tells the service manager how the agent fares.
+//! Reports the agent's readiness and status to systemd.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,11 +11,12 @@ use crate::status::Board;
 const READY_WITHIN: Duration = Duration::from_secs(60);
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
 
-/// How long it waits at most for certificates and ports that it may never get ...
+/// How long the new process waits for certificates and ports that it may never get.
 pub(crate) const SETTLED_WITHIN: Duration = Duration::from_secs(5);
 
-/// Tells the service manager once the agent serves; and also if that takes long, for then it lives
-/// without servers, which a restart would not mend.
+/// Notifies systemd once the agent is ready, and then keeps its status line up to date. It also
+/// reports readiness after a timeout, because the agent is then running without servers, which a
+/// restart would not fix.
 pub(super) async fn announce(board: Arc<Board>, stop: CancellationToken) {
     let until = Instant::now() + READY_WITHIN;
     let mut changed = board.changed();
@@ -25,7 +26,7 @@ pub(super) async fn announce(board: Arc<Board>, stop: CancellationToken) {
         Some(Ok(_)) => {}
         Some(Err(_)) => tracing::warn!("{}", board.status().ready().err().unwrap_or_default()),
     }
-    // Who is started after the agent is to be able to call, and to be called.
+    // Services that start after the agent must be able to send and receive requests.
     if stop.run_until_cancelled(certified(&board, until)).await.is_none() {
         return;
     }
@@ -41,7 +42,7 @@ pub(super) async fn announce(board: Arc<Board>, stop: CancellationToken) {
         let lacking =
             if lacking.is_empty() { lacking } else { format!("; no certificate for {lacking}") };
         mesh_net::notify::status(&(line + &lacking));
-        // Not more often than people read.
+        // Update no more often than an operator could read it.
         let next = async {
             tokio::time::sleep(ANNOUNCE_EVERY).await;
             changed.changed().await.is_ok()
@@ -52,8 +53,8 @@ pub(super) async fn announce(board: Arc<Board>, stop: CancellationToken) {
     }
 }
 
-/// Waits for the certificates of this host's services: with a server there, which gives them, until
-/// `until`; else for a moment.
+/// Waits for the certificates of this host's services. If a server is connected to issue them,
+/// waits up to `until`, and otherwise only briefly.
 async fn certified(board: &Board, until: Instant) {
     board.settled(SETTLED_WITHIN).await;
     if board.status().server.is_some() {
@@ -73,9 +74,10 @@ mod tests {
     use super::*;
     use crate::status::InstanceLine;
 
-    /// A host that boots after its certificates ended, and is given none for a while.
+    /// Simulates a host that boots after its certificates have expired and gets no new ones for a
+    /// while.
     #[tokio::test(start_paused = true)]
-    async fn who_starts_after_the_agent_finds_certificates_if_a_server_is_there() {
+    async fn readiness_waits_for_certificates_if_a_server_is_connected() {
         let web = InstanceLine {
             service: "web".parse().unwrap(),
             address: ([127, 0, 0, 1], 80).into(),

@@ -1,4 +1,4 @@
-//! What an agent needs before its first task.
+//! The steps that an agent performs before it starts its first task.
 
 use std::fs::File;
 use std::net::IpAddr;
@@ -16,7 +16,7 @@ use crate::error::RunError;
 use crate::hot_restart::Predecessor;
 use crate::identity::{self, EnrolError, Enrolled, IdentityStore};
 
-/// The config of a host that has just joined: whom to trust, and nothing else.
+/// Returns the config of a host that has just joined, which only contains the trust bundle.
 pub(super) fn first_snapshot(enrolled: &Enrolled) -> Result<ProxySnapshot, RunError> {
     let roots = roots_from_pem(&enrolled.roots_pem).map_err(RunError::Trust)?;
     let trust_domain = enrolled.host.trust_domain.clone();
@@ -26,7 +26,7 @@ pub(super) fn first_snapshot(enrolled: &Enrolled) -> Result<ProxySnapshot, RunEr
     Ok(snapshot)
 }
 
-/// Takes the data directory for this process: one writer at a time.
+/// Locks the data directory, which only one process may write to at a time.
 pub(super) fn lock(data_dir: &Path) -> Result<File, RunError> {
     let wrong = |source| RunError::DataDir { path: data_dir.to_owned(), source };
     identity::private_dir(data_dir).map_err(wrong)?;
@@ -40,14 +40,14 @@ pub(super) fn lock(data_dir: &Path) -> Result<File, RunError> {
     }
 }
 
-/// Shows `before` that this process could take over, without writing anything; then takes the data
-/// directory, once nobody else writes there.
+/// Shows the previous process `before` that this one can take over, without writing anything. Then
+/// takes the data directory once that process has stopped writing to it.
 pub(super) async fn take_over(
     config: &Config, listeners: &Listeners, before: &Predecessor,
 ) -> Result<File, RunError> {
     listeners.adopt(before.sockets().await?);
     match lock(&config.data_dir) {
-        // by the other one
+        // The previous process holds the lock, as expected.
         Err(RunError::InUse { .. }) => {}
         Err(why) => return Err(why),
         Ok(_) => return Err(RunError::OtherDataDir { path: config.data_dir.clone() }),
@@ -57,10 +57,10 @@ pub(super) async fn take_over(
     Ok(before.prepared().await?)
 }
 
-/// Where other agents dial this one, as far as it can be told before anything is served.
+/// Returns the address that other agents should dial, as far as it can be determined at startup.
 ///
-/// Only a host that has yet to join waits for names: others serve by what is on disk, also where no name
-/// can be looked up, and registration finds out later.
+/// Only a host that has yet to join waits for DNS. Any other host serves from the state on disk
+/// even if DNS is unavailable, and registration determines the address later.
 pub(super) fn first_address(
     config: &Config, store: &IdentityStore,
 ) -> Result<Option<IpAddr>, RunError> {

@@ -1,4 +1,4 @@
-//! The tasks of an agent, in groups that end together.
+//! The tasks of an agent, in groups that stop together.
 
 use std::convert::Infallible;
 use std::net::TcpListener as StdTcp;
@@ -43,13 +43,13 @@ use crate::{app_metrics, flows, reconcile, registry};
 const COMMANDS_MAX: usize = 16;
 const STOP_WITHIN: Duration = Duration::from_secs(5);
 
-/// A worker that takes no task for so long stands still.
+/// A worker that runs no task for this long counts as stalled.
 const TURN_WITHIN: Duration = Duration::from_secs(10);
 
-/// Words of `mesh service pass` waiting to be taken.
+/// Maximum number of queued TTL updates.
 const WORDS_MAX: usize = 64;
 
-/// Tasks that end together.
+/// Tasks that stop together.
 #[derive(Default)]
 pub(super) struct Group {
     pub(super) tasks: Tasks<Infallible>,
@@ -68,20 +68,20 @@ impl Group {
         });
     }
 
-    /// Ends them.
+    /// Stops the tasks and waits for them.
     pub(super) async fn end(self) -> Result<(), TaskError<Infallible>> {
         self.stop.cancel();
         self.tasks.stop(STOP_WITHIN).await
     }
 }
 
-/// Ends all of them at once.
+/// Stops all `groups` concurrently.
 pub(super) async fn end<const N: usize>(groups: [Group; N]) -> Result<(), RunError> {
     let ended = join_all(groups.map(Group::end)).await;
     Ok(ended.into_iter().collect::<Result<(), _>>()?)
 }
 
-/// The listeners that are not the proxy's.
+/// The listeners that do not belong to the proxy.
 pub(super) struct Doors {
     socket: Option<Listening<StdUnix>>,
     admin: Option<Listening<StdTcp>>,
@@ -97,7 +97,7 @@ impl Doors {
     }
 }
 
-/// What people are answered from.
+/// The state that admin requests are served from.
 pub(super) struct Face {
     pub(super) doors: Doors,
     pub(super) viewer: Viewer,
@@ -106,14 +106,14 @@ pub(super) struct Face {
     pub(super) apps: Arc<Apps>,
 }
 
-/// What reads the host's files, and takes commands that change them.
+/// The loader of the host's files, and the channels for commands that change them.
 #[derive(Clone)]
 pub(super) struct Files {
     commands: mpsc::Sender<HostCommand>,
-    /// Whoever reads has both.
+    /// The task that reads the files holds both this receiver and the loader.
     asked: Arc<tokio::sync::Mutex<mpsc::Receiver<HostCommand>>>,
     loader: Arc<Mutex<Option<Loader>>>,
-    /// What is said of instances with a `ttl` check.
+    /// Health updates for instances with a `ttl` check.
     words: mpsc::Sender<Word>,
     told: Arc<tokio::sync::Mutex<mpsc::Receiver<Word>>>,
 }
@@ -127,7 +127,7 @@ impl Files {
         Self { commands, asked: Arc::new(asked), loader, words, told: Arc::new(told) }
     }
 
-    /// Drops what was asked for and is not done: another process writes to the data directory now.
+    /// Discards pending commands, because another process now writes to the data directory.
     pub(super) fn refuse_asked(&self) {
         if let Ok(mut asked) = self.asked.try_lock() {
             while asked.try_recv().is_ok() {}
@@ -136,8 +136,8 @@ impl Files {
 }
 
 impl Parts {
-    /// What a proxy needs for as long as a call is open: what the host declares, and what servers
-    /// say.
+    /// Spawns the tasks that the proxy needs for as long as any request is open. They supply the
+    /// host's declarations and the servers' config.
     pub(super) fn lasting(
         &self, (local, recognised): (Local, Recognised), cells: &Cells, answers: Answers,
         (writers, spans): (Vec<Writer>, Option<Outgoing>),
@@ -182,7 +182,7 @@ impl Parts {
         group
     }
 
-    /// What writes to the data directory, and speaks for the host.
+    /// Spawns the tasks that write to the data directory and represent the host to the servers.
     pub(super) fn writing(&self, cells: &Cells, files: &Files, place: &Place) -> Group {
         let (host, health) = (cells.host.subscribe(), cells.health.subscribe());
         let registrar = Registrar {
@@ -194,7 +194,7 @@ impl Parts {
             board: self.board.clone(),
             place: place.clone(),
         };
-        // Renewed since, perhaps.
+        // Reload it, because the certificate may have been renewed since startup.
         let enrolled = self.store.enrolled().ok().flatten();
         let keeper = Keeper {
             identities: self.identities.clone(),
@@ -222,11 +222,12 @@ impl Parts {
         group
     }
 
-    /// What answers for the names of services.
+    /// Builds the DNS server for service names.
     pub(super) fn dns(
         &self, proxy: &ProxyHandle, cells: &Cells, metrics: &ControlMetrics, sockets: Listeners,
     ) -> Dns {
-        // Before servers are asked for anything: applications may hold on to what names led to.
+        // Subscribe before the first request to the servers, because applications may have cached
+        // these names' addresses.
         for service in self.names.looked_up().iter().filter(|_| self.config.dns.is_some()) {
             self.live.want(service);
         }
@@ -244,26 +245,26 @@ impl Parts {
         }
     }
 
-    /// Takes over the names that the process before answered for while this one was started.
+    /// Takes over the DNS names that the previous process resolved while this one was starting.
     pub(super) async fn take_names(&self) {
         let names = self.names.clone();
         let taken = tokio::task::spawn_blocking(move || names.take_over()).await;
-        // a panic there has been said
+        // A panic in that task has already been logged.
         for service in taken.iter().flatten().filter(|_| self.config.dns.is_some()) {
             self.live.want(service);
         }
     }
 
-    /// A reader of the host's files that remembers what is on disk.
+    /// Creates a loader for the host's files that remembers what is on disk.
     pub(super) fn loader(&self) -> Loader {
         let loader = Loader::new(&self.config.services_dir, &self.config.data_dir);
         loader.with_cgroups(self.callers.cgroup_root())
     }
 
-    /// What follows the host's files.
+    /// Spawns the task that watches the host's files.
     pub(super) fn reading(&self, cells: &Cells, files: &Files) -> Group {
         let left = lock(&files.loader).take();
-        // None is left if the disk was so slow that the task before was cut off.
+        // There is no loader left if the disk was so slow that the previous task was aborted.
         let loader = left.unwrap_or_else(|| self.loader());
         let (files, state) = (files.clone(), cells.host.clone());
         let mut group = Group::default();
@@ -274,10 +275,10 @@ impl Parts {
         group
     }
 
-    /// What people and the service manager are told.
+    /// Spawns the tasks that serve operators and notify systemd.
     ///
     /// # Errors
-    /// If a listener cannot be waited for.
+    /// Fails if a listener cannot be registered with the runtime.
     pub(super) fn facing(
         &self, cells: &Cells, files: &Files, face: Face, (handover, carried): (&Handover, Carried),
     ) -> Result<Group, RunError> {
@@ -317,18 +318,19 @@ impl Parts {
         let board = self.board.clone();
         group.spawn("ready", |stop| announce(board, stop));
         group.spawn("watchdog", |stop| async move {
-            // That it is fed shows that this runtime turns, and the workers' do.
+            // Feeding the watchdog shows that this runtime and those of the workers are making
+            // progress.
             let fed = mesh_net::notify::watchdog(|| workers.clone().turn(TURN_WITHIN));
             let _ = stop.run_until_cancelled(fed).await;
         });
         Ok(group)
     }
 
-    /// The cache, and what it holds.
+    /// Returns the cache and the snapshot that it holds.
     fn kept(&self) -> (Cache, Arc<ProxySnapshot>) {
         let first = lock(&self.cache).take();
         first.unwrap_or_else(|| {
-            // Another process may have written to it meanwhile.
+            // Another process may have written to it in the meantime.
             let (cache, found) = Cache::open(&self.config.data_dir, &self.enrolled.host);
             (cache, found.snapshot.map_or_else(|| self.live.load(), Arc::new))
         })

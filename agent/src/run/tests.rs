@@ -79,7 +79,7 @@ impl Host {
     }
 }
 
-/// A process of the agent.
+/// One process of the agent.
 struct Agent {
     socket: PathBuf,
     shutdown: CancellationToken,
@@ -87,7 +87,7 @@ struct Agent {
 }
 
 impl Agent {
-    /// What the agent says over its socket; `None` until it listens.
+    /// Returns the status from the agent's socket, or `None` if it is not listening yet.
     async fn status(&self) -> Option<Status> {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
         let mut stream = tokio::net::UnixStream::connect(&self.socket).await.ok()?;
@@ -136,7 +136,7 @@ fn ca() -> Arc<TestCa> {
 }
 
 #[tokio::test]
-async fn a_new_host_joins_registers_and_serves() {
+async fn new_host_joins_registers_and_serves() {
     let server = Server::start(ca()).await;
     let host = Host::new(&server.ca);
     host.declare("web-1", "web");
@@ -183,7 +183,7 @@ async fn a_new_host_joins_registers_and_serves() {
 }
 
 #[tokio::test]
-async fn a_host_boots_with_every_server_dead_and_comes_back() {
+async fn host_boots_without_servers_and_reconnects() {
     let server = Server::start(ca()).await;
     let host = Host::new(&server.ca);
     host.declare("web-1", "web");
@@ -215,14 +215,14 @@ async fn a_host_boots_with_every_server_dead_and_comes_back() {
 }
 
 #[tokio::test]
-async fn a_host_that_has_joined_starts_while_no_name_can_be_looked_up() {
+async fn enrolled_host_starts_without_dns() {
     let server = Server::start(ca()).await;
     let host = Host::new(&server.ca);
     let agent = host.boot(&server.address.to_string());
     let served = |status: &Status| status.stale_since.is_none() && status.revision == REVISION;
     agent.until("its config", served).await;
     agent.stop().await;
-    // no name, so that no DNS server is asked for it
+    // The name is invalid, so no DNS server is queried.
     let mut config = host.config("ctl-1..invalid:7300");
     config.inbound = "0.0.0.0:0".parse().unwrap();
     let agent = host.boot_by(config);
@@ -233,7 +233,7 @@ async fn a_host_that_has_joined_starts_while_no_name_can_be_looked_up() {
 }
 
 #[test]
-fn a_host_that_lost_its_key_needs_its_address_to_join_anew() {
+fn host_without_key_needs_its_address_to_reenroll() {
     let ca = ca();
     let host = Host::new(&ca);
     let mut config = host.config("ctl-1:port");
@@ -256,7 +256,7 @@ fn a_host_that_lost_its_key_needs_its_address_to_join_anew() {
 }
 
 #[tokio::test]
-async fn after_a_reconnect_everything_is_compared_again() {
+async fn reconnect_resyncs_all_registrations() {
     let server = Server::start(ca()).await;
     let (ca, address) = (server.ca.clone(), server.address);
     let host = Host::new(&ca);
@@ -269,7 +269,7 @@ async fn after_a_reconnect_everything_is_compared_again() {
     assert_eq!(status.ready(), Ok(()), "serves on");
     host.declare("mail-1", "mail");
 
-    // A server that forgot everything, and knows of an instance that is none of ours.
+    // This server has lost all state, and has an instance that the host does not declare.
     let server = Server::start_at(ca, address).await;
     let other = registry::tests::host("[instance.old-1]\nservice = \"old\"\nport = 1\n");
     let other = register::desired(&other, &Report::new());
@@ -285,7 +285,7 @@ async fn after_a_reconnect_everything_is_compared_again() {
 }
 
 #[tokio::test]
-async fn health_is_told_again_after_a_registration_whose_answer_was_lost() {
+async fn health_is_resent_after_lost_registration_response() {
     let server = Server::start(ca()).await;
     seen(&server).unanswered = 1;
     let host = Host::new(&server.ca);
@@ -297,7 +297,7 @@ async fn health_is_told_again_after_a_registration_whose_answer_was_lost() {
 }
 
 #[tokio::test]
-async fn a_host_that_was_off_renews_its_expired_certificate() {
+async fn host_renews_certificate_that_expired_while_off() {
     let server = Server::start(ca()).await;
     let host = Host::new(&server.ca);
     host.declare("web-1", "web");
@@ -332,7 +332,7 @@ async fn a_host_that_was_off_renews_its_expired_certificate() {
 }
 
 #[tokio::test]
-async fn a_refused_token_is_said_in_the_servers_words() {
+async fn rejected_token_reports_the_servers_message() {
     let server = Server::start(ca()).await;
     seen(&server).token_error = Some("token t-1 was used on 2026-11-22".to_owned());
     let host = Host::new(&server.ca);
@@ -345,7 +345,7 @@ async fn a_refused_token_is_said_in_the_servers_words() {
 }
 
 #[tokio::test]
-async fn one_process_uses_a_data_directory() {
+async fn data_directory_is_locked_to_one_process() {
     let server = Server::start(ca()).await;
     let host = Host::new(&server.ca);
     let agent = host.boot(&server.address.to_string());

@@ -1,4 +1,4 @@
-//! `mesh access`.
+//! `mesh access`: shows or sets the access mode.
 
 use clap::builder::FalseyValueParser;
 use clap::{Args, ValueEnum};
@@ -39,7 +39,7 @@ pub enum Access {
     Audit,
 }
 
-/// `mesh access`.
+/// Runs `mesh access`.
 pub(crate) async fn run(context: &Context, args: AccessArgs) -> Result<(), CliError> {
     let client = context.client()?;
     let mode = match args.mode {
@@ -63,7 +63,7 @@ pub(crate) async fn run(context: &Context, args: AccessArgs) -> Result<(), CliEr
     written(context, Written { revision }, &access(mode))
 }
 
-/// The mode of the mesh, in a line.
+/// Describes the mesh's access mode in one line.
 fn access(mode: AccessMode) -> String {
     let what = match mode {
         AccessMode::Enforce => "are denied",
@@ -73,7 +73,8 @@ fn access(mode: AccessMode) -> String {
     format!("access {mode}: calls that no rule allows {what}, unless a service says otherwise")
 }
 
-/// What a change to `mode` does; `without_allow` are the services that no allow rule opens.
+/// Describes the effect of changing to `mode`. `without_allow` lists the services that have no
+/// allow rule.
 fn access_change(mode: AccessMode, without_allow: &[ServiceName]) -> String {
     let (what, when) = match mode {
         AccessMode::Enforce => ("This denies all calls that no rule allows", "then"),
@@ -94,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_names_the_services_that_it_shuts_off() {
+    fn mode_change_lists_services_without_allow_rules() {
         let names = ["db", "orders"].map(|name| name.parse::<ServiceName>().unwrap());
         let want = "\
 This denies all calls that no rule allows, to every service without an `access` of its own.
@@ -109,7 +110,7 @@ Without an allow rule, so that nobody may call them then:
     }
 
     #[test]
-    fn the_mode_is_said_in_a_line() {
+    fn mode_is_described_in_one_line() {
         let want = "access audit: calls that no rule allows pass and are logged, unless a service says \
                     otherwise";
         assert_eq!(access(AccessMode::Audit), want);

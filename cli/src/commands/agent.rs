@@ -15,7 +15,7 @@ use crate::context::Context;
 use crate::error::CliError;
 use crate::util::time::{parse_duration, relative};
 
-/// How often it is looked whether another process has taken over.
+/// How often to check whether a new agent process has taken over.
 const RELOAD_LOOK: Duration = Duration::from_millis(50);
 
 /// The subcommands of `mesh agent`.
@@ -72,8 +72,8 @@ pub(crate) async fn run(context: &Context, command: AgentCommand) -> Result<(), 
     }
 }
 
-/// Writes the identity of a service into files. Certificate and key are in one: who reads while they
-/// are replaced never has those of two.
+/// Writes a service's identity to files. The certificate and key share one file, so that a reader
+/// never gets a mismatched pair during replacement.
 async fn certificate(context: &Context, args: AgentCertificateArgs) -> Result<(), CliError> {
     let AgentCertificateArgs { service, out, socket } = args;
     let request = Request::Certificate { service: service.to_string() };
@@ -91,7 +91,7 @@ async fn certificate(context: &Context, args: AgentCertificateArgs) -> Result<()
     })
 }
 
-/// Asks for another process and waits for it. Both answer at the same socket, one after the other.
+/// Requests a hot restart and waits for the new process, which takes over the same socket.
 async fn reload(context: &Context, args: AgentReloadArgs) -> Result<(), CliError> {
     let socket = &args.socket.socket;
     let before: AgentProcess = ask(socket, &Request::Status).await?;
@@ -111,7 +111,7 @@ async fn reload(context: &Context, args: AgentReloadArgs) -> Result<(), CliError
                     "{why}\n  the agent goes on as it was; `journalctl -u mesh-agent` has more"
                 )));
             }
-            // the old process may close while it answers
+            // The old process may close the connection while responding.
             Ok(_) | Err(_) if Instant::now() < deadline => {}
             Ok(_) => {
                 let text = format!("no other process took over within {:?}", args.limit);

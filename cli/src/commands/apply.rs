@@ -48,7 +48,8 @@ pub struct ApplyArgs {
     pub message: String,
 }
 
-/// Reads the files here, then has the servers check them with what is in force and add them to it.
+/// Checks the files locally, then has the servers validate them against the active policy and merge
+/// them into it.
 pub(crate) async fn run(context: &Context, args: ApplyArgs) -> Result<(), CliError> {
     let paths: Vec<PathBuf> = args.paths.into_iter().chain(args.file).collect();
     let files = collect(&paths)?;
@@ -70,7 +71,7 @@ pub(crate) async fn run(context: &Context, args: ApplyArgs) -> Result<(), CliErr
     show(context, &answer, args.dry_run)
 }
 
-/// Why the servers did not take `files`: what is wrong in them is told by their paths here.
+/// Converts a failed apply into an error whose diagnostics use the local paths of `files`.
 fn refused(why: ClientError, files: &[Found]) -> CliError {
     match why.api().filter(|error| error.code == "policy_invalid") {
         Some(error) => {
@@ -85,7 +86,7 @@ pub(super) fn show(context: &Context, answer: &ApplyAnswer, dry_run: bool) -> Re
     context.output.show(answer, || applied(answer, dry_run))
 }
 
-/// What an apply or delete did, or would do.
+/// Formats the changes that an apply or delete made, or would make.
 pub(super) fn applied(answer: &ApplyAnswer, dry_run: bool) -> String {
     let mut lines: Vec<String> = Vec::new();
     let marks = [("+", &answer.added), ("~", &answer.changed), ("-", &answer.removed)];
@@ -116,7 +117,7 @@ mod tests {
     use crate::commands::samples;
 
     #[test]
-    fn an_apply_says_what_it_did() {
+    fn apply_lists_its_changes() {
         let want = "\
 policy v4 is in force (revision 1.42):
   + allow.orders/readers

@@ -1,4 +1,4 @@
-//! `mesh ca`.
+//! `mesh ca`: shows the CA's status, rotates it, and imports an externally signed CA certificate.
 
 pub(crate) mod args;
 mod render;

@@ -25,7 +25,7 @@ pub struct ConfirmArgs {
     pub undo: bool,
 }
 
-/// Keeps the version on trial, or takes it back.
+/// Confirms the version that is pending confirmation, or rolls it back.
 pub(crate) async fn run(context: &Context, args: ConfirmArgs) -> Result<(), CliError> {
     let request = ConfirmRequest { version: args.number, keep: !args.undo };
     let answer = context.client()?.confirm_policy(&request).await?;

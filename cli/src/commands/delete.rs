@@ -23,7 +23,7 @@ pub struct DeleteArgs {
     pub if_version: Option<u64>,
 }
 
-/// Takes objects or files out of force.
+/// Deletes objects or files from the active policy.
 pub(crate) async fn run(context: &Context, args: DeleteArgs) -> Result<(), CliError> {
     let request = DeleteRequest { expected: args.if_version, ids: args.ids };
     let answer = context.client()?.delete_policy(&request).await?;

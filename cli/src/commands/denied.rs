@@ -34,7 +34,7 @@ pub(crate) async fn run(context: &Context, args: DeniedArgs) -> Result<(), CliEr
     context.output.show(&answer, || render(&answer))
 }
 
-/// What was refused, and by what.
+/// Formats the denied traffic and what denied it.
 fn render(answer: &FlowsAnswer) -> String {
     let window = &answer.window;
     if answer.flows.is_empty() {
@@ -73,7 +73,7 @@ mod tests {
     use crate::commands::samples::{NOW, edges_answer};
 
     #[test]
-    fn refused_calls_name_what_refused_them() {
+    fn denied_flows_name_the_reason() {
         let flow = |method: &str, path: &str, rule: &str, flags: &str| FlowSums {
             flow: FlowKey {
                 src: "batch".to_owned(),

@@ -1,8 +1,8 @@
-//! `mesh dev`: the whole mesh in one process on loopback, without root.
+//! `mesh dev`: runs a whole mesh in one process on loopback, without root.
 //!
-//! Servers, agents as hosts on their own loopback addresses, sample applications, traffic and a
-//! live table: everything is the real thing, only the hosts are addresses. State kind: all of it
-//! lives in a directory that is removed at the end, unless the user names it.
+//! It starts real servers and agents, sample applications, traffic and a live table. Only the hosts
+//! are simulated, each by its own loopback address. All state is stored in a directory that is
+//! removed on exit, unless the user specified it.
 
 mod apps;
 pub(crate) mod args;

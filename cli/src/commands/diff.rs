@@ -28,7 +28,7 @@ pub struct DiffArgs {
     pub to: Option<u64>,
 }
 
-/// Prints how the files of two versions differ.
+/// Prints the diff between two versions.
 pub(crate) async fn run(context: &Context, from: u64, to: Option<u64>) -> Result<(), CliError> {
     let client = context.client()?;
     let to = match to {
@@ -48,7 +48,7 @@ pub(crate) struct Change {
     after: Option<String>,
 }
 
-/// The files that differ.
+/// Returns the files that differ between two versions.
 fn changes(old: &VersionTexts, new: &VersionTexts) -> Vec<Change> {
     let mut both: BTreeMap<&String, [Option<&String>; 2]> = BTreeMap::new();
     old.files.iter().for_each(|(name, text)| both.entry(name).or_default()[0] = Some(text));
@@ -62,7 +62,7 @@ fn changes(old: &VersionTexts, new: &VersionTexts) -> Vec<Change> {
     differ.map(change).collect()
 }
 
-/// The lines that differ, with some around them.
+/// Formats the changed lines with context.
 fn render(changes: &[Change], from: u64, to: u64) -> String {
     if changes.is_empty() {
         return format!("v{from} and v{to} are the same");
@@ -100,7 +100,7 @@ fn file_diff(change: &Change, from: u64, to: u64) -> String {
     out.join("\n")
 }
 
-/// Lines shown before and after a change.
+/// Lines of context before and after a change.
 const AROUND: usize = 3;
 
 #[cfg(test)]
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_diff_shows_lines_that_differ_and_those_around() {
+    fn diff_shows_changed_lines_with_context() {
         let long: String = (1..=12).map(|number| format!("line {number}\n")).collect();
         let changed = long.replace("line 9\n", "line nine\n");
         let old = texts(12, &[("a.toml", &long), ("b.toml", "gone\n"), ("c.toml", "same\n")]);

@@ -33,7 +33,7 @@ pub(crate) async fn run(context: &Context, args: EdgesArgs) -> Result<(), CliErr
     context.output.show(&answer, || render(&answer))
 }
 
-/// Who calls whom, most called first.
+/// Formats the service graph's edges, busiest first.
 fn render(answer: &EdgesAnswer) -> String {
     let window = &answer.window;
     if answer.edges.iter().all(|edge| edge.traffic.is_none()) {
@@ -67,7 +67,7 @@ mod tests {
     use crate::commands::samples::edges_answer;
 
     #[test]
-    fn edges_say_who_calls_whom_and_how_well() {
+    fn edges_show_rate_errors_and_latency() {
         let want = "\
 FROM    TO        RATE    FAILED  REFUSED  P50     P99     MTLS
 web     orders    50.0/s  0.1 %   -        1.3 ms  1.5 ms  yes

@@ -1,4 +1,4 @@
-//! `mesh events`.
+//! `mesh events`: merges and prints the events that the servers have recorded.
 
 pub(crate) mod args;
 mod render;

@@ -24,7 +24,7 @@ pub struct GetArgs {
     pub name: Option<String>,
 }
 
-/// Lists objects, or prints one.
+/// Lists objects, or prints one of them.
 pub(crate) async fn run(context: &Context, args: GetArgs) -> Result<(), CliError> {
     match (args.id.as_deref(), args.name.as_deref()) {
         (None | Some("policy" | "policies" | "rules" | "routes"), None) => {
@@ -59,7 +59,7 @@ async fn object(context: &Context, id: &str) -> Result<(), CliError> {
     context.output.show(&found, || found.text.clone())
 }
 
-/// The objects in force.
+/// Formats the objects of the active policy.
 fn objects(list: &PolicyList) -> String {
     if list.objects.is_empty() {
         return "no policy yet: write some and run `mesh apply DIR`".to_owned();
@@ -82,7 +82,7 @@ mod tests {
     use crate::commands::samples;
 
     #[test]
-    fn objects_say_where_they_stand() {
+    fn objects_show_their_source_location() {
         let want = "\
 ID                    AT              VERSION  SUMMARY
 allow.orders/readers  orders.toml:11  v3       web may GET /v2/*

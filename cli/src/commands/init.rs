@@ -47,7 +47,7 @@ pub struct InitArgs {
     pub token_ttl: Duration,
 }
 
-/// Makes a new mesh, of which this host is the first server.
+/// Creates a new mesh with this host as its first server.
 pub(crate) async fn run(context: &Context, args: InitArgs) -> Result<(), CliError> {
     let planned = Planned::new(&args.server)?;
     let api_address = planned.config.api_address.clone();

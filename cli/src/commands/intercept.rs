@@ -1,4 +1,4 @@
-//! `mesh intercept`.
+//! Runs `mesh intercept`.
 
 pub(crate) mod args;
 mod render;

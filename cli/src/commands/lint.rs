@@ -9,7 +9,7 @@ use crate::error::{CliError, count};
 use crate::output::plain;
 use crate::util::files::{Checked, check_any, collect};
 
-/// What `mesh lint -o json` prints.
+/// The output of `mesh lint -o json`.
 #[derive(Serialize)]
 struct Linted<'a> {
     ok: bool,

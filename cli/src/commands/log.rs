@@ -21,7 +21,7 @@ pub struct LogArgs {
     pub limit: usize,
 }
 
-/// Lists versions, the newest first.
+/// Lists policy versions, newest first.
 pub(crate) async fn run(context: &Context, args: LogArgs) -> Result<(), CliError> {
     let (client, most) = (context.client()?, args.limit);
     let mut log = client.policy_versions(u64::MAX, context.read()).await?.value;
@@ -37,7 +37,7 @@ pub(crate) async fn run(context: &Context, args: LogArgs) -> Result<(), CliError
     context.output.show(&log, || render(&log, now()))
 }
 
-/// The versions, the newest first.
+/// Formats the list of versions, newest first.
 fn render(log: &PolicyHistory, now: UnixMillis) -> String {
     if log.versions.is_empty() {
         return format!(
@@ -60,7 +60,7 @@ fn render(log: &PolicyHistory, now: UnixMillis) -> String {
     rows + &trial.unwrap_or_default()
 }
 
-/// `+new.toml ~changed.toml -gone.toml`.
+/// Formats a version's changes as `+added.toml ~changed.toml -removed.toml`.
 fn files(one: &VersionInfo) -> String {
     let marks = [("+", &one.added), ("~", &one.changed), ("-", &one.removed)];
     let all = marks
@@ -72,7 +72,7 @@ fn files(one: &VersionInfo) -> String {
     if more == 0 { text } else { format!("{text} and {more} more") }
 }
 
-/// Files named in one row.
+/// Maximum number of files listed in one row.
 const FILES_SHOWN: usize = 4;
 
 #[cfg(test)]
@@ -81,7 +81,7 @@ mod tests {
     use crate::commands::samples::NOW;
 
     #[test]
-    fn the_log_says_who_when_and_what() {
+    fn log_shows_author_time_and_files() {
         let one = VersionInfo {
             version: 13,
             since: 12,

@@ -15,7 +15,7 @@ use crate::context::login::Login;
 use crate::error::CliError;
 use crate::util::time::{parse_duration, relative};
 
-/// The life of an operator's certificate.
+/// The allowed lifetime of an operator certificate.
 const LOGIN_SECONDS: std::ops::RangeInclusive<u64> = 60..=86_400;
 
 /// The arguments of `mesh login`.
@@ -35,7 +35,8 @@ pub struct LoginArgs {
     pub ttl: Duration,
 }
 
-/// Gets a certificate for the token given; the key is made here and stays here.
+/// Exchanges the token for a certificate. The private key is generated locally and never leaves
+/// this host.
 pub(crate) async fn run(context: &Context, args: LoginArgs) -> Result<(), CliError> {
     let path = context.login_path()?;
     let operator = args.name.map_or_else(user, Ok)?;
@@ -59,17 +60,18 @@ pub(crate) async fn run(context: &Context, args: LoginArgs) -> Result<(), CliErr
     })
 }
 
-/// The user's name, as far as it is a name.
+/// Returns `$USER` as an operator name, if it is a valid one.
 fn user() -> Result<OperatorName, CliError> {
     let user = std::env::var("USER").unwrap_or_default().to_lowercase();
     user.parse().map_err(|why| CliError::Usage(format!("{why}\n  hint: give a name by --name")))
 }
 
-/// The file of the login that lies here, if it was got for `token`: the two end together.
+/// Returns the path of the saved login if it was obtained with `token`, because revoking the token
+/// also invalidates that login.
 pub(super) async fn file_of(
     context: &Context, client: &Client, token: &TokenId,
 ) -> Result<Option<PathBuf>, CliError> {
-    // one that cannot be read is no matter of the token
+    // An unreadable login is treated as unrelated to the token.
     let Ok(path) = context.login_path() else { return Ok(None) };
     let Ok(Some(login)) = Login::read(&path, now()) else { return Ok(None) };
     let Ok(identity) = login.identity() else { return Ok(None) };

@@ -10,13 +10,13 @@ use crate::error::CliError;
 use crate::output::table;
 use crate::util::time::relative;
 
-/// The certificates of operators that count.
+/// Lists the valid operator certificates.
 pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
     let all = context.client()?.logins(context.read()).await?.value;
     context.output.show(&all, || render(&all, now()))
 }
 
-/// All of them.
+/// Formats the list of logins.
 fn render(all: &[LoginInfo], now: UnixMillis) -> String {
     if all.is_empty() {
         return "nobody is logged in".to_owned();
@@ -38,7 +38,7 @@ mod tests {
     use crate::commands::samples::NOW;
 
     #[test]
-    fn logins_say_who_what_and_how_long() {
+    fn logins_show_operator_role_and_expiry() {
         let one = LoginInfo {
             operator: "alice".parse().unwrap(),
             role: Role::Operator { services: vec!["pay-*".parse().unwrap()] },

@@ -5,7 +5,7 @@ use std::path::Path;
 use crate::context::Context;
 use crate::error::CliError;
 
-/// Forgets the certificate that lies here. It is good until it ends: one that was lost is to be
+/// Deletes the saved login certificate. It stays valid until it expires, so a leaked one must be
 /// revoked.
 pub(crate) fn run(context: &Context) -> Result<(), CliError> {
     let there = remove(&context.login_path()?)?;
@@ -13,7 +13,7 @@ pub(crate) fn run(context: &Context) -> Result<(), CliError> {
     context.output.show(&serde_json::json!({ "was_logged_in": there }), || text.to_owned())
 }
 
-/// Removes the file of a login; says whether it was there.
+/// Removes the login file and returns whether it existed.
 pub(super) fn remove(path: &Path) -> Result<bool, CliError> {
     match std::fs::remove_file(path) {
         Ok(()) => Ok(true),

@@ -19,7 +19,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
     context.output.show(&value, || render(&servers, &nodes, now()))
 }
 
-/// Servers, then nodes.
+/// Formats the servers, followed by the nodes.
 fn render(all: &[ServerInfo], hosts: &[Node], now: UnixMillis) -> String {
     format!("{}\n\n{}", servers(all), nodes(hosts, now))
 }
@@ -30,7 +30,7 @@ mod tests {
     use crate::commands::samples::{self, NOW};
 
     #[test]
-    fn members_show_who_lives() {
+    fn members_show_liveness() {
         let want = "\
 SERVER  ROLE    HEALTH       ID  LEVEL  API            RAFT
 ctl-1   leader  well for 3m  1   1      10.0.0.1:7300  10.0.0.1:7301

@@ -1,4 +1,4 @@
-//! `mesh node`.
+//! Runs `mesh node`.
 
 pub(crate) mod args;
 pub(super) mod render;

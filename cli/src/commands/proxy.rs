@@ -1,4 +1,4 @@
-//! `mesh proxy`.
+//! Runs `mesh proxy`.
 
 pub(crate) mod args;
 mod render;

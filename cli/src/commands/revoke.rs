@@ -55,7 +55,7 @@ pub(crate) async fn run(context: &Context, args: RevokeArgs) -> Result<(), CliEr
         (Some(id), ..) => (Revoked::Identity(id.clone()), id.to_string()),
         (_, Some(node), ..) => {
             let known = client.node(&node, context.read()).await?.value.node;
-            // what its services hold, too
+            // Also revoke the certificates of the node's services.
             let what = Revoked::Serial(serials_of(&known.key));
             client.revoke(&RevokeRequest { what, reason: reason.clone() }).await?;
             (Revoked::Key(known.key), format!("node {node} (key {})", known.key))
@@ -70,7 +70,7 @@ pub(crate) async fn run(context: &Context, args: RevokeArgs) -> Result<(), CliEr
             return Err(CliError::Usage(expected.to_owned()));
         }
     };
-    // a serial does not tell whether it is a node's own, by which that renews
+    // The serial may belong to a node's own certificate, which it needs in order to renew.
     let more = match what {
         Revoked::Serial(_) => ": a host whose own certificate that is has to join anew",
         Revoked::Identity(_) | Revoked::Key(_) => "",
@@ -79,7 +79,7 @@ pub(crate) async fn run(context: &Context, args: RevokeArgs) -> Result<(), CliEr
     written(context, answer, &format!("{name} is refused from now on{more}"))
 }
 
-/// The serial as the mesh writes it: lower-case hex without separators or leading zero bytes.
+/// Normalizes a serial number to lower-case hex without separators or leading zero bytes.
 fn serial_hex(text: &str) -> Result<String, CliError> {
     let digits: String = text.chars().filter(|c| *c != ':').collect::<String>().to_lowercase();
     let even = if digits.len() % 2 == 1 { format!("0{digits}") } else { digits };
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn serials_come_in_the_forms_that_tools_print() {
+    fn common_serial_formats_are_normalized() {
         let cases =
             [("0F:3A", Some("0f3a")), ("f3a", Some("0f3a")), ("00ff", Some("ff")), ("xy", None)];
         for (text, want) in cases {

@@ -36,7 +36,7 @@ pub struct RollbackArgs {
     pub message: String,
 }
 
-/// Puts the files of an earlier version in force, as a new one.
+/// Applies the files of an earlier version as a new version.
 pub(crate) async fn run(context: &Context, args: RollbackArgs) -> Result<(), CliError> {
     let request = RollbackRequest {
         version: args.number,

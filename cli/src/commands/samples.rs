@@ -52,7 +52,7 @@ fn endpoint(instance: &str, state: EndpointState) -> Endpoint {
     }
 }
 
-/// A CA of which one intermediate is enough to see, in a rotation that waits.
+/// A CA with one intermediate, in a rotation that is waiting for a node.
 pub(super) fn ca() -> CaStatus {
     let cert = |what: &str, print: &str, ends: u64| CertInfo {
         what: what.to_owned(),

@@ -1,4 +1,4 @@
-//! `mesh server`.
+//! `mesh server`: lists, adds and removes servers, and transfers leadership.
 
 pub(crate) mod args;
 mod join;

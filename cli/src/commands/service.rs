@@ -1,4 +1,4 @@
-//! `mesh service`.
+//! Runs `mesh service`.
 
 pub(super) mod adopt;
 pub(crate) mod args;

@@ -19,7 +19,7 @@ pub(super) async fn texts(
     Ok(client.policy_version(version, context.read()).await?.value)
 }
 
-/// Every file of a version, each under its name.
+/// Formats all files of a version, each under its name.
 pub(super) fn render(texts: &VersionTexts) -> String {
     if texts.files.is_empty() {
         return format!("# v{} had no files", texts.version);

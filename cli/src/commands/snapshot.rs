@@ -1,4 +1,4 @@
-//! `mesh snapshot`.
+//! `mesh snapshot`: saves, restores and inspects backups.
 
 pub(crate) mod args;
 pub(crate) mod run;

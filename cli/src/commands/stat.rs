@@ -14,7 +14,7 @@ use crate::util::numbers::{bytes, per_second, percent, percentile, rate, sparkli
 use crate::util::parse::parse_since_6h;
 use crate::util::traffic::{notes, span};
 
-/// Bars in a line of them.
+/// Maximum number of bars in a sparkline.
 const BARS: usize = 60;
 
 /// The arguments of `mesh stat`.
@@ -35,7 +35,7 @@ pub(crate) async fn run(context: &Context, args: StatArgs) -> Result<(), CliErro
     context.output.show(&answer, || render(&args.service, &answer))
 }
 
-/// How one service fares, over time and by who calls whom.
+/// Formats one service's traffic over time, with its callers and upstreams.
 fn render(service: &ServiceName, answer: &EdgesAnswer) -> String {
     let window = &answer.window;
     let calls_it = |edge: &&Edge| edge.dst == service.as_str();
@@ -58,10 +58,10 @@ fn render(service: &ServiceName, answer: &EdgesAnswer) -> String {
     out + &notes(window)
 }
 
-/// Four numbers of the calls that came, each with its course.
+/// Formats the statistics of the inbound traffic, each with a sparkline.
 fn course(callers: &[&Edge], answer: &EdgesAnswer) -> String {
     let (from, to, step) = (answer.window.from.0, answer.window.to.0, answer.step_ms.max(1));
-    // the first step holds some seconds of before it
+    // The first step also includes a few seconds that precede it.
     let from = from.checked_next_multiple_of(step).unwrap_or(from);
     let mut all = Traffic::default();
     let steps = usize::try_from((to.saturating_sub(from) / step) + 1).unwrap_or(1);
@@ -105,7 +105,7 @@ mod tests {
     use crate::commands::samples::edges_answer;
 
     #[test]
-    fn a_service_shows_its_course_and_its_neighbours() {
+    fn stat_shows_history_callers_and_upstreams() {
         let want = "\
 orders, the last 5m
 

@@ -1,4 +1,4 @@
-//! `mesh tap`.
+//! `mesh tap`: streams live requests from the agents.
 
 pub(crate) mod args;
 mod render;

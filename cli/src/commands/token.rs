@@ -1,4 +1,4 @@
-//! `mesh token`.
+//! `mesh token`: creates, renews, lists and deletes tokens.
 
 pub(crate) mod args;
 pub(super) mod render;

@@ -32,7 +32,7 @@ pub struct WaitArgs {
     pub limit: Duration,
 }
 
-/// Waits until every connected agent has a revision.
+/// Waits until every connected agent has applied a revision.
 pub(crate) async fn run(context: &Context, args: WaitArgs) -> Result<(), CliError> {
     let client = context.client()?;
     let wanted = match args.revision {
@@ -61,11 +61,11 @@ pub(crate) async fn run(context: &Context, args: WaitArgs) -> Result<(), CliErro
     }
 }
 
-/// Who is not there yet.
+/// What `mesh wait` is still waiting for.
 enum Waiting {
-    /// The server asked, at this revision itself.
+    /// The queried server is itself still at this older revision.
     Server { name: ServerName, at: Revision },
-    /// These of so many connected agents; none is left when the waiting is over.
+    /// The connected agents that are behind. `names` is empty when the wait is over.
     Agents { connected: usize, names: Vec<String> },
 }
 
@@ -102,8 +102,9 @@ async fn laggards(client: &Client, wanted: Revision) -> Result<Waiting, CliError
     Ok(Waiting::Agents { connected: connected.count(), names })
 }
 
-/// Goes by what the agent acknowledged, which it does also for revisions that change nothing for it.
-/// What it is said to want may be a second old, and know nothing of `wanted` yet.
+/// Compares against the revision that the agent acknowledged, which it does even for revisions that
+/// do not affect it. The agent's reported `wanted` revision may be a second old and predate the
+/// change.
 fn lags(agent: &AgentStatus, wanted: Revision) -> bool {
     agent.report.applied < wanted
 }
@@ -115,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_waited_for_is_named() {
+    fn wait_message_names_who_is_behind() {
         let agents = |connected, names: &[&str]| Waiting::Agents {
             connected,
             names: names.iter().map(|name| (*name).to_owned()).collect(),
@@ -132,9 +133,9 @@ mod tests {
         }
     }
 
-    /// The leader hears of a follower's agents once a second.
+    /// Followers report their agents to the leader only once per second.
     #[test]
-    fn an_agent_is_waited_for_though_its_report_is_of_before_the_change() {
+    fn agent_with_outdated_report_is_waited_for() {
         let agent = |applied| AgentStatus {
             node: "web-1".parse().unwrap(),
             connected: true,

@@ -1,4 +1,4 @@
-//! `mesh why`.
+//! `mesh why`: explains the authorization decision for a request.
 
 pub(crate) mod args;
 mod render;

@@ -1,4 +1,4 @@
-//! [`Login`]: the certificate that `mesh login` got, in a file of its owner's.
+//! The certificate obtained by `mesh login`, stored in a file that only its owner can read.
 
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -15,16 +15,16 @@ use serde::{Deserialize, Serialize};
 use crate::error::CliError;
 use crate::util::time::relative;
 
-/// Bytes of the file that holds it.
+/// Maximum size of the login file.
 const LOGIN_BYTES_MAX: u64 = 256 << 10;
 
-/// What the file holds.
+/// The contents of the login file.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Login {
-    /// Whom the certificate names.
+    /// The certificate's identity.
     pub(crate) id: SpiffeId,
-    /// When it ends.
+    /// When the certificate expires.
     pub(crate) expires_at: UnixMillis,
     /// The certificate and its intermediate, as PEM.
     chain_pem: String,
@@ -35,16 +35,17 @@ pub(crate) struct Login {
 }
 
 impl Login {
-    /// The certificate in `answer` with its key.
+    /// Creates a login from an issued certificate and its key.
     pub(crate) fn new(answer: LeafAnswer, key: &[u8]) -> Self {
         let LeafAnswer { id, chain_pem, roots_pem, expires_at } = answer;
         Self { id, expires_at, chain_pem, roots_pem, key: hex::encode(key) }
     }
 
-    /// Reads `path`; none if there is no such file.
+    /// Reads the login at `path`. Returns `None` if the file does not exist.
     ///
     /// # Errors
-    /// [`CliError::Usage`] if others may read it, it is not understood, or ended by `now`.
+    /// `CliError::Usage` if other users can read the file, it is malformed, or the certificate has
+    /// expired at `now`.
     pub(crate) fn read(path: &Path, now: UnixMillis) -> Result<Option<Self>, CliError> {
         let wrong =
             |why: String| CliError::Usage(format!("{}: {why}\n  hint: {HINT}", path.display()));
@@ -61,7 +62,7 @@ impl Login {
         let bytes = files::read_bounded(path, LOGIN_BYTES_MAX);
         let bytes = bytes.map_err(|why| wrong(Chain(&why).to_string()))?;
         let login: Self = serde_json::from_slice(&bytes)
-            // the error of the parser may quote the key
+            // The parser's error might quote the key.
             .map_err(|_| wrong("it is not what `mesh login` writes".to_owned()))?;
         if login.expires_at <= now {
             let ended = relative(login.expires_at, now);
@@ -70,10 +71,10 @@ impl Login {
         Ok(Some(login))
     }
 
-    /// Writes it to `path` (0600), and makes the directory above (0700).
+    /// Writes the login to `path` (0600), creating the parent directory (0700).
     ///
     /// # Errors
-    /// [`CliError::File`].
+    /// `CliError::File` if it cannot be written.
     pub(crate) fn write(&self, path: &Path) -> Result<(), CliError> {
         if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
             let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
@@ -84,10 +85,10 @@ impl Login {
         files::write_atomic(path, &text).map_err(|why| CliError::file("write", path, Chain(&why)))
     }
 
-    /// What to show to servers.
+    /// Returns the client identity to present to servers.
     ///
     /// # Errors
-    /// [`CliError::Usage`] if certificate and key do not fit.
+    /// `CliError::Usage` if the certificate and key are invalid or do not match.
     pub(crate) fn identity(&self) -> Result<Arc<SvidSource>, CliError> {
         let wrong = |why: String| CliError::Usage(format!("the login: {why}\n  hint: {HINT}"));
         let key = hex::decode(&self.key).map_err(|_| wrong("its key is no hex".to_owned()))?;
@@ -96,7 +97,7 @@ impl Login {
     }
 }
 
-/// Where the file lies unless `--login-file` says otherwise; none for who has no home.
+/// Returns the default path of the login file, or `None` if the user has no home directory.
 pub(super) fn default_path() -> Option<PathBuf> {
     let dir = |name| std::env::var_os(name).filter(|dir| !dir.is_empty()).map(PathBuf::from);
     let config = dir("XDG_CONFIG_HOME").or_else(|| Some(dir("HOME")?.join(".config")))?;
@@ -122,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_login_is_its_owners_and_good_until_it_ends() {
+    fn login_is_private_and_valid_until_expiry() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("mesh/login.json");
         assert!(Login::read(&path, UnixMillis(0)).unwrap().is_none());
@@ -139,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_in_the_file_is_not_quoted() {
+    fn parse_errors_do_not_quote_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("login.json");
         files::write_atomic(&path, b"{\"key\": \"hunter2\", \"x\": 1}").unwrap();

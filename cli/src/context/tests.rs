@@ -45,7 +45,7 @@ fn settings_are_strict() {
 }
 
 #[test]
-fn no_token_says_where_tokens_come_from() {
+fn missing_token_error_has_a_hint() {
     let (_dir, path) = settings("");
     let error = context(&["--settings", &path]).unwrap().client().unwrap_err();
     assert_eq!(error.exit() as u8, 2);
@@ -58,7 +58,7 @@ fn no_token_says_where_tokens_come_from() {
 }
 
 #[test]
-fn tokens_are_checked_before_anyone_is_asked() {
+fn tokens_are_validated_before_connecting() {
     let (_dir, path) = settings("");
     let wrong = |token: &str| {
         let context = context(&["--settings", &path, "--token", token]).unwrap();
@@ -72,14 +72,14 @@ fn tokens_are_checked_before_anyone_is_asked() {
 }
 
 #[test]
-fn a_missing_token_file_is_named() {
+fn missing_token_file_is_named() {
     let (_dir, path) = settings("token_file = \"/nowhere/admin.token\"\n");
     let error = context(&["--settings", &path]).unwrap().client().unwrap_err();
     assert!(error.to_string().contains("/nowhere/admin.token"), "{error}");
 }
 
 #[test]
-fn a_missing_join_token_is_not_sought_among_api_tokens() {
+fn missing_join_token_hint_is_about_join_tokens() {
     let (_dir, path) = settings("");
     let context = context(&["--settings", &path, "--token-file", "/nowhere/join.token"]).unwrap();
     let error = context.join_token(TokenKind::JoinNode).unwrap_err().to_string();
@@ -89,8 +89,8 @@ fn a_missing_join_token_is_not_sought_among_api_tokens() {
 }
 
 #[tokio::test]
-async fn no_server_names_the_addresses_tried() {
-    // A port that was free a moment ago refuses.
+async fn unreachable_error_lists_the_addresses() {
+    // A port that was just released refuses connections.
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let (_dir, path) = settings("");
     let api = token(TokenKind::Api);
@@ -104,7 +104,7 @@ async fn no_server_names_the_addresses_tried() {
 }
 
 #[test]
-fn the_token_in_use_is_renewed_where_it_came_from() {
+fn token_in_use_reports_its_source_file() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("admin.token");
     std::fs::write(&file, token(TokenKind::Api)).unwrap();

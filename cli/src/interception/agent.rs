@@ -1,4 +1,5 @@
-//! What `agent.toml` says that others on the host must know. The agent itself reads it strictly.
+//! The settings from `agent.toml` that interception needs. They are read leniently here; the agent
+//! itself validates the file.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -9,34 +10,36 @@ use mesh_core::intercept::{self, PORT, Ports};
 use super::read_text;
 use crate::error::CliError;
 
-/// Ports of the mesh that are never taken or closed, wherever they are: those of servers and agents.
+/// The default server and agent ports, which are never redirected or closed on any host.
 const PORTS: [u16; 6] = [5354, 7300, 7301, 7302, 7380, 7443];
 
-/// What is known of this host's agent.
+/// The local agent's settings that affect interception.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AgentFacts {
-    /// The ports of the mesh: the usual ones, and all that its settings name.
+    /// The mesh's ports: the defaults and every port named in the configuration.
     pub(crate) ports: BTreeSet<u16>,
-    /// Those of them that are this host's own, and not only a control server's elsewhere.
+    /// The subset of `ports` that belongs to this host, excluding ports used only by remote
+    /// servers.
     pub(crate) own: BTreeSet<u16>,
-    /// Where it takes redirected connections, unless that is off.
+    /// The ports on which the agent accepts redirected connections, unless interception is
+    /// disabled.
     pub(crate) taking: Option<Ports>,
-    /// Where control servers are.
+    /// The server addresses.
     pub(crate) servers: Vec<String>,
-    /// Where services are declared.
+    /// The directory of host files.
     pub(crate) services_dir: PathBuf,
-    /// Where it answers questions of DNS, unless that is off.
+    /// The address of the agent's DNS server, unless it is disabled.
     pub(crate) dns: Option<SocketAddr>,
     /// The DNS zone of the mesh's names.
     pub(crate) dns_zone: String,
 }
 
 impl AgentFacts {
-    /// Reads `agent.toml` in the folder `etc`, and `meshd.toml` if a control server is here too.
-    /// Without the first the agent has its defaults.
+    /// Reads `agent.toml` in the directory `etc`, and `meshd.toml` if this host also runs a server.
+    /// Without `agent.toml`, the agent's defaults apply.
     ///
     /// # Errors
-    /// [`CliError`] if it cannot be read or is no TOML.
+    /// Returns a `CliError` if a file cannot be read or is not valid TOML.
     pub(crate) fn read(etc: &Path) -> Result<Self, CliError> {
         let table = |name: &str| -> Result<toml::Table, CliError> {
             let path = etc.join(name);
@@ -57,7 +60,7 @@ impl AgentFacts {
             .map(|all| all.iter().filter_map(toml::Value::as_str).map(Into::into).collect())
             .unwrap_or_default();
         let port = |text: &str| text.rsplit_once(':')?.1.parse::<u16>().ok();
-        // the listeners, and where they are reached
+        // Listen addresses and advertised addresses.
         let named = table.values().chain(server.values()).filter_map(toml::Value::as_str);
         let own: BTreeSet<u16> = PORTS.into_iter().chain(named.filter_map(port)).collect();
         let of_servers = servers.iter().filter_map(|text| port(text));
@@ -80,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_ports_of_the_mesh_are_those_that_its_settings_name() {
+    fn mesh_ports_include_configured_ports() {
         let text = "servers = [\"ctl-1:9300\"]\ninbound = \"0.0.0.0:9443\"\ndns = \"\"\n\
                     intercept = \"127.0.0.1:16001\"\nservices_dir = \"/srv/mesh\"\n";
         let (text, none) = (text.parse().unwrap(), toml::Table::new());

@@ -1,4 +1,5 @@
-//! Tells the agent who calls services of this host around it: it may not ask the packet filter itself.
+//! Reports connections that bypass the agent to the agent, which lacks the privileges to query
+//! nftables itself.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,19 +13,20 @@ use crate::agent_socket::{PlainCall, Request, ask};
 use crate::error::CliError;
 use crate::output::note;
 
-/// How often the agent is told who calls around it.
+/// How often connections that bypass the agent are reported to it.
 const COUNT_EVERY: Duration = Duration::from_secs(10);
 
-/// How many connections came from each address to each port, since the rules are in force.
+/// Connection counts by source address and port since the rules were applied.
 type Counts = BTreeMap<(IpAddr, u16), u64>;
 
-/// Does so until this program is replaced on disk: the service manager starts the new one.
+/// Reports periodically until this executable is replaced on disk, so that systemd can start the
+/// new version.
 pub(crate) async fn count(socket: &Path) {
     let (mut told, mut said) = (None, String::new());
     while !is_replaced() {
         match tell(socket, told.as_ref()).await {
             Ok(now) => (told, said) = (Some(now), String::new()),
-            // what is not told now is told with the next
+            // Unreported connections are included in the next report.
             Err(why) => {
                 let why = format!("calls around the agent are not told: {why}");
                 if why != said {
@@ -37,7 +39,8 @@ pub(crate) async fn count(socket: &Path) {
     }
 }
 
-/// Tells what came after `before`; nothing of it if this is the first look, for it may have been told.
+/// Reports the connections since `before`. The first poll reports none, because a previous process
+/// may have reported them.
 async fn tell(socket: &Path, before: Option<&Counts>) -> Result<Counts, CliError> {
     let watched = watched(&nft::listing().await?);
     let mut now = Counts::new();
@@ -55,7 +58,8 @@ async fn tell(socket: &Path, before: Option<&Counts>) -> Result<Counts, CliError
     Ok(now)
 }
 
-/// What came between two looks. A number that fell began anew, with other rules or after a day. Pure.
+/// Returns the connections between two polls. A count that decreased has been reset, by a rule
+/// change or after a day.
 fn since(before: &Counts, now: &Counts) -> Vec<PlainCall> {
     let more = now.iter().filter_map(|((from, port), count)| {
         let told = before.get(&(*from, *port)).copied().unwrap_or(0);
@@ -65,7 +69,7 @@ fn since(before: &Counts, now: &Counts) -> Vec<PlainCall> {
     more.collect()
 }
 
-/// The ports at which calls are counted, as nftables lists our table. Pure.
+/// Extracts the ports whose connections are counted from the nftables listing of the mesh's table.
 fn watched(listing: &str) -> Vec<u16> {
     let rule = listing.lines().find_map(|line| line.split_once(" update @callers4"));
     let words = rule.map_or("", |(ports, _)| ports).split(|c: char| !c.is_ascii_digit());
@@ -82,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_connection_is_told_once() {
+    fn each_connection_is_reported_once() {
         let counts = |all: &[(u8, u16, u64)]| -> Counts {
             all.iter()
                 .map(|(last, port, n)| ((IpAddr::from([10, 0, 0, *last]), *port), *n))
@@ -97,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ports_that_are_watched_are_those_of_the_rule() {
+    fn watched_ports_are_parsed_from_the_rule() {
         let listing = |ports: &str| {
             format!(
                 "table inet mesh {{\n\tset callers4 {{\n\t\tsize 16384\n\t}}\n\tchain inbound {{\n\

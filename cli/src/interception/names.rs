@@ -1,6 +1,6 @@
-//! The mesh's names, for applications that know nothing of it: systemd-resolved asks the agent for them,
-//! and for no others. It does so for an interface of its own, so that no file of the host is changed and
-//! all of it goes with the interface.
+//! Makes mesh names resolvable for unmodified applications: systemd-resolved forwards those names,
+//! and no others, to the agent. The setting is attached to a dedicated interface, so no file on the
+//! host changes and deleting the interface undoes everything.
 
 use std::path::Path;
 
@@ -10,25 +10,24 @@ use crate::error::CliError;
 use crate::util::subprocess;
 
 const INTERFACE: &str = "mesh0";
-/// The address that IANA keeps for interfaces that need one and do nothing with it (RFC 7600): without
-/// one resolved leaves the interface alone.
+/// The IPv4 dummy address (RFC 7600). systemd-resolved ignores an interface that has no address.
 const ADDRESS: &str = "192.0.0.8/32";
 
-/// What became of the names.
+/// The result of setting up name resolution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Names {
-    /// resolved asks the agent for them.
+    /// systemd-resolved forwards mesh names to the agent.
     Asked,
-    /// This host has no resolved: whoever runs it must tell its resolver.
+    /// The host has no systemd-resolved, so the operator must configure its resolver.
     NoResolved,
-    /// The agent answers no questions.
+    /// The agent's DNS server is disabled.
     Off,
 }
 
-/// Has systemd-resolved ask the agent for the mesh's names.
+/// Configures systemd-resolved to forward mesh names to the agent.
 ///
 /// # Errors
-/// [`CliError::Refused`] if the interface cannot be made, or resolved does not take it.
+/// `CliError::Refused` if the interface cannot be created or systemd-resolved rejects the settings.
 pub(crate) async fn up(agent: &AgentFacts) -> Result<Names, CliError> {
     let Some(dns) = agent.dns else {
         down().await?;
@@ -38,7 +37,7 @@ pub(crate) async fn up(agent: &AgentFacts) -> Result<Names, CliError> {
         return Ok(Names::NoResolved);
     }
     if !exists() {
-        // some kernels have no dummies; a bridge without ports does as well
+        // Some kernels lack dummy interfaces. A bridge without ports works as well.
         let add = |kind| ["link", "add", INTERFACE, "type", kind];
         if ip(&add("dummy")).await.is_err() {
             ip(&add("bridge")).await?;
@@ -54,17 +53,18 @@ pub(crate) async fn up(agent: &AgentFacts) -> Result<Names, CliError> {
     ] {
         checked("resolvectl", &words).await?;
     }
-    // The agent speaks neither, whatever holds for the whole host. Some builds know neither too.
+    // The agent supports neither, so override the host-wide settings. Errors are ignored because
+    // some builds lack these options.
     for word in ["dnsovertls", "dnssec"] {
         let _: Result<_, _> = checked("resolvectl", &[word, INTERFACE, "no"]).await;
     }
     Ok(Names::Asked)
 }
 
-/// Takes the interface away, and with it what resolved was told.
+/// Deletes the interface, which also removes its systemd-resolved settings.
 ///
 /// # Errors
-/// [`CliError::Refused`] if it stays.
+/// `CliError::Refused` if it cannot be deleted.
 pub(crate) async fn down() -> Result<(), CliError> {
     if exists() { ip(&["link", "delete", INTERFACE]).await } else { Ok(()) }
 }

@@ -1,4 +1,4 @@
-//! The packet filter, by `nft`: one table is ours, and no other is ever touched.
+//! Runs `nft`. The mesh owns one nftables table and never touches any other.
 
 use mesh_core::intercept::{TABLE, Table};
 use mesh_core::unit::UnitPath;
@@ -9,10 +9,11 @@ use crate::error::CliError;
 use crate::output::note;
 use crate::util::subprocess::{self, CommandOutput};
 
-/// Lists our table as the kernel has it, without what changes by itself; empty if there is none.
+/// Lists the mesh's table as the kernel has it, without counters and set elements. Empty if the
+/// table does not exist.
 ///
 /// # Errors
-/// [`CliError::Refused`] if nftables may not be asked.
+/// `CliError::Refused` if nftables cannot be queried.
 pub(crate) async fn listing() -> Result<String, CliError> {
     let words = [&LIST[..], &TABLE.split(' ').collect::<Vec<_>>()].concat();
     let ran = subprocess::run("nft", &words, None).await?;
@@ -23,11 +24,11 @@ pub(crate) async fn listing() -> Result<String, CliError> {
     }
 }
 
-/// What [`listing`] would be with `script` in force: by the same `nft`, in a network namespace that is
-/// gone afterwards. So a script that nftables does not take is found before this host sees it.
+/// Returns what `listing` would return with `script` applied, by running `nft` in a temporary
+/// network namespace. An invalid script is therefore detected before it affects this host.
 ///
 /// # Errors
-/// [`CliError::Refused`] if nftables does not take it.
+/// `CliError::Refused` if nftables rejects the script.
 pub(crate) async fn rehearse(script: &str) -> Result<String, CliError> {
     if !script.contains('{') {
         return Ok(String::new());
@@ -37,16 +38,17 @@ pub(crate) async fn rehearse(script: &str) -> Result<String, CliError> {
     if ran.good { Ok(ran.out) } else { Err(script_refused(&ran, script)) }
 }
 
-/// Puts `script` in force in one step, and tells it of the units that run.
+/// Applies `script` atomically, and adds the cgroups of the units that are running.
 ///
 /// # Errors
-/// [`CliError::Refused`]; then nothing has changed.
+/// `CliError::Refused`, in which case nothing has changed.
 pub(crate) async fn load(script: &str) -> Result<(), CliError> {
     let put = async |text: String| subprocess::run("nft", &["-f", "-"], Some(&text)).await;
     load_by(put, script, units::running).await
 }
 
-/// The same, with `put` for nftables and `running` for what says which units of a script run.
+/// Implements `load`. `put` runs an nftables script, and `running` returns the running units of a
+/// script.
 async fn load_by(
     put: impl AsyncFn(String) -> Result<CommandOutput, CliError>, script: &str,
     running: impl Fn(&str) -> Vec<(UnitPath, String)>,
@@ -59,8 +61,8 @@ async fn load_by(
     if joins.is_empty() {
         return Err(script_refused(&all, script));
     }
-    // A unit that has ended since has no cgroup any more, for which nftables refuses all of it. Nobody's
-    // end may keep the rules out.
+    // A unit that has exited meanwhile has no cgroup, which makes nftables reject the whole script.
+    // That must not prevent the rules from being applied.
     let rules = put(script.to_owned()).await?;
     if !rules.good {
         return Err(script_refused(&rules, script));
@@ -76,16 +78,16 @@ async fn load_by(
     Ok(())
 }
 
-/// Takes our table away, if it is there.
+/// Removes the mesh's table, if it exists.
 ///
 /// # Errors
-/// [`CliError::Refused`] if nftables may not be used.
+/// `CliError::Refused` if nftables cannot be used.
 pub(crate) async fn remove() -> Result<(), CliError> {
     load(&Table::removal()).await
 }
 
-/// Like [`refused`], and names the requirements of `units`: nft reports a kernel without them only as
-/// "Operation not supported" or "No such file or directory".
+/// Like `refused`, but adds the requirements of `units`, because nft reports a kernel that lacks
+/// them only as "Operation not supported" or "No such file or directory".
 fn script_refused(ran: &CommandOutput, script: &str) -> CliError {
     if !script.contains("socket cgroupv2") || ran.err.contains("not permitted") {
         return refused(ran);
@@ -105,28 +107,28 @@ fn refused(ran: &CommandOutput) -> CliError {
     CliError::Refused(format!("nftables refuses: {}{hint}", ran.err.trim()))
 }
 
-/// Who called a port of this host around the mesh.
+/// A client that connected to a local port without going through the mesh.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Called {
-    /// Where from.
+    /// The source address.
     pub(crate) from: String,
-    /// Which port.
+    /// The destination port.
     pub(crate) port: u16,
-    /// The service behind it, if the files still say so.
+    /// The service on that port, if the host files still declare it.
     pub(crate) service: Option<String>,
-    /// How it takes such calls.
+    /// The service's plaintext mode.
     pub(crate) mode: Option<String>,
-    /// How many connections were asked for, those tried again included.
+    /// The number of connection attempts, including retransmissions.
     pub(crate) connections: u64,
-    /// How long ago the last one was, in seconds.
+    /// Seconds since the last attempt.
     pub(crate) seconds_ago: u64,
 }
 
-/// Who called around the mesh, as the kernel counted it. The agent's own tries are left out. `table` says
-/// whose the ports are.
+/// Returns the clients that bypassed the mesh, as counted by the kernel. Loopback sources, such as
+/// the agent, are omitted. `table` maps ports to services.
 ///
 /// # Errors
-/// [`CliError::Refused`] if nftables may not be asked.
+/// `CliError::Refused` if nftables cannot be queried.
 pub(crate) async fn callers(table: Option<&Table>) -> Result<Vec<Called>, CliError> {
     let mut all = Vec::new();
     for set in ["callers4", "callers6"] {
@@ -183,7 +185,7 @@ struct Counter {
     packets: u64,
 }
 
-/// Pure: from what `nft -j` says.
+/// Parses the callers from the output of `nft -j`.
 fn read_callers(text: &str, table: Option<&Table>) -> Vec<Called> {
     let Ok(Listed { nftables }) = serde_json::from_str(text) else { return Vec::new() };
     let sets = nftables.into_iter().filter_map(|item| item.set);
@@ -205,7 +207,7 @@ fn read_callers(text: &str, table: Option<&Table>) -> Vec<Called> {
     called.filter(|called| !own(&called.from)).collect()
 }
 
-/// Stateless and terse: counters and the members of sets change by themselves.
+/// List stateless (`-s`) and terse (`-t`), because counters and set elements change on their own.
 const LIST: [&str; 4] = ["-s", "-t", "list", "table"];
 
 #[cfg(test)]
@@ -220,7 +222,7 @@ mod tests {
     use crate::interception::tests::table;
 
     #[tokio::test]
-    async fn a_unit_that_ends_meanwhile_does_not_keep_the_rules_out() {
+    async fn exited_unit_does_not_block_the_rules() {
         let running = |_: &str| -> Vec<(UnitPath, String)> {
             let (gone, web) = ("gone.service".parse().unwrap(), "web.service".parse().unwrap());
             vec![(gone, "join gone\n".to_owned()), (web, "join web\n".to_owned())]
@@ -257,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn callers_are_read_as_nftables_lists_them() {
+    fn callers_are_parsed_from_nft_json() {
         let text = r#"{"nftables": [{"metainfo": {"version": "1.0.6"}}, {"set": {"family": "inet",
             "name": "callers4", "timeout": 86400, "elem": [
             {"elem": {"val": {"concat": ["10.0.0.9", 8080]}, "expires": 86340,

@@ -1,4 +1,5 @@
-//! Whether this host still reaches its neighbours. What was out of reach before is no fault of the rules.
+//! Checks that this host can still reach its neighbors after a rule change. Targets that were
+//! already unreachable are not blamed on the rules.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -13,33 +14,35 @@ use tokio::time::timeout;
 use super::Wanted;
 use crate::util::subprocess;
 
-/// For a neighbour to answer ...
+/// Timeout for a probed target to respond.
 const PROBE: Duration = Duration::from_secs(5);
-/// ... and how long a connection to one must last.
+/// How long a probe connection must stay open.
 const PROBE_LASTS: Duration = Duration::from_millis(500);
-/// Users as whom addresses are tried.
+/// Maximum number of users as which addresses are probed.
 const PROBED_USERS_MAX: usize = 8;
 
-/// A neighbour, and whether it is there.
+/// The result of probing one target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Seen {
-    /// Who, for people.
+    /// A description of the target.
     pub(crate) who: String,
-    /// Whether it answered.
+    /// Whether it responded.
     pub(crate) good: bool,
-    /// Whether it must, though it did not before: somebody asked for it.
+    /// Whether the user requested this target, so that it must be reachable even if it was not
+    /// before.
     pub(crate) asked: bool,
 }
 
-/// Those of `after` that do not answer, though they did `before` or were asked for.
+/// Returns the unreachable targets in `after` that were reachable `before` or were requested by the
+/// user.
 pub(crate) fn lost(before: &[Seen], after: &[Seen]) -> Vec<String> {
     let answered = |one: &Seen| before.iter().any(|then| then.who == one.who && then.good);
     let lost = after.iter().filter(|one| !one.good && (one.asked || answered(one)));
     lost.map(|one| one.who.clone()).collect()
 }
 
-/// Looks for the control servers, the default gateway, this host's SSH server, and for what was asked
-/// for, `more`, as the users whose connections are taken, all at once.
+/// Concurrently probes the servers, the default gateway and this host's SSH server. The requested
+/// addresses in `more` are probed as the users whose connections are redirected.
 pub(crate) async fn look(wanted: &Wanted, more: &[SocketAddr]) -> Vec<Seen> {
     let Wanted { table, agent, dials: _ } = wanted;
     let servers = agent.servers.iter().map(|server| async move {
@@ -68,27 +71,27 @@ pub(crate) async fn look(wanted: &Wanted, more: &[SocketAddr]) -> Vec<Seen> {
     seen
 }
 
-/// Whether the agent takes redirected connections on `port`. It closes those that are not redirected,
-/// which is an answer too.
+/// Returns whether the agent is listening for redirected connections on `port`. It closes
+/// connections that were not redirected, which also proves that it is there.
 pub(crate) async fn takes(port: u16) -> bool {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     match timeout(PROBE, TcpStream::connect(address)).await {
         Ok(Ok(_)) => true,
-        // it may be closed before we see that it was made
+        // The agent may close the connection before `connect` returns.
         Ok(Err(why)) => why.kind() == ErrorKind::ConnectionReset,
         Err(_) => false,
     }
 }
 
-/// Whether a connection to `server` can be made and lasts: one that was redirected and refused is
-/// closed at once.
+/// Returns whether a connection to `server` can be opened and stays open. A connection that is
+/// redirected and then denied is closed immediately.
 pub(crate) async fn lasts(server: &str) -> bool {
     let Ok(Ok(mut stream)) = timeout(PROBE, TcpStream::connect(server)).await else { return false };
-    // who speaks first is as good as who waits for us
+    // It does not matter whether the server speaks first or waits for the client.
     !matches!(timeout(PROBE_LASTS, stream.read_u8()).await, Ok(Err(_)))
 }
 
-/// Whether the user with the number `uid` reaches `address`.
+/// Probes `address` as the user `uid`.
 async fn reached_by(uid: u32, address: SocketAddr) -> Seen {
     let address = address.to_string();
     let reached = async {
@@ -109,7 +112,7 @@ async fn greets(address: SocketAddr) -> bool {
     matches!(timeout(PROBE, greeting).await, Ok(Ok(true)))
 }
 
-/// Where this host's SSH server listens: as the session says that this runs in, or as usual.
+/// Returns the address of this host's SSH server, from `SSH_CONNECTION` or else the default.
 fn ssh_server(session: &str) -> SocketAddr {
     let words: Vec<&str> = session.split(' ').collect();
     let named = match words[..] {
@@ -119,13 +122,13 @@ fn ssh_server(session: &str) -> SocketAddr {
     named.map_or((Ipv4Addr::LOCALHOST, SSH_PORT).into(), SocketAddr::from)
 }
 
-/// The default gateway in the text of /proc/net/route, if there is one.
+/// Parses the default gateway from the contents of /proc/net/route, if there is one.
 fn gateway(routes: &str) -> Option<Ipv4Addr> {
     let default = routes.lines().skip(1).find_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         (fields.get(1) == Some(&"00000000")).then(|| fields.get(2).copied())?
     });
-    // in the order of the machine's own numbers
+    // The address is printed in native byte order.
     let bits = u32::from_str_radix(default?, 16).ok().filter(|bits| *bits != 0)?;
     Some(Ipv4Addr::from(bits.to_ne_bytes()))
 }
@@ -135,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_did_not_answer_before_is_lost_only_if_it_was_asked_for() {
+    fn previously_unreachable_target_is_lost_only_if_requested() {
         let seen = |who: &str, good, asked| Seen { who: who.to_owned(), good, asked };
         let before = [seen("a", true, false), seen("b", false, false), seen("c", false, true)];
         assert_eq!(lost(&before, &before), ["c"]);
@@ -144,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn the_gateway_and_the_session_are_read() {
+    fn gateway_and_ssh_session_are_parsed() {
         let routes = "Iface\tDestination\tGateway \tFlags\n\
                       eth0\t0000A8C0\t00000000\t0001\neth0\t00000000\t0100A8C0\t0003\n";
         let want = if cfg!(target_endian = "little") { [192, 168, 0, 1] } else { [1, 0, 168, 192] };

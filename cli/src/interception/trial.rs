@@ -1,7 +1,9 @@
-//! Rules on trial: taken back unless they are confirmed, by a process that outlives this one.
+//! Commit-confirm for nftables rules: a watchdog process that outlives the CLI rolls them back
+//! unless they are confirmed.
 //!
-//! Two files of nftables' text: `rules.nft` is what was confirmed, and all that counts after a restart
-//! of the host; `trial.nft` is what is in force instead for a while. Its first line names the trial.
+//! The state is two nftables scripts. `rules.nft` holds the confirmed rules and is the only one
+//! used after a reboot. `trial.nft` holds the rules that are temporarily active, and its first line
+//! holds the ID of that trial.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -16,30 +18,30 @@ use super::{nft, units};
 use crate::error::CliError;
 use crate::util::subprocess;
 
-/// For the process that takes them back to stand.
+/// Timeout for the rollback watchdog to start.
 const GUARD_START: Duration = Duration::from_secs(10);
-/// How often it looks whether it is still needed.
+/// How often the watchdog checks whether it is still needed.
 const GUARD_LOOK: Duration = Duration::from_millis(500);
-/// How often it tries again to take them back.
+/// How many times the watchdog retries a failed rollback.
 const REVERTS: usize = 20;
-/// For others to be done with the rules.
+/// Timeout for acquiring the lock on the rules.
 const TURN: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(20);
 
-/// The folder of confirmed rules, held for one process at a time: for one step, never while somebody
-/// is waited for.
+/// The state directory, locked by one process at a time. The lock is held for a single step and
+/// never while waiting for a user.
 #[derive(Debug)]
 pub(crate) struct State {
     dir: PathBuf,
-    /// Released when dropped. Who takes rules back does so without, if need be.
+    /// Released on drop. The watchdog rolls back without the lock if necessary.
     _lock: Option<File>,
 }
 
 impl State {
-    /// Waits for its turn with the folder, which is made if it is not there.
+    /// Locks the directory, creating it if necessary.
     ///
     /// # Errors
-    /// [`CliError::File`] if it cannot be written.
+    /// `CliError::File` if it cannot be written.
     pub(crate) async fn open(dir: &Path) -> Result<Self, CliError> {
         let wrong = |why| CliError::file("write", dir, why);
         std::fs::create_dir_all(dir).map_err(wrong)?;
@@ -55,34 +57,34 @@ impl State {
         Ok(Self { dir: dir.to_owned(), _lock: Some(lock) })
     }
 
-    /// Puts `script` in force, on trial until [`Self::keep`] or for `limit`.
+    /// Applies `script`, to be rolled back after `limit` unless it is confirmed.
     ///
     /// # Errors
-    /// [`CliError`]; then all is as it was.
+    /// Returns a `CliError`, in which case the change has been undone.
     pub(crate) async fn begin(&self, script: &str, limit: Duration) -> Result<(), CliError> {
         let trial = format!("{}-{}", mesh_net::clock::now().0, std::process::id());
         write(&self.trial(), &format!("{MARK}{trial}\n{script}"))?;
         let begun = async {
-            // first who takes them back, then the rules
+            // Start the watchdog before applying the rules.
             self.post(&trial, limit).await?;
             nft::load(script).await
         };
         let begun = begun.await;
-        // an earlier trial may have been in force, whose process minds no more
+        // An earlier trial may still be active, and its watchdog no longer guards it.
         if begun.is_err() && self.revert(None).await.is_err() {
             self.forget()?;
         }
         begun
     }
 
-    /// Confirms what is on trial; says whether anything was.
+    /// Confirms the pending rules. Returns whether there were any.
     ///
     /// # Errors
-    /// [`CliError`] if it cannot be written.
+    /// Returns a `CliError` if they cannot be saved.
     pub(crate) async fn keep(&self) -> Result<bool, CliError> {
         let Some(text) = read(&self.trial())? else { return Ok(false) };
         let script = text.split_once('\n').map_or("", |(_, script)| script);
-        // Units may have been started since, and others may have loaded rules of their own.
+        // Reload, because units may have started or other programs may have loaded rules meanwhile.
         nft::load(script).await?;
         write(&self.dir.join(RULES), script)?;
         self.forget()?;
@@ -92,11 +94,11 @@ impl State {
         Ok(true)
     }
 
-    /// Puts the confirmed rules back in force, or none, if `trial` is still the one on trial; `None`
-    /// means any. Says whether it was.
+    /// Restores the confirmed rules, or removes all if none were confirmed, provided that `trial`
+    /// is still pending. `None` matches any trial. Returns whether it rolled back.
     ///
     /// # Errors
-    /// [`CliError`] if they cannot be put in force.
+    /// Returns a `CliError` if the rules cannot be restored.
     pub(crate) async fn revert(&self, trial: Option<&str>) -> Result<bool, CliError> {
         let held = on_trial(&self.dir)?;
         if held.is_none() || (trial.is_some() && trial != held.as_deref()) {
@@ -104,17 +106,17 @@ impl State {
         }
         let confirmed = confirmed(&self.dir)?.unwrap_or_else(Table::removal);
         if nft::load(&confirmed).await.is_err() {
-            // no rules are better than some that nobody wants
+            // Having no rules is safer than keeping unconfirmed ones.
             nft::remove().await?;
         }
         self.forget()?;
         Ok(true)
     }
 
-    /// Takes all rules away, on trial or confirmed.
+    /// Removes all rules, pending or confirmed.
     ///
     /// # Errors
-    /// [`CliError`] if that is not possible.
+    /// Returns a `CliError` if they cannot be removed.
     pub(crate) async fn undo(&self) -> Result<(), CliError> {
         nft::remove().await?;
         self.forget()?;
@@ -133,7 +135,7 @@ impl State {
         remove(&self.trial())
     }
 
-    /// Starts the process that takes `trial` back after `limit`, and waits until it stands.
+    /// Starts the watchdog that rolls back `trial` after `limit`, and waits until it is running.
     async fn post(&self, trial: &str, limit: Duration) -> Result<(), CliError> {
         let program = std::env::current_exe();
         let program = program.map_err(|why| CliError::file("find", Path::new("mesh"), why))?;
@@ -145,7 +147,7 @@ impl State {
             let words = [&["--quiet", "--collect", &unit, "--"][..], &guard[..]].concat();
             subprocess::run("systemd-run", &words, None).await?
         } else {
-            // its outputs would keep whoever reads ours waiting
+            // Inherited output pipes would block the reader of this process's output.
             let quiet = "exec setsid --fork \"$@\" </dev/null >/dev/null 2>&1";
             subprocess::run("sh", &[&["-c", quiet, "sh"][..], &guard[..]].concat(), None).await?
         };
@@ -164,14 +166,14 @@ impl State {
     }
 }
 
-/// What the process does that [`State::begin`] started: waits, and takes `trial` back unless it was
-/// confirmed meanwhile.
+/// The body of the watchdog process started by `RulesStore::begin`. Waits, then rolls back `trial`
+/// unless it has been confirmed.
 ///
 /// # Errors
-/// [`CliError`] if it cannot be taken back.
+/// Returns a `CliError` if the rollback fails.
 pub(crate) async fn guard(dir: &Path, trial: &str, after: Duration) -> Result<(), CliError> {
     write(&dir.join(GUARD), trial)?;
-    // a name that cannot be read now may still be this one
+    // If the file is unreadable, this trial may still be pending.
     let is_over = || on_trial(dir).is_ok_and(|held| held.as_deref() != Some(trial));
     let over = async {
         while !is_over() {
@@ -194,28 +196,29 @@ pub(crate) async fn guard(dir: &Path, trial: &str, after: Duration) -> Result<()
     reverted.map(drop)
 }
 
-/// The name of the trial that is under way in the folder `dir`.
+/// Returns the ID of the trial that is pending in `dir`.
 fn on_trial(dir: &Path) -> Result<Option<String>, CliError> {
     let text = read(&dir.join(TRIAL))?;
     let name = |text: &str| text.lines().next()?.strip_prefix(MARK).map(ToOwned::to_owned);
     Ok(text.as_deref().and_then(name))
 }
 
-/// Where confirmed rules are kept, unless told otherwise.
+/// The default directory for confirmed rules.
 pub(crate) const CONFIRMED_DIR: &str = "/var/lib/mesh-net";
 
-/// The confirmed rules in the folder `dir`, if any are.
+/// Returns the confirmed rules in `dir`, if there are any.
 ///
 /// # Errors
-/// [`CliError::File`] if they cannot be read.
+/// Returns a `CliError` if they cannot be read.
 pub(crate) fn confirmed(dir: &Path) -> Result<Option<String>, CliError> {
     read(&dir.join(RULES))
 }
 
-/// Whether systemd runs this host, and this is its network: not one of a container or a test.
+/// Returns whether systemd manages this host and this process is in its network namespace, rather
+/// than a container's or a test's.
 pub(super) fn has_systemd() -> bool {
     let network = |pid: &str| std::fs::read_link(format!("/proc/{pid}/ns/net")).ok();
-    // mesh-net.service may not look at the first process, and shares its network
+    // mesh-net.service is not allowed to inspect PID 1, but shares its network namespace.
     let is_own = network("1").is_none_or(|first| network("self") == Some(first));
     Path::new("/run/systemd/system").is_dir() && is_own
 }
@@ -243,7 +246,7 @@ fn remove(path: &Path) -> Result<(), CliError> {
 
 const RULES: &str = "rules.nft";
 const TRIAL: &str = "trial.nft";
-/// Holds the name of the trial whose process stands.
+/// The file that holds the trial ID of the running watchdog.
 const GUARD: &str = "guard";
 const MARK: &str = "# on trial: ";
 
@@ -254,10 +257,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn rules_whose_file_cannot_be_read_for_a_moment_stay_guarded() {
+    async fn watchdog_survives_an_unreadable_trial_file() {
         let dir = tempfile::tempdir().unwrap();
         let trial = dir.path().join(TRIAL);
-        // a folder, for root may read every file
+        // Use a directory, because root can read any file.
         std::fs::create_dir(&trial).unwrap();
         let confirming = async {
             tokio::time::sleep(POLL).await;

@@ -1,5 +1,5 @@
-//! Units of systemd, whose connections are told by their cgroup. Each start of a unit makes another
-//! one, so that a unit must tell the rules when it starts.
+//! Matches the connections of systemd units by cgroup. Each start of a unit creates a new cgroup,
+//! so the unit must register it with nftables when it starts.
 
 use std::path::{Path, PathBuf};
 
@@ -11,11 +11,11 @@ use crate::util::subprocess;
 
 /// Where nftables looks for cgroups.
 const CGROUPS: &str = "/sys/fs/cgroup";
-/// Where what we add to units lies, and under which name.
+/// The directory in which drop-ins are written.
 const SYSTEMD: &str = "/etc/systemd/system";
 const DROP_IN: &str = "50-mesh-intercept.conf";
 
-/// Those units of `script` that run now, each with what tells nftables of it.
+/// Returns the running units of `script`, each with the nftables command that registers its cgroup.
 pub(super) fn running(script: &str) -> Vec<(UnitPath, String)> {
     let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let Some(root) = cgroup_root(&mounts) else { return Vec::new() };
@@ -28,10 +28,10 @@ pub(super) fn running(script: &str) -> Vec<(UnitPath, String)> {
     joins.collect()
 }
 
-/// Tells the rules in force that `unit` starts.
+/// Registers the cgroup of the starting `unit` with the active rules.
 ///
 /// # Errors
-/// [`CliError::Refused`] if it has no cgroup, or no rule is about it.
+/// `CliError::Refused` if it has no cgroup or no rule refers to it.
 pub(crate) async fn starts(unit: &UnitPath) -> Result<(), CliError> {
     let joins = running(&format!("\t\tcomment \"{unit}\"\n"));
     let Some((_, join)) = joins.first() else {
@@ -44,7 +44,7 @@ pub(crate) async fn starts(unit: &UnitPath) -> Result<(), CliError> {
     Err(CliError::Refused(format!("no rule takes connections of {unit}: {}", ran.err.trim())))
 }
 
-/// Where the cgroup v2 tree is mounted, below [`CGROUPS`]. Pure.
+/// Returns the mount point of the cgroup v2 tree, relative to `CGROUPS`.
 fn cgroup_root(mounts: &str) -> Option<&str> {
     let mut fields = mounts.lines().map(|line| line.split(' '));
     let mount = fields.find_map(|mut line| {
@@ -54,11 +54,11 @@ fn cgroup_root(mounts: &str) -> Option<&str> {
     mount.strip_prefix(CGROUPS).filter(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// Has each unit of `script` tell the rules when it starts, and no other. Says whether anything
-/// changed.
+/// Installs a registration drop-in for each unit in `script`, and removes it from all other units.
+/// Returns whether anything changed.
 ///
 /// # Errors
-/// [`CliError`] if systemd's folder cannot be written.
+/// Returns a `CliError` if systemd's directory cannot be written.
 pub(crate) async fn hook(script: &str) -> Result<bool, CliError> {
     let program = std::env::current_exe();
     let program = program.map_err(|why| CliError::file("find", Path::new("mesh"), why))?;
@@ -70,7 +70,7 @@ pub(crate) async fn hook(script: &str) -> Result<bool, CliError> {
     for path in present()? {
         if !wanted.iter().any(|(wanted, _)| *wanted == path) {
             std::fs::remove_file(&path).map_err(|why| CliError::file("remove", &path, why))?;
-            // the folder may hold what others added
+            // The directory may contain other drop-ins.
             let _left = path.parent().map(std::fs::remove_dir);
             changed = true;
         }
@@ -90,7 +90,7 @@ pub(crate) async fn hook(script: &str) -> Result<bool, CliError> {
     Ok(changed)
 }
 
-/// The files of ours that lie beside units.
+/// Returns the paths of the installed drop-ins.
 fn present() -> Result<Vec<PathBuf>, CliError> {
     let dir = Path::new(SYSTEMD);
     let entries = std::fs::read_dir(dir).map_err(|why| CliError::file("read", dir, why))?;
@@ -98,10 +98,11 @@ fn present() -> Result<Vec<PathBuf>, CliError> {
     Ok(paths.filter(|path| path.is_file()).collect())
 }
 
-/// Where the addition to `unit` lies; `None` for slices and scopes, which run nothing at their start.
+/// Returns the drop-in path for `unit`, or `None` for slices and scopes, which run no command at
+/// startup.
 fn drop_in(unit: &UnitPath) -> Option<PathBuf> {
     let name = unit.as_str().rsplit('/').next().filter(|name| name.ends_with(".service"))?;
-    // systemd puts `_` before names that could be files of the kernel
+    // systemd prefixes `_` to cgroup names that could clash with kernel files.
     let name = name.strip_prefix('_').unwrap_or(name);
     Some(Path::new(SYSTEMD).join(format!("{name}.d")).join(DROP_IN))
 }
@@ -122,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tree_is_found_where_nftables_looks() {
+    fn cgroup_root_must_be_where_nftables_looks() {
         let cases = [
             ("cgroup2 /sys/fs/cgroup cgroup2 rw 0 0\n", Some("")),
             (
@@ -138,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_is_told_to_tell() {
+    fn drop_in_registers_the_unit() {
         let unit: UnitPath = r"my-web@1.service".parse().unwrap();
         let path = drop_in(&unit).unwrap();
         let want = "/etc/systemd/system/my-web@1.service.d/50-mesh-intercept.conf";

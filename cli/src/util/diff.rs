@@ -7,14 +7,14 @@ use similar::{Algorithm, ChangeTag, capture_diff_slices_deadline};
 /// How long to search for a short diff.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A line of either text, or of both.
+/// One line of a diff.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Line<'a> {
-    /// In both.
+    /// A line in both texts.
     Same(&'a str),
-    /// In the old one.
+    /// A line only in the old text.
     Gone(&'a str),
-    /// In the new one.
+    /// A line only in the new text.
     New(&'a str),
 }
 
@@ -48,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn as_many_lines_as_possible_are_the_same() {
+    fn diff_keeps_as_many_lines_as_possible() {
         let cases = [
             ("", "", ""),
             ("a\nb", "a\nb", " a b"),
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn both_texts_are_in_the_difference_whatever_their_size() {
+    fn diff_of_large_texts_reproduces_both() {
         let text = |step: usize| (0..3000).map(|n| format!("{}\n", n * step)).collect::<String>();
         let (old, new) = (text(2), text(3));
         let all = diff(&old, &new);

@@ -1,4 +1,4 @@
-//! Finds and reads the TOML files that a command line names.
+//! Finds, reads and checks the TOML files named on the command line.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -17,23 +17,25 @@ use crate::error::CliError;
 
 const DEPTH_MAX: usize = 16;
 
-/// One file, read.
+/// A file that has been read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Found {
-    /// Its name in the mesh: relative to the argument that led to it.
+    /// Its name in the mesh, relative to the argument it was found under.
     pub(crate) name: String,
-    /// Where it was found, for messages.
+    /// Its local path, for messages.
     pub(crate) path: PathBuf,
-    /// What is in it.
+    /// Its contents.
     pub(crate) bytes: Vec<u8>,
 }
 
-/// Reads every file that `paths` name: files, directories with all `*.toml` below, and `-`.
+/// Reads all files that `paths` name. A path is a file, a directory that is searched recursively
+/// for `*.toml`, or `-`.
 ///
-/// Hidden files and directories are left out, and links to directories are not followed.
+/// Hidden files and directories are skipped, and symlinks to directories are not followed.
 ///
 /// # Errors
-/// [`CliError`] if something cannot be read, is too much, or two files have one name.
+/// Returns a `CliError` if a file cannot be read, a limit is exceeded, or two files have the same
+/// name.
 pub(crate) fn collect(paths: &[PathBuf]) -> Result<Vec<Found>, CliError> {
     let mut found = BTreeMap::new();
     for path in paths {
@@ -63,10 +65,10 @@ pub(crate) fn collect(paths: &[PathBuf]) -> Result<Vec<Found>, CliError> {
     Ok(found.into_values().collect())
 }
 
-/// The settings file of a daemon; empty if there is none.
+/// Reads a daemon's configuration file. Returns an empty string if it does not exist.
 ///
 /// # Errors
-/// [`CliError`] if it cannot be read.
+/// Returns a `CliError` if it cannot be read.
 pub(crate) fn settings_there(path: &Path) -> Result<String, CliError> {
     match std::fs::read_to_string(path) {
         Err(why) if why.kind() == ErrorKind::NotFound => Ok(String::new()),
@@ -74,22 +76,24 @@ pub(crate) fn settings_there(path: &Path) -> Result<String, CliError> {
     }
 }
 
-/// Whether a settings file says nothing, as the one that packages bring: all of it is comments.
+/// Returns whether a configuration file contains only comments, like the packaged default.
 pub(crate) fn sets_nothing(text: &str) -> bool {
     text.lines().map(str::trim_start).all(|line| line.is_empty() || line.starts_with('#'))
 }
 
-/// The line at which the file `name` begins in a text of several, as `mesh adopt` prints them.
+/// Returns the separator line that starts the file `name` in a multi-file text, as printed by `mesh
+/// adopt`.
 pub(crate) fn begins(name: &str) -> String {
     format!("{MARK}{name} <==")
 }
 
-/// The files of standard input: one, but for a text that begins with a line of [`begins`].
+/// Splits standard input into files if it starts with a `file_separator` line. Otherwise it is a
+/// single file.
 fn split(bytes: Vec<u8>) -> Vec<Found> {
     let path = |name: &str| PathBuf::from(format!("({name})"));
     let text = match String::from_utf8(bytes) {
         Ok(text) if text.starts_with(MARK) => text,
-        // What is no text is told by who parses it.
+        // Invalid contents, including invalid UTF-8, are reported by the parser.
         Ok(text) => {
             return vec![Found {
                 name: STDIN_NAME.into(),
@@ -140,7 +144,7 @@ fn walk(
     Ok(())
 }
 
-/// Reads one byte more than a file may have at most: the parser says what is wrong then.
+/// Reads up to one byte more than the size limit, so that the parser can report an oversized file.
 fn read(path: &Path, name: String) -> Result<Found, CliError> {
     let mut bytes = Vec::new();
     let file = File::open(path).map_err(|why| CliError::file("read", path, why))?;
@@ -164,31 +168,31 @@ fn add(found: &mut BTreeMap<String, Found>, file: Found) -> Result<(), CliError>
     Ok(())
 }
 
-/// What files hold, once checked.
+/// The result of checking files.
 #[derive(Debug, Default)]
 pub(crate) struct Checked {
-    /// Policy files, parsed.
+    /// The parsed policy files.
     pub(crate) policy: Vec<PolicyFile>,
-    /// How many host files.
+    /// The number of host files.
     pub(crate) host_files: usize,
-    /// How many instances in them.
+    /// The number of instances in the host files.
     pub(crate) instances: usize,
-    /// What is wrong, in the order of files and lines.
+    /// The errors, ordered by file and line.
     pub(crate) wrong: Vec<Diagnostic>,
-    /// What is right, but perhaps not meant.
+    /// Warnings about settings that are valid but probably unintended.
     pub(crate) warnings: Vec<String>,
 }
 
-/// Checks policy files, each alone: whether they fit together is for the servers to say, who know
-/// the others that are in force. Nothing is sent anywhere.
+/// Checks each policy file by itself, without contacting a server. Cross-file checks are left to
+/// the servers, which also know the active files.
 pub(crate) fn check_policy(files: &[Found]) -> Checked {
     let mut checked = Checked::default();
     files.iter().for_each(|file| parse_policy(file, &mut checked));
     checked
 }
 
-/// `text`, in which lines begin with the place of something in `files`, by their names in the mesh:
-/// the same with the paths as they were found.
+/// Replaces the mesh file name in each line's leading `name:line` location with the file's local
+/// path.
 pub(crate) fn by_paths(text: &str, files: &[Found]) -> String {
     let placed = |line: &str, file: &Found| {
         let place = line.strip_prefix(file.name.as_str())?.strip_prefix(':')?;
@@ -202,8 +206,8 @@ pub(crate) fn by_paths(text: &str, files: &[Found]) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Checks policy and host files, each alone and then together; what a file declares first says
-/// which it is.
+/// Checks policy and host files individually, then the policy files together. A file's first table
+/// determines its kind.
 pub(crate) fn check_any(files: &[Found]) -> Checked {
     let mut checked = Checked::default();
     for file in files {
@@ -231,7 +235,8 @@ fn parse_policy(file: &Found, checked: &mut Checked) {
     }
 }
 
-/// Checks that need all files; only once each is good, or every reference would seem wrong.
+/// Runs the cross-file checks. They are skipped if any file has errors, because references into
+/// that file would all appear broken.
 fn together(files: &[Found], checked: &mut Checked) {
     if !checked.wrong.is_empty() {
         return;
@@ -245,13 +250,13 @@ fn together(files: &[Found], checked: &mut Checked) {
     }
 }
 
-/// The same with the path as it was found, so that editors and people can go there.
+/// Replaces the diagnostic's file name with the local path, so that users and editors can open it.
 fn at_path(mut one: Diagnostic, file: &Found) -> Diagnostic {
     one.file = file.path.display().to_string();
     one
 }
 
-/// Whether the first table of a text is an instance. Works on broken TOML too.
+/// Returns whether the first table in the file is an instance. Also works on invalid TOML.
 fn is_host_file(bytes: &[u8]) -> bool {
     let text = String::from_utf8_lossy(bytes);
     let header = text.lines().map(str::trim_start).find(|line| line.starts_with('['));
@@ -259,9 +264,9 @@ fn is_host_file(bytes: &[u8]) -> bool {
     name.is_some_and(|name| name.starts_with("instance"))
 }
 
-/// A comment, so that the whole is TOML too.
+/// The separator is a comment, so that a multi-file text is still TOML.
 const MARK: &str = "# ==> ";
-/// The name of the file that comes by standard input.
+/// The name given to a file read from standard input.
 pub(crate) const STDIN_NAME: &str = "stdin.toml";
 
 #[cfg(test)]
@@ -299,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_empty_and_doubled_files_are_refused() {
+    fn missing_empty_and_duplicate_inputs_are_rejected() {
         let dir = tree(&[("one/a.toml", ""), ("two/a.toml", ""), ("none/x.md", "")]);
         let at = |name: &str| dir.path().join(name);
         let wrong = |paths: &[PathBuf]| collect(paths).unwrap_err().to_string();
@@ -323,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_too_large_is_told_like_other_errors() {
+    fn oversized_file_is_reported_as_a_diagnostic() {
         let dir = tree(&[("big.toml", &"#".repeat(2 << 20))]);
         let checked = check_policy(&collect(&[dir.path().join("big.toml")]).unwrap());
         let text = checked.wrong[0].to_string();
@@ -331,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn one_file_may_speak_of_others_that_are_in_force() {
+    fn applied_file_may_refer_to_active_files() {
         let rule = "[[allow.orders]]\nfrom = [\"web\"]\nhttp = [{ methods = [\"GET\"] }]\n";
         let dir = tree(&[("rules.toml", rule)]);
         let files = collect(&[dir.path().to_owned()]).unwrap();
@@ -340,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn places_are_told_by_path() {
+    fn locations_use_local_paths() {
         let file = |name: &str, path: &str| {
             let (name, path) = (name.to_owned(), PathBuf::from(path));
             Found { name, path, bytes: Vec::new() }
@@ -358,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_of_several_files_is_taken_apart() {
+    fn multi_file_text_is_split() {
         let two = format!("{}\na = 1\n{}\n\nb = 2", begins("host.toml"), begins("policy.toml"));
         let names = |text: &str| -> Vec<(String, String)> {
             let text = text.as_bytes().to_vec();
@@ -374,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_table_says_what_a_file_is() {
+    fn first_table_determines_file_kind() {
         let cases = [
             ("# x\n[instance.web]\n", true),
             ("[[instance.web.check]]\n", true),

@@ -2,13 +2,13 @@
 
 use crate::error::CliError;
 
-/// The host's name, as the kernel has it.
+/// Returns the kernel's host name.
 pub(crate) fn raw_host_name() -> String {
     let text = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     text.trim().to_owned()
 }
 
-/// The host's name, as the default of a name.
+/// Parses the short host name as the default value for `flag`.
 pub(crate) fn host_name<T: std::str::FromStr<Err: std::fmt::Display>>(
     flag: &str,
 ) -> Result<T, CliError> {

@@ -8,12 +8,12 @@ use mesh_net::files;
 
 use crate::error::CliError;
 
-/// Whether `path` is `-`.
+/// Returns whether `path` is `-`.
 pub(crate) fn is_stdin(path: &Path) -> bool {
     path.as_os_str() == "-"
 }
 
-/// All of standard input, at most `max` bytes.
+/// Reads all of standard input, which must not exceed `max` bytes.
 pub(crate) fn read_stdin(max: u64) -> Result<Vec<u8>, CliError> {
     let path = Path::new("standard input");
     let mut bytes = Vec::new();
@@ -25,7 +25,7 @@ pub(crate) fn read_stdin(max: u64) -> Result<Vec<u8>, CliError> {
     Ok(bytes)
 }
 
-/// A text file, or standard input for `-`.
+/// Reads a text file, or standard input for `-`.
 pub(crate) fn read_text(path: &Path) -> Result<String, CliError> {
     let max = POLICY_APPLY_BYTES_MAX as u64;
     let bytes = if is_stdin(path) {

@@ -1,8 +1,8 @@
-//! Numbers of traffic in a few characters each. Pure.
+//! Compact formatting of traffic figures.
 
 use mesh_core::flow::{Latency, Traffic, Wire};
 
-/// Calls per second over so many milliseconds: `0.05/s`, `7.2/s`, `1350/s`.
+/// Formats the rate of `calls` over `ms` milliseconds: `0.05/s`, `7.2/s`, `1350/s`.
 pub(crate) fn rate(calls: u64, ms: u64) -> String {
     let rate = per_second(calls, ms);
     if rate > 0.0 && rate < 0.005 {
@@ -16,12 +16,12 @@ pub(crate) fn rate(calls: u64, ms: u64) -> String {
     format!("{rate:.digits$}/s")
 }
 
-/// How many a second.
+/// Returns the rate per second, over an interval of at least one second.
 pub(crate) fn per_second(count: u64, ms: u64) -> f64 {
     count as f64 * 1000.0 / ms.max(1000) as f64
 }
 
-/// A part of a whole in percent; `-` for none of it, so that the rest is seen.
+/// Formats a percentage. Zero is shown as `-`, so that other values stand out.
 pub(crate) fn percent(part: u64, whole: u64) -> String {
     let percent = part as f64 * 100.0 / whole.max(1) as f64;
     match percent {
@@ -32,12 +32,12 @@ pub(crate) fn percent(part: u64, whole: u64) -> String {
     }
 }
 
-/// The time that so many percent of the calls stayed below: `0.3 ms`, `12 ms`, `1.5 s`.
+/// Formats a latency percentile: `0.3 ms`, `12 ms`, `1.5 s`.
 pub(crate) fn percentile(latency: &Latency, percent: u8) -> String {
     latency.percentile(percent).map_or_else(|| "-".to_owned(), took)
 }
 
-/// A time in microseconds, as it is told to people.
+/// Formats a duration given in microseconds.
 pub(crate) fn took(us: u64) -> String {
     let ms = us as f64 / 1000.0;
     match ms {
@@ -47,7 +47,7 @@ pub(crate) fn took(us: u64) -> String {
     }
 }
 
-/// Bytes per second: `0 B/s`, `1.2 MB/s`.
+/// Formats a rate in bytes per second: `0 B/s`, `1.2 MB/s`.
 pub(crate) fn bytes(bytes: u64, ms: u64) -> String {
     let mut number = per_second(bytes, ms);
     let mut unit = "B/s";
@@ -61,7 +61,7 @@ pub(crate) fn bytes(bytes: u64, ms: u64) -> String {
     format!("{number:.digits$} {unit}")
 }
 
-/// How calls came: whether by mTLS.
+/// Formats the transports that the traffic used, for the mTLS column.
 pub(crate) fn wires(traffic: &Traffic) -> String {
     let word = |wire: &Wire| match wire {
         Wire::Mtls => "yes",
@@ -74,15 +74,14 @@ pub(crate) fn wires(traffic: &Traffic) -> String {
     if words.is_empty() { "-".to_owned() } else { words.join(", ") }
 }
 
-/// A line of bars as high as `values` are beside the highest; at most `width`, by summing up
-/// neighbours.
+/// Draws `values` as bars scaled to the largest. Adjacent values are summed to fit `width`.
 pub(crate) fn sparkline(values: &[f64], width: usize) -> String {
     const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let each = values.len().div_ceil(width.max(1)).max(1);
     let sums: Vec<f64> = values.chunks(each).map(|some| some.iter().sum()).collect();
     let highest = sums.iter().copied().fold(0.0, f64::max);
     let bar = |value: &f64| {
-        // what is there at all is higher than nothing
+        // Any nonzero value gets a taller bar than zero.
         let height = if *value > 0.0 { (value * 7.0 / highest).ceil() as usize } else { 0 };
         BARS.get(height).copied().unwrap_or('█')
     };
@@ -96,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_short_and_told_apart() {
+    fn numbers_are_short_and_distinguishable() {
         let rates = [(0, "0/s"), (3, "0.05/s"), (431, "7.2/s"), (81_000, "1350/s")];
         for (calls, want) in rates {
             assert_eq!(rate(calls, 60_000), want);
@@ -115,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn times_have_the_unit_that_fits() {
+    fn durations_use_a_suitable_unit() {
         let took = |us: u64| {
             let mut counts = [0; Latency::BUCKETS];
             counts[Latency::bucket(us)] = 1;
@@ -126,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn bars_are_as_high_as_their_values() {
+    fn bars_scale_with_their_values() {
         assert_eq!(sparkline(&[0.0, 0.1, 35.0, 70.0], 9), "▁▂▅█");
         assert_eq!(sparkline(&[1.0, 1.0, 2.0, 2.0], 2), "▅█");
         assert_eq!(sparkline(&[0.0, 0.0], 9), "▁▁");
@@ -134,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn how_calls_came_is_said_in_a_word() {
+    fn transports_are_summarized() {
         let of = |wires: &[(Wire, u64)]| wires_of(BTreeMap::from_iter(wires.iter().copied()));
         assert_eq!(of(&[]), "-");
         assert_eq!(of(&[(Wire::Mtls, 5)]), "yes");

@@ -4,7 +4,7 @@ use std::io::{BufRead, IsTerminal, Write};
 
 use crate::error::CliError;
 
-/// Asks, and goes on if the answer is yes; `no` says what was not done.
+/// Prompts for confirmation. If the user declines, fails with the message `no`.
 pub(crate) fn confirm(text: &str, no: &str) -> Result<(), CliError> {
     let mut input = std::io::stdin().lock();
     if !input.is_terminal() {

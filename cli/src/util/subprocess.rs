@@ -106,7 +106,7 @@ async fn read_text(from: Option<impl AsyncRead + Unpin>, bytes_max: u64) -> io::
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Where programs are looked for: root's tools are not on everybody's path.
+/// Returns the search path, extended because administrative tools are not on every user's `PATH`.
 fn path() -> OsString {
     let mut path = std::env::var_os("PATH").unwrap_or_default();
     path.push(":/usr/sbin:/sbin:/usr/bin:/bin");
@@ -120,10 +120,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn input_and_both_outputs_are_carried() {
+    async fn stdin_stdout_and_stderr_are_connected() {
         let ran = run("sh", &["-c", "cat; echo b >&2; exit 3"], Some("a")).await.unwrap();
         assert_eq!(ran, CommandOutput { good: false, out: "a".into(), err: "b\n".into() });
-        // more than a pipe holds, to a program that reads none of it
+        // More input than a pipe can buffer, for a program that reads none of it.
         let ran = run("true", &[], Some(&"x".repeat(1 << 20))).await.unwrap();
         assert!(ran.good);
         let missing = run("no-such-program-here", &[], None).await.unwrap_err();
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn both_outputs_and_the_end_are_told() {
+    async fn outputs_and_exit_status_are_captured() {
         let said = query("sh", &["-c", "echo a; echo b >&2; exit 3"]).await.unwrap();
         assert_eq!(said, CommandOutput { good: false, out: "a\n".into(), err: "b\n".into() });
         let long = query("sh", &["-c", "head -c 9000000 /dev/zero"]).await.unwrap();

@@ -1,10 +1,10 @@
-//! Times and durations in words. Pure: now is an argument.
+//! Formats and parses times and durations. The current time is always passed in.
 
 use std::time::Duration;
 
 use mesh_core::time::UnixMillis;
 
-/// `at` as seen from `now`: `in 11h`, `3m ago`, `now`.
+/// Formats `at` relative to `now`: `in 11h`, `3m ago`, `now`.
 pub(crate) fn relative(at: UnixMillis, now: UnixMillis) -> String {
     let (ahead, behind) = (at.since(now), now.since(at));
     match (ahead / 1000, behind / 1000) {
@@ -14,7 +14,7 @@ pub(crate) fn relative(at: UnixMillis, now: UnixMillis) -> String {
     }
 }
 
-/// A duration in its largest unit, rounded down: `3m`, `11h`, `2d`.
+/// Formats a duration in its largest unit, rounded down: `3m`, `11h`, `2d`.
 pub(crate) fn coarse(millis: u64) -> String {
     let seconds = millis / 1000;
     match seconds {
@@ -25,10 +25,10 @@ pub(crate) fn coarse(millis: u64) -> String {
     }
 }
 
-/// `90s`, `15m`, `1h30m`, `30d`, `250ms`: numbers with units, added up. At least 1 ms.
+/// Parses a duration such as `90s`, `15m`, `1h30m`, `30d` or `250ms`. The minimum is 1 ms.
 ///
 /// # Errors
-/// What was found and what is expected.
+/// Returns a message with the input and the expected format.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let wrong = || format!("duration is {text:?}, expected such as 90s, 15m, 1h30m or 30d");
     let total = mesh_core::time::parse_millis(text).ok_or_else(wrong)?;
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn instants_are_told_from_now() {
+    fn formats_relative_times() {
         let now = UnixMillis(1_000_000_000_000);
         let cases: &[(i64, &str)] = &[
             (0, "now"),

@@ -6,26 +6,26 @@ use mesh_core::time::UnixMillis;
 
 use super::time::coarse;
 
-/// Gaps that are told one by one.
+/// Maximum number of data gaps listed individually.
 const GAPS_SHOWN: usize = 3;
 
-/// What was asked: method and path, or a connection.
+/// Describes a flow's request: its method and path, or `connection`.
 pub(crate) fn request(flow: &FlowKey) -> String {
     match (flow.method.as_str(), flow.template.as_str()) {
         ("", "") => "connection".to_owned(),
         (OTHER, OTHER) => "others".to_owned(),
-        // who is refused before anything is read of what it asks
+        // The request was rejected before its path was read.
         (method, "") => method.to_owned(),
         (method, path) => format!("{method} {path}"),
     }
 }
 
-/// `the last 5m`.
+/// Describes the window, such as `the last 5m`.
 pub(crate) fn span(window: &Window) -> String {
     format!("the last {}", coarse(window.to.since(window.from)))
 }
 
-/// What is missing from an answer.
+/// Returns notes about data that is missing from the window.
 pub(crate) fn notes(window: &Window) -> String {
     let mut notes = String::new();
     if window.known_since > window.from {

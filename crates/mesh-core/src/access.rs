@@ -1,8 +1,9 @@
-//! `decide`: may this caller make this request? The one evaluator, run by proxy, CLI and plan.
+//! Authorization. `decide` is the only evaluator, and is shared by the proxy, the CLI and policy
+//! plans.
 //!
-//! Allows add up; any matching deny wins; nothing matching is denied. What cannot be decided (an
-//! HTTP rule on a connection whose requests are not seen) counts against the caller: such an
-//! allow grants nothing, such a deny refuses.
+//! Allow rules are additive, any matching deny rule wins, and a request that matches no rule is
+//! denied. Evaluation fails closed: if a rule cannot be evaluated (an HTTP rule on an opaque
+//! connection), an allow rule does not match and a deny rule does.
 
 mod path_variants;
 
@@ -17,52 +18,53 @@ use crate::policy::{
 };
 use crate::resource::{CompiledLimit, CompiledRule, ServiceAccess};
 
-/// What is asked, as the callee's agent received it.
+/// A request to authorize, as the destination's agent received it.
 #[derive(Clone, Copy, Debug)]
 pub struct AccessRequest<'a> {
-    /// Who calls: the verified identity of the connection.
+    /// The verified identity of the connection's peer.
     pub caller: &'a SpiffeId,
     /// The request; `None` for an opaque connection.
     pub http: Option<HttpRequest<'a>>,
 }
 
-/// The answer, with its reasons.
+/// An authorization decision and its reason.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Decision"))]
 pub struct Decision {
-    /// Whether the call passes.
+    /// Whether the request is allowed.
     pub allowed: bool,
-    /// Why.
+    /// The reason for the decision.
     pub reason: Reason,
-    /// Rules in audit mode that would have turned what the rules say (leaving aside that the
-    /// service may only audit): denies of an allowed call, allows of a call that none allowed.
+    /// Audit-mode rules that would have reversed the rules' verdict if enforced: deny rules that
+    /// match an allowed request, and allow rules that match a request that no rule allowed. The
+    /// service's own audit mode is not considered.
     pub audited: Vec<RuleRef>,
 }
 
-/// Why a call passes or not.
+/// Why a request is allowed or denied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "snake_case")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Reason"))]
 pub enum Reason {
     /// This rule decided.
     Rule(RuleRef),
-    /// No rule matched, so it is denied.
+    /// No rule matched, so the request is denied.
     NoRule,
-    /// No rule matched and the service only audits, so it passes and is logged.
+    /// No rule matched and the service is in audit mode, so the request is allowed and logged.
     AuditOnly,
 }
 
-/// A rule, as named in logs and answers.
+/// A reference to a rule, as used in logs and API responses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "RuleRef"))]
 pub struct RuleRef {
-    /// Its stable id.
+    /// The rule's stable ID.
     pub id: RuleId,
-    /// Where it stands.
+    /// Where the rule is defined.
     pub origin: Origin,
-    /// The version of the file it stands in.
+    /// The version of the file that defines the rule.
     pub version: u64,
 }
 
@@ -73,13 +75,14 @@ impl std::fmt::Display for RuleRef {
 }
 
 impl Reason {
-    /// The stable id for logs, metrics and the refusal: a rule id, `default` or `audit`.
+    /// Returns the stable ID used in logs, metrics and denial responses: a rule ID, `default` or
+    /// `audit`.
     pub fn id(&self) -> String {
         self.to_string()
     }
 }
 
-/// As [`Reason::id`].
+/// Writes the same text as `Reason::id`.
 impl std::fmt::Display for Reason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
@@ -96,7 +99,7 @@ impl From<&CompiledRule> for RuleRef {
     }
 }
 
-/// Decides `request` by `access`. Pure: the same arguments give the same answer everywhere.
+/// Authorizes `request` against `access`. The result depends only on the arguments.
 pub fn decide(access: &ServiceAccess, request: &AccessRequest<'_>) -> Decision {
     let cover = &PathCover::default();
     let matching = |kind: RuleKind, mode: Mode| {
@@ -119,8 +122,8 @@ pub fn decide(access: &ServiceAccess, request: &AccessRequest<'_>) -> Decision {
 }
 
 impl ServiceAccess {
-    /// Whether a rule or limit looks at a request's headers: if none does, whoever asks need not
-    /// give them.
+    /// Returns whether any rule or rate limit matches on headers. If none does, callers may omit
+    /// them.
     pub fn looks_at_headers(&self) -> bool {
         let limited = self.limits.iter().flat_map(|limit| &limit.http);
         let http = self.rules.iter().flat_map(|rule| &rule.http).chain(limited);
@@ -145,7 +148,7 @@ fn rule_matches(
 fn by_http(rule: &CompiledRule, request: &AccessRequest<'_>, cover: &PathCover) -> bool {
     let deny = rule.id.kind == RuleKind::Deny;
     match &request.http {
-        // requests that are not seen cannot be told apart: a deny refuses them all
+        // Requests on an opaque connection cannot be inspected, so a deny rule matches all of them.
         None => deny,
         Some(http) => {
             rule.http.iter().any(|wanted| is_request(wanted, http, deny.then_some(cover)))
@@ -153,15 +156,17 @@ fn by_http(rule: &CompiledRule, request: &AccessRequest<'_>, cover: &PathCover) 
     }
 }
 
-/// Whether `limit` counts `request`. What some reader could take for a match is one, and so is a
-/// connection whose requests are not seen: nobody slips by under another spelling.
+/// Returns whether `limit` applies to `request`. So that the limit cannot be bypassed, it also
+/// applies to any request that an application could interpret as a match, and to opaque
+/// connections.
 pub fn counts(limit: &CompiledLimit, request: Option<&HttpRequest<'_>>) -> bool {
     let cover = PathCover::default();
     let is = |http| limit.http.iter().any(|wanted| is_request(wanted, http, Some(&cover)));
     limit.http.is_empty() || request.is_none_or(is)
 }
 
-/// Whether `caller` is one of `from`, where nobody is everyone, in a mesh of `trust_domain`.
+/// Returns whether `caller` matches one of `from` in the mesh with `trust_domain`. An empty list
+/// matches every caller.
 pub fn is_caller(from: &[Source], trust_domain: &TrustDomain, caller: &SpiffeId) -> bool {
     from.is_empty() || from.iter().any(|source| is_source(trust_domain, source, caller, false))
 }
@@ -169,7 +174,7 @@ pub fn is_caller(from: &[Source], trust_domain: &TrustDomain, caller: &SpiffeId)
 fn is_source(trust_domain: &TrustDomain, source: &Source, caller: &SpiffeId, deny: bool) -> bool {
     match source {
         Source::Spiffe(id) => return id == caller,
-        // "nobody" means nobody: an id that another rule allows by name is no way around it
+        // Denying `*` denies every identity, even one that another rule allows by its SPIFFE ID.
         Source::Any if deny => return true,
         Source::Any | Source::Service { .. } | Source::Node(_) => {}
     }
@@ -177,7 +182,7 @@ fn is_source(trust_domain: &TrustDomain, source: &Source, caller: &SpiffeId, den
         return false;
     }
     match source {
-        // an issuing certificate or a control server never calls a service
+        // CA certificates and control servers never call a service.
         Source::Any => caller.as_service().is_some() || caller.as_node().is_some(),
         Source::Service { service, dc } => caller.as_service().is_some_and(|(in_dc, name)| {
             name == service && dc.as_ref().is_none_or(|dc| dc == in_dc)
@@ -187,8 +192,8 @@ fn is_source(trust_domain: &TrustDomain, source: &Source, caller: &SpiffeId, den
     }
 }
 
-/// Whether `request` is `wanted`. Deny rules and limits pass a `cover`, and so also match what an
-/// application could take for such a request.
+/// Returns whether `request` matches `wanted`. Deny rules and rate limits pass a `cover`, so that
+/// they also match requests that an application could interpret as a match.
 fn is_request(wanted: &HttpMatch, request: &HttpRequest<'_>, cover: Option<&PathCover>) -> bool {
     let method = wanted.methods.is_empty()
         || wanted.methods.iter().any(|method| method.as_str() == request.method);
@@ -201,10 +206,10 @@ fn is_request(wanted: &HttpMatch, request: &HttpRequest<'_>, cover: Option<&Path
         && wanted.headers.iter().all(|header| has_header(header, request, cover.is_some()))
 }
 
-/// Whether a header matches: for an allow every line must be right; for a deny it is enough that some
-/// reader could find a value that is: in one line, in one item of a comma-separated list, or in all
-/// lines joined as one list (RFC 9110 §5.3 lets any hop join or split them), or in a Host without
-/// its port.
+/// Returns whether a header matches. For an allow rule, every header line must match. For a deny
+/// rule, any interpretation is enough: a single line, one item of a comma-separated list, all lines
+/// joined into one list (RFC 9110 §5.3 lets any hop join or split them), or a `Host` without its
+/// port.
 fn has_header(wanted: &HeaderMatch, request: &HttpRequest<'_>, deny: bool) -> bool {
     let lines: Vec<&[u8]> = request
         .headers
@@ -212,7 +217,7 @@ fn has_header(wanted: &HeaderMatch, request: &HttpRequest<'_>, deny: bool) -> bo
         .filter(|(name, _)| *name == wanted.name)
         .map(|(_, value)| *value)
         .collect();
-    // what cannot be told counts against the caller
+    // Fail closed if the value cannot be evaluated.
     let fits = |value: &[u8]| wanted.value.decides(value).unwrap_or(deny);
     if !deny {
         return !lines.is_empty() && lines.iter().all(|line| fits(line));
@@ -223,7 +228,8 @@ fn has_header(wanted: &HeaderMatch, request: &HttpRequest<'_>, deny: bool) -> bo
         || !lines.is_empty() && (items(&joined).any(fits) || is_list(&wanted.value, &joined))
 }
 
-/// Whether all lines joined are the list that is wanted, however blanks stand in either.
+/// Returns whether the joined header lines match `wanted` as a list, ignoring whitespace around the
+/// items.
 fn is_list(wanted: &ValueMatch, joined: &[u8]) -> bool {
     let tidy = |list: &[u8], by: &[u8]| items(list).collect::<Vec<_>>().join(by);
     match wanted {
@@ -239,25 +245,26 @@ fn is_list(wanted: &ValueMatch, joined: &[u8]) -> bool {
     }
 }
 
-/// The items of a comma-separated list, without the blanks around each.
+/// Splits a comma-separated list and trims each item.
 fn items(list: &[u8]) -> impl Iterator<Item = &[u8]> {
     list.split(|byte| *byte == b',').map(<[u8]>::trim_ascii)
 }
 
-/// What stands before the port in `value`, if that is of a Host and has one: many applications look
-/// at no more.
+/// Strips the port from a `Host` value, because many applications ignore it. Returns `None` for
+/// other headers and for values without a port.
 fn without_port<'a>(name: &str, value: &'a [u8]) -> Option<&'a [u8]> {
     if name != "host" {
         return None;
     }
-    // behind the last colon of an IPv6 address stands a bracket too
+    // In a bare IPv6 address the text after the last colon ends with a bracket, so it is not taken
+    // for a port.
     let port = value.rsplit(|byte| *byte == b':').next()?;
     let is_port = port.iter().all(u8::is_ascii_digit);
     value.strip_suffix(port)?.strip_suffix(b":").filter(|_| is_port)
 }
 
-/// Whether a route's header match holds: any value will do, and a Host with or without its port,
-/// for routing is no boundary.
+/// Returns whether a route's header condition matches. Any one value is enough, and `Host` matches
+/// with or without its port, because routing is not a security boundary.
 pub(crate) fn any_value_is(wanted: &HeaderMatch, request: &HttpRequest<'_>) -> bool {
     let fits = |value: &[u8]| wanted.value.decides(value).unwrap_or(false);
     let fits = |value: &[u8]| fits(value) || without_port(&wanted.name, value).is_some_and(fits);

@@ -1,4 +1,4 @@
-//! Wire types of the HTTPS API, version 1, and the table of its routes. JSON at the edge.
+//! JSON wire types and the route table of the HTTPS API, version 1.
 
 mod auth;
 mod ca;
@@ -29,33 +29,33 @@ pub use services::*;
 
 use crate::revision::Revision;
 
-/// Header of every answer: the revision of the state it was read from or written to.
+/// Response header with the revision of the state that the request read or wrote.
 pub const REVISION_HEADER: &str = "x-mesh-revision";
-/// Header of every answer: whether the server knows a leader.
+/// Response header that reports whether the server knows a leader.
 pub const LEADER_HEADER: &str = "x-mesh-known-leader";
-/// Header of every answer: an id that stands in the server's log.
+/// Response header with the request ID, which also appears in the server's log.
 pub const REQUEST_ID_HEADER: &str = "x-mesh-request-id";
 
-/// The body of every answer that is not 2xx.
+/// The body of every non-2xx response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ApiError"))]
 pub struct ApiError {
-    /// Stable, such as `not_found`; docs/api.md lists them.
+    /// A stable error code, such as `not_found`. docs/reference/error-codes.md lists them.
     pub code: String,
-    /// For people: what was found, what was expected, what to do.
+    /// A human-readable message with the problem and how to fix it.
     pub message: String,
-    /// What in the request is wrong, if one thing is.
+    /// The request field at fault, if there is exactly one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub field: Option<String>,
-    /// The same id stands in the server's log.
+    /// The request ID, which also appears in the server's log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
 }
 
-/// The answer to a write.
+/// The response to a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Written"))]
 pub struct Written {
-    /// The state from which the write can be read.
+    /// The revision at which the write is visible.
     pub revision: Revision,
 }

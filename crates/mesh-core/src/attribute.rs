@@ -1,95 +1,95 @@
-//! [`Attribute`]: what is known of a call that ended, by the words of docs/attributes.md.
+//! The attributes of a completed request or connection, named as in docs/reference/attributes.md.
 
 use std::borrow::Cow;
 
 use crate::flow::{Class, OTHER};
 
-/// One fact about a call.
+/// An attribute of a request or connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Attribute {
-    /// When it ended; for a request that is not of gRPC, when its answer began.
+    /// When the connection or gRPC call ended. For other requests, when the response started.
     Time,
-    /// The host that tells.
+    /// The reporting host.
     Node,
-    /// Which end tells.
+    /// The reporting side: inbound or outbound.
     Side,
-    /// Who called.
+    /// The caller.
     Src,
-    /// Of what kind that is.
+    /// The kind of caller, such as a service or a node.
     Caller,
-    /// What was called.
+    /// The destination service.
     Dst,
     /// The status, or how a connection ended.
     Code,
     /// The status as a number.
     Status,
-    /// The code of a refusal by the mesh.
+    /// The error code, if the mesh rejected or failed the request.
     Flags,
-    /// The status that ended a call of gRPC, by its name.
+    /// The name of the final gRPC status.
     Grpc,
-    /// The first digit of its status, or that it is a connection.
+    /// The status class, or a marker for a connection.
     Class,
-    /// Whether it might pass.
+    /// The authorization verdict.
     Verdict,
-    /// How it came.
+    /// The transport, such as mTLS or plaintext.
     Wire,
-    /// The copy of the service that took it.
+    /// The service instance that handled the request.
     Instance,
-    /// The method of HTTP.
+    /// The HTTP method.
     Method,
     /// The canonical path, without the query.
     Path,
-    /// What paths of its kind have in common.
+    /// The path template.
     Template,
-    /// Which route took it.
+    /// The matched route.
     Route,
-    /// What that says.
+    /// The message for the error code in `Flags`.
     Why,
-    /// What decided.
+    /// The rule that decided access.
     Rule,
-    /// Who took it.
+    /// The upstream that handled the request.
     Upstream,
-    /// Which calls it belongs to.
+    /// The trace ID.
     Trace,
-    /// What policy did to it.
+    /// Flags for the actions that policy took, such as a retry.
     Marks,
-    /// How long it took.
+    /// The duration.
     Took,
-    /// Bytes towards who was called.
+    /// Bytes sent to the destination.
     Sent,
-    /// Bytes towards who called.
+    /// Bytes sent to the caller.
     Received,
 }
 
-/// What an attribute holds.
+/// The type of an attribute's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A text.
+    /// A string.
     Text,
     /// A number.
     Number,
-    /// A time that passed, in microseconds.
+    /// A duration, in microseconds.
     Span,
     /// A point in time.
     Moment,
 }
 
-/// What a call has of an attribute.
+/// The value of an attribute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value<'a> {
-    /// Of [`Kind::Text`].
+    /// A value of type `Kind::Text`.
     Text(Cow<'a, str>),
-    /// Of [`Kind::Number`] and [`Kind::Span`].
+    /// A value of type `Kind::Number` or `Kind::Span`.
     Number(u64),
 }
 
-/// A call of which attributes are known.
+/// A request or connection whose attributes can be read.
 pub trait Call {
-    /// What it has of `attribute`, if anything.
+    /// Returns the value of `attribute`, if there is one.
     fn get(&self, attribute: Attribute) -> Option<Value<'_>>;
 }
 
-/// A text that names no attribute.
+/// The error for an unknown attribute name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unknown attribute {found:?}, expected {expected}")]
 pub struct UnknownAttribute {
@@ -98,7 +98,7 @@ pub struct UnknownAttribute {
 }
 
 impl Attribute {
-    /// All, in the order in which they are told.
+    /// All attributes, in output order.
     pub const ALL: [Self; 26] = [
         Self::Time,
         Self::Node,
@@ -128,7 +128,7 @@ impl Attribute {
         Self::Received,
     ];
 
-    /// Its name.
+    /// Returns the attribute's name.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Time => "time",
@@ -160,7 +160,7 @@ impl Attribute {
         }
     }
 
-    /// What it holds.
+    /// Returns the attribute's type.
     pub fn kind(self) -> Kind {
         match self {
             Self::Time => Kind::Moment,
@@ -190,7 +190,8 @@ impl Attribute {
         }
     }
 
-    /// Whether it follows from the others, and so is told only to who asks for it.
+    /// Returns whether the attribute is derived from others. Derived attributes are reported only
+    /// on request.
     pub fn is_derived(self) -> bool {
         matches!(
             self,
@@ -204,15 +205,16 @@ impl Attribute {
         )
     }
 
-    /// The attribute called `name`.
+    /// Looks up an attribute by name.
     ///
     /// # Errors
-    /// [`UnknownAttribute`], with the nearest name, or all if none is near.
+    /// Returns `UnknownAttribute`, which suggests the closest name or lists all names if none is
+    /// close.
     pub fn named(name: &str) -> Result<Self, UnknownAttribute> {
         if let Some(found) = Self::ALL.into_iter().find(|known| known.as_str() == name) {
             return Ok(found);
         }
-        // of an endless text the beginning is enough to tell
+        // Truncate the input to limit the work and the length of the message.
         let found: String = name.chars().take(32).collect();
         let names = Self::ALL.map(Self::as_str);
         let distance = |known: &&str| strsim::damerau_levenshtein(&found, known);
@@ -226,24 +228,24 @@ impl Attribute {
     }
 }
 
-/// What kind of caller [`Attribute::Src`] names: `service`, `node`, `address`, `other` or `unknown`.
+/// Classifies the caller in `Attribute::Src` as `service`, `node`, `address`, `other` or `unknown`.
 pub fn caller(src: &str) -> &'static str {
     match src {
         "unknown" => "unknown",
         OTHER => "other",
         _ if src.starts_with("node:") => "node",
-        // no name of a service has one of these
+        // Service names contain neither character.
         _ if src.contains(['.', ':']) => "address",
         _ => "service",
     }
 }
 
-/// The class of an [`Attribute::Code`], as flows have it.
+/// Returns the status class of an `Attribute::Code` value, as used in flows.
 pub fn class(code: &str) -> &'static str {
     code.parse().map_or(Class::Connection, Class::of).as_str()
 }
 
-/// The instance that an [`Attribute::Upstream`] names; an address names none.
+/// Extracts the instance from an `Attribute::Upstream` value. Returns `None` for an address.
 pub fn instance(upstream: &str) -> Option<&str> {
     upstream.rsplit('/').next().filter(|name| !name.is_empty() && !name.contains(':'))
 }
@@ -255,14 +257,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_lead_back_to_their_attributes() {
+    fn names_round_trip() {
         for attribute in Attribute::ALL {
             assert_eq!(Attribute::named(attribute.as_str()), Ok(attribute));
         }
     }
 
     #[test]
-    fn callers_are_of_a_kind() {
+    fn callers_are_classified() {
         let cases = [
             ("web", "service"),
             ("node:db-1", "node"),
@@ -277,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn the_page_has_each_with_its_type() {
+    fn docs_list_every_attribute_with_its_type() {
         let page = include_str!("../../../docs/reference/attributes.md");
         for attribute in Attribute::ALL {
             let name = format!("`{}`", attribute.as_str());
@@ -296,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn who_mistypes_a_name_is_told_the_nearest() {
+    fn unknown_name_suggests_closest() {
         let said = |name: &str| Attribute::named(name).unwrap_err().to_string();
         assert_eq!(said("stauts"), "unknown attribute \"stauts\", expected \"status\"");
         assert_eq!(said("Src"), "unknown attribute \"Src\", expected \"src\"");

@@ -1,9 +1,9 @@
-//! The audit log: who changed what and when, each entry chained to the one before by its hash.
+//! The audit log: a hash-chained record of who changed what and when.
 //!
-//! State kind: *replicated*. `apply` appends to it, the same on every server; the oldest entries are
-//! dropped beyond [`AUDIT_ENTRIES_MAX`], and the hash of the last
-//! one dropped is kept, so that what is left is still a chain. Whoever kept the hash of an entry
-//! elsewhere can tell that nothing up to it was written anew.
+//! State kind: *replicated*. `apply` appends the same entries on every server. Beyond
+//! `AUDIT_ENTRIES_MAX` the oldest entries are dropped, and the hash of the last dropped entry is
+//! retained so that the rest can still be verified. An entry's hash that was saved elsewhere proves
+//! that nothing up to that entry has been rewritten.
 
 use std::fmt;
 use std::str::FromStr;
@@ -19,37 +19,37 @@ use crate::name::RequestId;
 use crate::revision::Revision;
 use crate::time::UnixMillis;
 
-/// The log: the newest entries, and where they begin and end. Cheap to clone.
+/// The most recent audit entries and both ends of their chain. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AuditLog {
-    /// The last entry that was dropped; number 0 before there was one.
+    /// The last entry that was dropped. Its number is 0 if none was dropped.
     pub dropped: Mark,
     /// The newest entry.
     pub head: Mark,
-    /// By number.
+    /// The entries by number.
     pub entries: OrdMap<u64, Arc<AuditEntry>>,
 }
 
-/// Whose changes a log is about. Who may do less must not push out what others did, by changing
-/// things over and over: so each kind has a log of its own.
+/// The kind of actor that an audit log covers. Each kind has its own log, so that a less privileged
+/// actor cannot evict the entries of others by making many changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AuditOf {
-    /// Admins, and servers by themselves.
+    /// Changes made by admins, and automatic changes made by servers.
     #[default]
     Admins,
-    /// Operators, who may change some services only; and their logins.
+    /// Changes and logins by operators, who may change only some services.
     Operators,
-    /// Nodes by themselves: what they host, and where they listen.
+    /// Changes made by nodes to their own instances and addresses.
     Nodes,
 }
 
 impl AuditOf {
-    /// All of them.
+    /// All audit logs.
     pub const ALL: [Self; 3] = [Self::Admins, Self::Operators, Self::Nodes];
 
-    /// Its word in requests and commands.
+    /// Returns the name used in API requests and CLI commands.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Admins => "admins",
@@ -59,7 +59,7 @@ impl AuditOf {
     }
 }
 
-/// A word that names no audit log.
+/// The error for an unknown audit log name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("audit log is {0:?}, expected admins, operators or nodes")]
 pub struct InvalidAuditOf(String);
@@ -73,47 +73,47 @@ impl FromStr for AuditOf {
     }
 }
 
-/// A place in the chain: an entry's number and hash, which stand for all before it.
+/// A position in the audit chain: an entry's number and its hash, which covers all earlier entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Mark"))]
 pub struct Mark {
-    /// Counted from 1.
+    /// The entry number, starting at 1.
     pub number: u64,
     /// The hash of the entry.
     pub hash: KeyHash,
 }
 
-/// One change.
+/// The record of one change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "AuditEntry"))]
 pub struct AuditEntry {
-    /// One more than that of the entry before.
+    /// The entry number, one higher than that of the previous entry.
     pub number: u64,
-    /// When, by the mesh's clock.
+    /// The time of the change, by the mesh's clock.
     pub at: UnixMillis,
-    /// The state that the change made.
+    /// The revision that the change produced.
     pub revision: Revision,
-    /// On whose behalf, such as `token:k3v9` or `node:web-7`.
+    /// The actor, such as `token:k3v9` or `node:web-7`.
     pub by: String,
-    /// The API request that asked for it; none for what servers do by themselves.
+    /// The API request that caused the change. Absent for automatic changes by servers.
     pub request: Option<RequestId>,
-    /// What was done, such as `create_token`.
+    /// The action, such as `create_token`.
     pub what: String,
-    /// To what, such as `web-7`.
+    /// The object of the action, such as `web-7`.
     pub target: String,
-    /// How it was, in short; empty for what was not there.
+    /// A summary of the previous value. Empty if the object did not exist.
     pub before: String,
-    /// How it is, in short; empty for what is gone.
+    /// A summary of the new value. Empty if the object was removed.
     pub after: String,
-    /// The hash of the entry before.
+    /// The hash of the previous entry.
     pub previous: KeyHash,
-    /// Of all above.
+    /// The hash of all other fields.
     pub hash: KeyHash,
 }
 
-/// What an entry says, before it has a place in the chain.
+/// The content of an audit entry before it is added to the chain.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Said {
     /// See [`AuditEntry::what`].
@@ -126,7 +126,7 @@ pub struct Said {
     pub after: String,
 }
 
-/// Who, when, and after which change.
+/// Who made a change, when, and at which revision.
 #[derive(Clone, Debug)]
 pub struct Asker {
     /// See [`AuditEntry::at`].
@@ -139,32 +139,32 @@ pub struct Asker {
     pub request: Option<RequestId>,
 }
 
-/// Where entries are no chain.
+/// The reason why an audit chain failed verification.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Broken {
-    /// One is missing, was moved, or stands there twice.
+    /// An entry is missing, out of order or duplicated.
     #[error("entry {expected} is missing: entry {found} stands in its place")]
     Order {
-        /// The number that comes next.
+        /// The expected entry number.
         expected: u64,
-        /// The one there.
+        /// The actual entry number.
         found: u64,
     },
-    /// Its fields were changed.
+    /// An entry's fields were modified.
     #[error("entry {0} was changed: its hash is not that of what it says")]
     Changed(u64),
-    /// It was made for another chain, or the one before it was made anew.
+    /// An entry belongs to another chain, or its predecessor was rewritten.
     #[error("entry {0} does not follow the one before it: that one, or both, were written anew")]
     Link(u64),
-    /// The newest are missing.
+    /// The newest entries are missing.
     #[error("entries {from} to {to} are missing at the end")]
     End {
-        /// The first missing.
+        /// The first missing entry.
         from: u64,
-        /// The newest, as the log says.
+        /// The newest entry according to the log's head.
         to: u64,
     },
-    /// The last entry is not the one it should be.
+    /// The last entry does not match the expected head.
     #[error("entry {0} is not the one that was: everything up to it may have been written anew")]
     Other(u64),
 }
@@ -176,7 +176,7 @@ impl Default for AuditLog {
 }
 
 impl AuditLog {
-    /// Appends what was `said`, and drops the oldest entry beyond the bound.
+    /// Appends an entry, and drops the oldest one if the log is full.
     pub fn push(&mut self, asker: Asker, said: Said) {
         let Asker { at, revision, by, request } = asker;
         let mut entry = AuditEntry {
@@ -202,10 +202,10 @@ impl AuditLog {
         }
     }
 
-    /// Whether the entries are the chain from where the log begins to where it ends.
+    /// Verifies that the entries form a chain from `dropped` to `head`.
     ///
     /// # Errors
-    /// [`Broken`], by the first entry that is wrong.
+    /// Returns the `ChainError` for the first invalid entry.
     pub fn verify(&self) -> Result<(), Broken> {
         let keys = self.entries.iter().find(|(number, entry)| **number != entry.number);
         if let Some((expected, entry)) = keys {
@@ -215,10 +215,10 @@ impl AuditLog {
     }
 }
 
-/// Whether `entries` are the chain that follows `dropped` and ends with `head`.
+/// Verifies that `entries` form a chain that follows `dropped` and ends at `head`.
 ///
 /// # Errors
-/// [`Broken`], by the first entry that is wrong.
+/// Returns the `ChainError` for the first invalid entry.
 pub fn verify<'a>(
     dropped: Mark, entries: impl IntoIterator<Item = &'a AuditEntry>, head: Mark,
 ) -> Result<(), Broken> {
@@ -243,13 +243,13 @@ pub fn verify<'a>(
 }
 
 impl AuditEntry {
-    /// Its place in the chain.
+    /// Returns the entry's position in the chain.
     pub fn mark(&self) -> Mark {
         Mark { number: self.number, hash: self.hash }
     }
 
-    /// The hash of what it says and of the hash before: each text with its length in front, so
-    /// that nothing can move from one to the next.
+    /// Hashes the entry's contents and the previous hash. Each string is length-prefixed, so bytes
+    /// cannot be moved between fields.
     fn computed(&self) -> KeyHash {
         let Self { number, at, revision, by, request, what, target, before, after, .. } = self;
         let mut bytes = Vec::with_capacity(256 + before.len() + after.len());
@@ -258,7 +258,7 @@ impl AuditEntry {
         for count in [*number, at.0, revision.epoch, revision.index] {
             bytes.extend_from_slice(&count.to_be_bytes());
         }
-        // no id is empty
+        // Request IDs are never empty, so the empty string is unambiguous.
         let request = request.as_ref().map_or("", RequestId::as_str);
         for text in [by, request, what, target, before, after] {
             bytes.extend_from_slice(&(text.len() as u64).to_be_bytes());
@@ -269,18 +269,18 @@ impl AuditEntry {
 }
 
 impl Mark {
-    /// Before the first entry.
+    /// The position before the first entry.
     pub const BEGIN: Self = Self { number: 0, hash: KeyHash([0; 32]) };
 }
 
-/// Prints as `57:9f86…`, with all digits.
+/// Formats as `57:9f86…`, with the full hash.
 impl fmt::Display for Mark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.number, self.hash)
     }
 }
 
-/// A text that is no mark.
+/// The error for a string that is not a chain position.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("mark is {0:?}, expected NUMBER:HASH, as `mesh audit verify` prints it")]
 pub struct InvalidMark(String);
@@ -297,7 +297,7 @@ impl FromStr for Mark {
     }
 }
 
-/// `text` within the bound of an entry's texts, with a mark where something was left out.
+/// Truncates `text` to `AUDIT_TEXT_BYTES_MAX` bytes, ending it with `...` if it was too long.
 fn cut(mut text: String) -> String {
     const MORE: &str = "...";
     if text.len() <= AUDIT_TEXT_BYTES_MAX {

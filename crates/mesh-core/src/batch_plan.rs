@@ -1,4 +1,5 @@
-//! What a stream must be sent: a pure function of the state and of what the agent holds.
+//! Decides what to send on a stream, as a pure function of the state and the agent's current
+//! revisions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,36 +9,37 @@ use crate::resource::ResourceKey;
 use crate::revision::Revision;
 use crate::state::MeshState;
 
-/// What an agent subscribes to, with the revision it holds of each; [`Revision::ZERO`] for none.
+/// An agent's subscriptions, each with the revision that the agent has, or `Revision::ZERO` if it
+/// has none.
 pub type Held = BTreeMap<ResourceKey, Revision>;
 
-/// What to send in one batch.
+/// The contents of one batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// The state that the batch brings the agent to.
+    /// The revision that the batch brings the agent to.
     pub revision: Revision,
-    /// Whether it replaces all that the agent holds.
+    /// Whether the batch replaces all of the agent's resources.
     pub full: bool,
-    /// Resources, each with the revision that last touched it.
+    /// The resources, each with the revision at which it last changed.
     pub resources: Vec<(ResourceKey, Revision)>,
 }
 
-/// A resource that an agent is to get.
+/// A resource to send to an agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Piece {
     /// The resource.
     pub key: ResourceKey,
     /// When it last changed.
     pub modified: Revision,
-    /// What the agent holds of it; [`Revision::ZERO`] for nothing.
+    /// The revision that the agent has, or `Revision::ZERO` if it has none.
     pub base: Revision,
 }
 
-/// The batch that brings the agent of `node` from `cursor` to `state`.
+/// Plans the batch that brings the agent of `node` from `cursor` to `state`.
 ///
-/// `None` if `state` is not newer than what the agent has: a server that lags sends nothing. A
-/// higher epoch than the agent's replaces everything; else only what changed since the agent got
-/// it is sent, which may be nothing.
+/// Returns `None` if the agent is up to date or ahead, so a lagging server sends nothing. A higher
+/// epoch than the agent's replaces everything. Otherwise the batch has only the resources that
+/// changed since the agent received them, and may be empty.
 pub fn plan(state: &MeshState, node: &NodeName, held: &Held, cursor: Revision) -> Option<Plan> {
     let revision = state.revision;
     if revision < cursor {
@@ -55,10 +57,10 @@ pub fn plan(state: &MeshState, node: &NodeName, held: &Held, cursor: Revision) -
     (!nothing).then_some(Plan { revision, full, resources })
 }
 
-/// The resources of `batch`, each with what an agent has that holds `held`.
+/// Returns the resources of `batch`, each with the agent's base revision from `held`.
 pub fn pieces(held: &Held, batch: &Plan) -> Vec<Piece> {
     let piece = |(key, modified): &(ResourceKey, Revision)| {
-        // a full batch replaces what there was
+        // A full batch replaces everything, so it has no base.
         let has = held.get(key).filter(|_| !batch.full);
         let base = has.copied().unwrap_or(Revision::ZERO);
         Piece { key: key.clone(), modified: *modified, base }
@@ -66,7 +68,8 @@ pub fn pieces(held: &Held, batch: &Plan) -> Vec<Piece> {
     batch.resources.iter().map(piece).collect()
 }
 
-/// Notes in `held` that the agent gets `pieces`, and has nothing else if the batch is `full`.
+/// Records in `held` that the agent is being sent `pieces`. If the batch is `full`, all other
+/// revisions are reset.
 pub fn take_up(held: &mut Held, full: bool, pieces: &[Piece]) {
     if full {
         held.values_mut().for_each(|has| *has = Revision::ZERO);
@@ -78,7 +81,7 @@ pub fn take_up(held: &mut Held, full: bool, pieces: &[Piece]) {
     }
 }
 
-/// The newest revision that touches something the agent subscribes to.
+/// Returns the latest revision that changed any of the agent's subscriptions.
 pub fn wanted(state: &MeshState, node: &NodeName, held: &Held) -> Revision {
     held.keys()
         .filter(|key| may_know(state, node, key))
@@ -87,7 +90,7 @@ pub fn wanted(state: &MeshState, node: &NodeName, held: &Held) -> Revision {
         .unwrap_or(Revision::ZERO)
 }
 
-/// The services that an agent subscribes to something of.
+/// Returns the services for which the agent has any subscription.
 pub fn services(held: &Held) -> BTreeSet<ServiceName> {
     let service = |key: &ResourceKey| match key {
         ResourceKey::Bundle => None,
@@ -98,7 +101,8 @@ pub fn services(held: &Held) -> BTreeSet<ServiceName> {
     held.keys().filter_map(service).collect()
 }
 
-/// Whether the agent of `node` may get `key`: who may call a service is told to its hosts only.
+/// Returns whether the agent of `node` may receive `key`. A service's access rules are sent only to
+/// nodes that host it.
 fn may_know(state: &MeshState, node: &NodeName, key: &ResourceKey) -> bool {
     match key {
         ResourceKey::Bundle | ResourceKey::Routes(_) | ResourceKey::Endpoints(_) => true,

@@ -1,6 +1,7 @@
-//! The catalog: nodes, what they may host, and the instances they registered.
+//! The catalog: nodes, the services that they may host, and their registered instances.
 //!
-//! State kind: *replicated*. Heartbeats are *ephemeral*: only changes of [`Liveness`] reach the log.
+//! State kind: *replicated*. Heartbeats are *ephemeral*: only changes of `Liveness` are written to
+//! the log.
 
 mod maintenance;
 
@@ -25,37 +26,38 @@ use crate::time::UnixMillis;
 pub struct Node {
     /// Its name.
     pub name: NodeName,
-    /// Where its agent is dialled by other agents.
+    /// The address at which other agents reach this node's agent.
     pub address: IpAddr,
     /// The agent's inbound mTLS port, 7443 by default.
     pub port: u16,
-    /// Where it stands, as far as its agent says.
+    /// The zone that the agent reports, if any.
     pub zone: Option<ZoneName>,
-    /// Which services it may host.
+    /// The services that the node may host.
     pub policy: NodePolicy,
-    /// SHA-256 of the public key (SPKI, DER) it enrolled with: its credential from then on.
+    /// The SHA-256 of the public key (SPKI, DER) that the node enrolled with. That key is the
+    /// node's credential.
     pub key: KeyHash,
     /// When it enrolled.
     pub enrolled_at: UnixMillis,
-    /// Whether its lease is alive.
+    /// The state of the node's lease.
     pub liveness: Liveness,
     /// When it was last seen, to the nearest ten seconds.
     pub last_seen: UnixMillis,
-    /// The last change of anything but `last_seen`, or of its instances.
+    /// The revision of the last change to the node or its instances, not counting `last_seen`.
     pub modified: Revision,
-    /// Why an operator took it out of service, if one did: its instances take no new calls. Of
-    /// feature level 2: left out while there is nothing to say.
+    /// The reason, if an operator drained the node. Its instances then receive no new requests.
+    /// Requires feature level 2, so it is omitted when unset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drained: Option<String>,
 }
 
-/// SHA-256 of a public key (SPKI in DER), as 64 hex digits in text.
+/// The SHA-256 of a public key (SPKI in DER), written as 64 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
 #[serde(try_from = "String")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
 pub struct KeyHash(pub [u8; 32]);
 
-/// A text that is not 64 lower-case hex digits.
+/// The error for a string that is not 64 lowercase hex digits.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("hash has {0} characters or others than 0-9 a-f, expected 64 hex digits")]
 pub struct InvalidHash(usize);
@@ -91,7 +93,8 @@ impl TryFrom<String> for KeyHash {
 }
 
 impl KeyHash {
-    /// Gives `to` its text, for which no memory is taken: hashes are written with every change.
+    /// Calls `to` with the hex form. This avoids allocating, because hashes are serialized on every
+    /// change.
     fn with_text<T>(&self, to: impl FnOnce(&str) -> T) -> T {
         const DIGITS: &[u8; 16] = b"0123456789abcdef";
         let mut text = [0; 64];
@@ -120,31 +123,32 @@ impl fmt::Debug for KeyHash {
     }
 }
 
-/// Whether a node's lease is alive.
+/// The state of a node's lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Liveness"))]
 pub enum Liveness {
-    /// It heartbeats.
+    /// The node is sending heartbeats.
     #[default]
     Alive,
-    /// Many expired at once: used after healthy ones, until that is understood.
+    /// The lease expired together with many others. Until that is resolved, the node's instances
+    /// are used only after healthy ones.
     Suspect,
-    /// Its lease expired: its instances are not endpoints.
+    /// The lease expired, and the node's instances receive no traffic.
     Gone,
 }
 
-/// Which services a node may host; issuance has the same bound.
+/// The services that a node may host and obtain certificates for.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "NodePolicy"))]
 pub struct NodePolicy {
-    /// Any of these. Empty allows none.
+    /// The allowed service patterns. An empty list allows none.
     pub services: Vec<ServiceGlob>,
 }
 
 impl NodePolicy {
-    /// Whether a node with this policy may host `service`.
+    /// Returns whether a node with this policy may host `service`.
     pub fn allows(&self, service: &ServiceName) -> bool {
         self.services.iter().any(|glob| glob.matches(service))
     }
@@ -156,7 +160,7 @@ impl NodePolicy {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
 pub struct ServiceGlob(String);
 
-/// A text that is not a service glob.
+/// The error for an invalid service pattern.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "service pattern is {0:?}, expected a service name, a prefix such as \"batch-*\", or \"*\""
@@ -164,7 +168,7 @@ pub struct ServiceGlob(String);
 pub struct InvalidGlob(String);
 
 impl ServiceGlob {
-    /// Whether `service` is meant.
+    /// Returns whether the pattern matches `service`.
     pub fn matches(&self, service: &ServiceName) -> bool {
         match self.0.strip_suffix('*') {
             Some(prefix) => service.as_str().starts_with(prefix),
@@ -172,7 +176,7 @@ impl ServiceGlob {
         }
     }
 
-    /// The one service that is meant, unless it ends with `*`.
+    /// Returns the service name, unless the pattern ends with `*`.
     pub(crate) fn only(&self) -> Option<&str> {
         (!self.0.ends_with('*')).then_some(&self.0)
     }
@@ -185,7 +189,7 @@ impl FromStr for ServiceGlob {
         let prefix = text.strip_suffix('*');
         let ok = match prefix {
             Some("") => true,
-            // a prefix may end with '-', which a name may not: check it with a letter behind it
+            // A prefix may end with '-' but a name may not, so append a letter before validating.
             Some(prefix) => format!("{prefix}x").parse::<ServiceName>().is_ok(),
             None => text.parse::<ServiceName>().is_ok(),
         };
@@ -213,26 +217,26 @@ impl fmt::Display for ServiceGlob {
     }
 }
 
-/// What an agent registers of one local instance.
+/// An agent's registration of one local instance.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "InstanceSpec"))]
 pub struct InstanceSpec {
-    /// Unique on its node.
+    /// The instance ID, unique on its node.
     pub id: InstanceId,
-    /// The service it is a copy of.
+    /// The service that it belongs to.
     pub service: ServiceName,
-    /// The port it listens on at its node; callers never dial it.
+    /// The port that it listens on locally. Callers never connect to it directly.
     pub port: u16,
-    /// Its share of the calls beside that of others, 1 to 1000.
+    /// Its load balancing weight, from 1 to 1000.
     pub weight: u32,
-    /// Facts that subsets select by.
+    /// Metadata that subsets select on.
     pub meta: Meta,
-    /// Services it calls.
+    /// The services that it calls.
     pub upstreams: Vec<ServiceName>,
-    /// The outcome of its checks.
+    /// The combined result of its checks.
     pub health: Health,
-    /// Each check's outcome, by the check's name.
+    /// The result of each check, by name.
     pub checks: BTreeMap<String, CheckStatus>,
 }
 
@@ -241,38 +245,39 @@ pub struct InstanceSpec {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Instance"))]
 pub struct Instance {
-    /// Where it runs.
+    /// The node that runs it.
     pub node: NodeName,
-    /// What its agent says of it.
+    /// The registration from its agent.
     pub spec: InstanceSpec,
-    /// The last change.
+    /// The revision of the last change.
     pub modified: Revision,
 }
 
 impl PartialEq for Instance {
-    /// The revision first: states are compared at every change, and it tells those apart that differ.
+    /// Compares the revision first. States are compared on every change, and instances that differ
+    /// usually differ there.
     fn eq(&self, other: &Self) -> bool {
         let Self { node, spec, modified } = self;
         *modified == other.modified && *node == other.node && *spec == other.spec
     }
 }
 
-/// Whether an instance may be used, folded from its checks.
+/// The health of an instance, combined from its checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Health"))]
 pub enum Health {
-    /// Every check passes, or there is none.
+    /// All checks pass, or there are none.
     Passing,
-    /// A check fails, or none has answered yet.
+    /// A check is failing, or no check has completed yet.
     #[default]
     Critical,
-    /// It is being taken out of service: no new calls.
+    /// The instance is being taken out of service and receives no new requests.
     Draining,
 }
 
 impl Health {
-    /// The health as shown.
+    /// Returns the display name.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Passing => "passing",
@@ -282,14 +287,14 @@ impl Health {
     }
 }
 
-/// The last outcome of one check.
+/// The latest result of one check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "CheckStatus"))]
 pub struct CheckStatus {
     /// Whether it passes.
     pub passing: bool,
-    /// What it said at the last change, at most 256 bytes.
+    /// The check's output when its status last changed, up to 256 bytes.
     pub output: String,
 }
 
@@ -297,9 +302,9 @@ pub struct CheckStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HealthChange {
-    /// Folded from the checks.
+    /// The combined result of the checks.
     pub health: Health,
-    /// Each check's outcome.
+    /// The result of each check.
     pub checks: BTreeMap<String, CheckStatus>,
 }
 
@@ -309,31 +314,31 @@ pub enum InvalidInstance {
     /// The port is 0.
     #[error("instance {0}: port is 0, expected 1 to 65535")]
     Port(InstanceId),
-    /// The weight has no meaning.
+    /// The weight is out of range.
     #[error("instance {0}: weight is {1}, expected 1 to {max}", max = limits::INSTANCE_WEIGHT_MAX)]
     Weight(InstanceId, u32),
-    /// Too much of something.
+    /// A size or count exceeds its limit.
     #[error("instance {instance}: {what} is {found}, expected at most {max}")]
     TooLarge {
         /// The instance.
         instance: InstanceId,
         /// What is too large.
         what: String,
-        /// How large.
+        /// The actual size.
         found: usize,
-        /// How large it may be.
+        /// The maximum size.
         max: usize,
     },
 }
 
 impl InstanceSpec {
-    /// The weight of an instance that is given none.
+    /// The default weight.
     pub const WEIGHT: u32 = 100;
 
-    /// Checks the bounds of everything in the spec.
+    /// Validates the spec against all limits.
     ///
     /// # Errors
-    /// [`InvalidInstance`], the first one found.
+    /// Returns the first violation found.
     pub fn check(&self) -> Result<(), InvalidInstance> {
         if self.port == 0 {
             return Err(InvalidInstance::Port(self.id.clone()));
@@ -384,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn hashes_parse_what_they_print() {
+    fn key_hash_round_trips() {
         let hash = KeyHash([0xa5; 32]);
         assert_eq!(hash.to_string().parse(), Ok(hash));
         let text = hash.to_string();

@@ -1,8 +1,9 @@
-//! [`Command`]: the alphabet of the Raft log, the *ground* state.
+//! The commands in the Raft log, which is the source of truth for all replicated state.
 //!
-//! Every kind carries its version in its name (`EnrolNode1`). A version in use never gains a
-//! field: a new field is a new variant, proposed only when every voter reports the feature level
-//! that knows it. Decoding is strict, and an undecodable command stops the node.
+//! Every command kind has its version in its name (`EnrolNode1`). A released version never gains a
+//! field. A new field needs a new variant, which is proposed only after every voter reports a
+//! feature level that supports it. Decoding is strict, and a command that cannot be decoded stops
+//! the server.
 
 mod outcome;
 
@@ -23,98 +24,100 @@ use crate::rotation::{Cross, Missing, Scope};
 use crate::time::UnixMillis;
 use crate::trust::{self, CertAuthority, Login, Principal, Revocation, SealedKey, Token};
 
-/// The feature level this version of the mesh speaks.
+/// The highest feature level that this release supports.
 pub const FEATURE_LEVEL: u32 = 4;
 
-/// One entry of the log: who wants what, and when the proposer's clock says it is.
+/// A Raft log entry: an action, its principal and the proposer's timestamp.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Command {
-    /// Stamped by the leader; `apply` never lets the state's clock fall.
+    /// The leader's timestamp. `apply` never moves the state's clock backwards.
     pub at: UnixMillis,
-    /// On whose behalf.
+    /// The principal that requested the action.
     pub by: Principal,
-    /// What.
+    /// The action.
     pub kind: CommandKind,
 }
 
-/// What a command does, with its version.
+/// The versioned action of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum CommandKind {
-    /// The first command of a mesh; refused afterwards.
+    /// Initializes the mesh. It must be the first command and is rejected afterwards.
     InitMesh1(Box<InitMesh1>),
-    /// Keeps a new token.
+    /// Stores a new token.
     CreateToken1(Token),
-    /// Forgets a token.
+    /// Deletes a token.
     DeleteToken1(TokenId),
-    /// Takes a node in, using up its join token.
+    /// Enrolls a node and consumes its join token.
     EnrolNode1(EnrolNode1),
-    /// Takes a server in, using up its join token; membership itself is Raft's.
+    /// Enrolls a server and consumes its join token. Raft manages membership separately.
     EnrolServer1(EnrolServer1),
-    /// Forgets a server.
+    /// Removes a server.
     RemoveServer1(ServerName),
-    /// Where a node's agent listens.
+    /// Sets the address of a node's agent.
     SetNodeAddress1(SetNodeAddress1),
-    /// What a node may host. Instances that it may host no more are removed.
+    /// Sets the services that a node may host, and removes instances that are no longer allowed.
     SetNodePolicy1 {
         /// The node.
         node: NodeName,
         /// Its new policy.
         policy: NodePolicy,
     },
-    /// Forgets a node with its instances, and denies its key.
+    /// Removes a node and its instances, and revokes its key.
     RemoveNode1(NodeName),
-    /// Takes a node out of service, or back into it.
+    /// Drains a node, or returns it to service.
     DrainNode1(DrainNode1),
-    /// Takes nodes for gone that are suspect.
+    /// Marks suspect nodes as gone.
     AcceptLoss1(AcceptLoss1),
-    /// Forgets what nodes host that were silent for long, or the nodes themselves.
+    /// Removes the instances of nodes that have long been unreachable, and optionally the nodes
+    /// too.
     ForgetNodes1(ForgetNodes1),
-    /// The difference between what a node hosts and what it had registered.
+    /// Adds, updates and removes a node's instances.
     SyncInstances1(SyncInstances1),
-    /// Changes of health, nothing else.
+    /// Updates only the health of instances.
     SetHealth1(SetHealth1),
-    /// Leases that expired or came back, and coarse last-seen times.
+    /// Records leases that expired or recovered, and coarse last-seen times.
     SetLiveness1(SetLiveness1),
-    /// Puts policy files in force, as a new version.
+    /// Applies policy files as a new version.
     ApplyPolicy1(ApplyPolicy1),
     /// Adds to the deny list.
     Revoke1(Revocation),
-    /// Replaces the whole state by a backup, in a higher epoch.
+    /// Replaces the whole state with a backup, in a higher epoch.
     Restore1(Restore1),
-    /// What the servers can all speak.
+    /// Sets the feature level that all servers support.
     SetFeatureLevel1(u32),
-    /// What one server can speak, after its software changed.
+    /// Records a server's feature level after its software changed.
     SetServerLevel1(SetServerLevel1),
-    /// Begins to rotate the CA.
+    /// Starts a CA rotation.
     StageCa1(Box<StageCa1>),
-    /// Takes the rotation one step further, or back.
+    /// Advances or aborts the rotation.
     StepCa1(StepCa1),
-    /// Keeps an anchor's key and request until somebody else's CA has signed it.
+    /// Stores a root key and its CSR until an external CA has signed it.
     RequestAnchor1(AnchorRequest1),
-    /// Takes a server in by the name of one whose disk is lost, under a new id; the old one's key
-    /// is denied.
+    /// Enrolls a server under the name of one that lost its disk. It gets a new ID, and the old key
+    /// is revoked.
     ReplaceServer1(ReplaceServer1),
-    /// Keeps that an operator got a certificate for a token.
+    /// Records that an operator exchanged a token for a certificate.
     LogIn1(Login),
-    /// Confirms the version that is on trial, or takes it back.
+    /// Confirms or rolls back the policy version that is pending confirmation.
     EndTrial1(EndTrial1),
-    /// Another one, with the API request that asked for it, for the audit log.
+    /// Wraps another command with the ID of its API request, for the audit log.
     Asked1(Box<Asked1>),
-    /// Somebody looks at the calls of a service: for the audit log, and changes nothing.
+    /// Records a tap in the audit log. It changes no other state.
     Tap1(Box<Tap1>),
-    /// Somebody wanted to look at calls and may not: for the audit log, and changes nothing.
+    /// Records a denied tap in the audit log. It changes no other state.
     TapDenied1(TapDenied1),
-    /// What happens to calls that no rule allows, unless a service says otherwise.
+    /// Sets the default handling of requests that no rule allows.
     SetAccess1 {
-        /// From now on.
+        /// The new mode.
         mode: AccessMode,
     },
 }
 
 impl CommandKind {
-    /// The feature level that every server must speak before this kind may enter the log.
+    /// Returns the feature level that every server must support before this command may enter the
+    /// log.
     pub fn level(&self) -> u32 {
         match self {
             Self::InitMesh1(_)
@@ -151,8 +154,8 @@ impl CommandKind {
     }
 }
 
-/// Whether the principal that a server authenticated may propose this kind at all; `apply` checks
-/// it again on every replica, so that a bug at one edge is not a hole.
+/// Returns whether an authenticated principal may propose this kind of command. `apply` repeats the
+/// check on every replica, so that a bug in one API handler cannot bypass it.
 pub fn may_propose(by: &Principal, kind: &CommandKind) -> bool {
     use trust::Permission::{Admin, Public, Tokens, WritePolicy};
     let own = |node: &NodeName| matches!(by, Principal::Node(n) if n == node);
@@ -180,7 +183,7 @@ pub fn may_propose(by: &Principal, kind: &CommandKind) -> bool {
             server || trust::permits(by, Admin)
         }
         CommandKind::StepCa1(step) => match step.step {
-            // an operator may not want to wait
+            // An admin can force these steps instead of waiting.
             CaStep::Acknowledge { .. } | CaStep::Retire => server || trust::permits(by, Admin),
             CaStep::Activate | CaStep::Forget => server,
             CaStep::Abort => trust::permits(by, Admin),
@@ -214,11 +217,11 @@ pub fn may_propose(by: &Principal, kind: &CommandKind) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InitMesh1 {
-    /// The mesh's trust domain, for good.
+    /// The trust domain, which can never be changed.
     pub trust_domain: TrustDomain,
-    /// The datacenter, for good.
+    /// The datacenter, which can never be changed.
     pub datacenter: Datacenter,
-    /// What happens to calls that no rule allows.
+    /// The default handling of requests that no rule allows.
     pub access: AccessMode,
     /// The CA, with sealed keys.
     pub ca: CertAuthority,
@@ -228,17 +231,17 @@ pub struct InitMesh1 {
     pub server: ServerRecord,
 }
 
-/// See [`CommandKind::Restore1`].
+/// The payload of `CommandKind::Restore1`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Restore1 {
-    /// Above any epoch that was seen.
+    /// The new epoch, which is higher than any seen before.
     pub epoch: u64,
     /// The backup.
     pub state: Box<crate::replicated::MeshState>,
 }
 
-/// See [`CommandKind::EnrolServer1`].
+/// The payload of `CommandKind::EnrolServer1`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EnrolServer1 {
@@ -246,7 +249,7 @@ pub struct EnrolServer1 {
     pub token: TokenId,
     /// SHA-256 of the secret presented.
     pub secret: KeyHash,
-    /// The name wanted.
+    /// The requested node name.
     pub name: ServerName,
     /// See [`ServerRecord::api_address`].
     pub api_address: String,
@@ -254,7 +257,7 @@ pub struct EnrolServer1 {
     pub raft_address: String,
     /// SHA-256 of the server's public key.
     pub key: KeyHash,
-    /// The highest feature level it speaks.
+    /// The highest feature level that it supports.
     pub feature_level: u32,
 }
 
@@ -262,9 +265,10 @@ pub struct EnrolServer1 {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReplaceServer1 {
-    /// The newcomer, by a token for just this name.
+    /// The new server, with a token that was issued for exactly this name.
     pub enrol: EnrolServer1,
-    /// The Raft id that the name has now, so that two newcomers do not replace each other.
+    /// The Raft ID that currently has the name. It prevents two new servers from replacing each
+    /// other.
     pub replaces: u64,
 }
 
@@ -274,11 +278,11 @@ pub struct ReplaceServer1 {
 pub struct SetServerLevel1 {
     /// The server.
     pub server: ServerName,
-    /// The highest feature level it speaks.
+    /// The highest feature level that the server supports.
     pub level: u32,
 }
 
-/// See [`CommandKind::EnrolNode1`].
+/// The payload of `CommandKind::EnrolNode1`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EnrolNode1 {
@@ -286,11 +290,11 @@ pub struct EnrolNode1 {
     pub token: TokenId,
     /// SHA-256 of the secret presented.
     pub secret: KeyHash,
-    /// The name wanted.
+    /// The requested server name.
     pub node: NodeName,
     /// SHA-256 of the node's public key.
     pub key: KeyHash,
-    /// Where its agent listens.
+    /// The address of the node's agent.
     pub address: std::net::IpAddr,
     /// The agent's inbound port.
     pub port: u16,
@@ -302,11 +306,11 @@ pub struct EnrolNode1 {
 pub struct SetNodeAddress1 {
     /// The node.
     pub node: NodeName,
-    /// Where its agent listens.
+    /// The address of the node's agent.
     pub address: std::net::IpAddr,
     /// The agent's inbound port.
     pub port: u16,
-    /// Where the node stands, as its agent says.
+    /// The zone that the agent reports.
     pub zone: Option<ZoneName>,
 }
 
@@ -314,7 +318,7 @@ pub struct SetNodeAddress1 {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SetLiveness1 {
-    /// By node; unknown ones are ignored.
+    /// The new liveness by node. Unknown nodes are ignored.
     pub nodes: BTreeMap<NodeName, Liveness>,
     /// Coarse last-seen times, by node; unknown ones are ignored.
     pub seen: BTreeMap<NodeName, UnixMillis>,
@@ -326,7 +330,7 @@ pub struct SetLiveness1 {
 pub struct DrainNode1 {
     /// The node.
     pub node: NodeName,
-    /// Why it takes no new calls, for people; `None` takes it back into service.
+    /// A human-readable reason for the drain. `None` returns the node to service.
     pub reason: Option<String>,
 }
 
@@ -334,7 +338,7 @@ pub struct DrainNode1 {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AcceptLoss1 {
-    /// Those that are not suspect, or not known, are left as they are.
+    /// The nodes to mark as gone. Unknown nodes and nodes that are not suspect are skipped.
     pub nodes: Vec<NodeName>,
 }
 
@@ -342,33 +346,34 @@ pub struct AcceptLoss1 {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ForgetNodes1 {
-    /// Those that are not gone, were seen later, or are not known are left as they are.
+    /// The nodes to prune. A node is skipped if it is unknown, is not gone, or was seen after
+    /// `seen_until`.
     pub nodes: Vec<NodeName>,
-    /// The last time at which they may have been seen.
+    /// The cutoff for a node's last-seen time.
     pub seen_until: UnixMillis,
-    /// Whether their enrolment is forgotten too: they join anew then.
+    /// Whether to remove the enrollment too, so that the nodes must join again.
     pub enrolment: bool,
 }
 
-/// See [`CommandKind::SyncInstances1`].
+/// The payload of `CommandKind::SyncInstances1`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SyncInstances1 {
     /// The node.
     pub node: NodeName,
-    /// New or changed.
+    /// Instances to add or update.
     pub upsert: Vec<InstanceSpec>,
-    /// Gone; unknown ones are ignored.
+    /// Instances to remove. Unknown ones are ignored.
     pub remove: Vec<InstanceId>,
 }
 
-/// See [`CommandKind::SetHealth1`].
+/// The payload of `CommandKind::SetHealth1`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SetHealth1 {
     /// The node.
     pub node: NodeName,
-    /// By instance; unknown ones are ignored.
+    /// The changes by instance. Unknown instances are ignored.
     pub changes: BTreeMap<InstanceId, HealthChange>,
 }
 
@@ -376,21 +381,21 @@ pub struct SetHealth1 {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ApplyPolicy1 {
-    /// Refuse unless this is the version in force.
+    /// If set, the command is rejected unless this is the active version.
     pub expected: Option<u64>,
-    /// Each replaces the file of its name.
+    /// Files to add. Each replaces any file of the same name.
     pub files: Vec<PolicyFile>,
     /// Files to remove.
     pub remove: Vec<String>,
-    /// For people.
+    /// A description of the change.
     pub message: String,
-    /// The version is taken back after so many milliseconds unless it is confirmed. Of feature
+    /// Rolls the version back after this many milliseconds unless it is confirmed. Requires feature
     /// level 2.
     pub confirm_ms: Option<u64>,
 }
 
 impl ApplyPolicy1 {
-    /// The feature level that knows what is asked.
+    /// Returns the feature level that this command requires.
     fn level(&self) -> u32 {
         if self.files.iter().any(PolicyFile::has_options) {
             return ProxyOptions::LEVEL;
@@ -403,9 +408,9 @@ impl ApplyPolicy1 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EndTrial1 {
-    /// The version that is on trial.
+    /// The version that is pending confirmation.
     pub version: u64,
-    /// Whether it stays; if not, what it replaced comes back.
+    /// Whether to keep the version. If false, it is rolled back.
     pub keep: bool,
 }
 
@@ -413,16 +418,16 @@ pub struct EndTrial1 {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StageCa1 {
-    /// One more than the last rotation's.
+    /// The rotation number, one higher than that of the previous rotation.
     pub number: u64,
     /// What is replaced.
     pub scope: Scope,
-    /// The CA to come.
+    /// The new CA.
     pub next: CertAuthority,
-    /// See [`crate::rotation::Rotation::crosses`].
+    /// The cross-signed certificates. See `Rotation::crosses`.
     pub crosses: Vec<Cross>,
-    /// The keys of the issuers in force, if somebody else may have the CA's: they are denied, and
-    /// the CA to come is in force at once. Empty for every other rotation.
+    /// The keys of the active issuers, if the CA may be compromised. They are revoked, and the new
+    /// CA becomes active immediately. Empty for a normal rotation.
     pub compromised: Vec<KeyHash>,
 }
 
@@ -430,28 +435,28 @@ pub struct StageCa1 {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StepCa1 {
-    /// The rotation it is about.
+    /// The number of the rotation.
     pub number: u64,
-    /// What happens to it.
+    /// The step to take.
     pub step: CaStep,
 }
 
-/// A step of a rotation; see [`crate::rotation`].
+/// A step of a CA rotation. The `rotation` module describes the phases.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum CaStep {
     /// From staged to acknowledged.
     Acknowledge {
-        /// Who had not.
+        /// The nodes that had not acknowledged.
         missing: Missing,
     },
     /// From acknowledged to active.
     Activate,
     /// From active to retiring.
     Retire,
-    /// Back to where it was before; only until the new CA signs.
+    /// Cancels the rotation. This is possible only until the new CA starts signing.
     Abort,
-    /// From retiring to done: the anchor that this rotation retired is shown no more.
+    /// From retiring to done: servers stop presenting the root that this rotation retired.
     Forget,
 }
 
@@ -471,9 +476,9 @@ impl std::fmt::Display for CaStep {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AnchorRequest1 {
-    /// The anchor's key, sealed.
+    /// The sealed key of the new root.
     pub key: SealedKey,
-    /// The request (PKCS#10 in PEM).
+    /// The CSR (PKCS#10 in PEM).
     pub csr_pem: String,
 }
 
@@ -481,11 +486,11 @@ pub struct AnchorRequest1 {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Tap1 {
-    /// Which calls.
+    /// The tapped requests.
     pub filter: TapFilter,
-    /// On which hosts.
+    /// The tapped hosts.
     pub nodes: Vec<NodeName>,
-    /// For how long at most.
+    /// The maximum duration.
     pub seconds: u64,
 }
 
@@ -493,22 +498,22 @@ pub struct Tap1 {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TapDenied1 {
-    /// Who lacks what, in a sentence.
+    /// A sentence that names the principal and the missing permission.
     pub why: String,
 }
 
-/// See [`CommandKind::Asked1`].
+/// The payload of `CommandKind::Asked1`: a command and the ID of the API request that caused it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Asked1 {
-    /// The API request, as its answer and the log of the server name it.
+    /// The request ID, as it appears in the response and in the server's log.
     pub request: RequestId,
-    /// What was asked; never another of this kind.
+    /// The wrapped command, which is never another `Asked1`.
     pub kind: CommandKind,
 }
 
 impl CommandKind {
-    /// What is to be done, and the request that asked for it.
+    /// Returns the inner command and its request ID, if it has one.
     pub fn asked(&self) -> (&Self, Option<&RequestId>) {
         match self {
             Self::Asked1(asked) => (&asked.kind, Some(&asked.request)),

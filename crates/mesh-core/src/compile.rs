@@ -1,7 +1,7 @@
-//! Compile: from replicated state to the resources of one service. Pure.
+//! Compiles the replicated state into per-service resources. All functions are pure.
 //!
-//! A resource depends on one service's policy and instances only, so a change is compiled once
-//! per service it touches and the bytes are shared by every agent that wants them.
+//! A resource depends only on one service's policy and instances. A change is therefore compiled
+//! once for each affected service, and all subscribed agents share the encoded result.
 
 mod affected;
 
@@ -19,15 +19,15 @@ use crate::resource::{
 use crate::revision::Revision;
 use crate::state::{MeshState, PolicyOfService};
 
-/// Longest time for one request where policy says nothing, in milliseconds.
+/// The default request timeout, in milliseconds.
 pub const TIMEOUT_MS_DEFAULT: u64 = 15_000;
-/// Longest time for one gRPC call where policy says nothing: the longest that policy can say.
+/// The default timeout for a gRPC call, in milliseconds. It is the maximum that policy allows.
 pub const GRPC_TIMEOUT_MS_DEFAULT: u64 = 3_600_000;
-/// Longest time to connect where policy says nothing, in milliseconds.
+/// The default connect timeout, in milliseconds.
 pub const CONNECT_TIMEOUT_MS_DEFAULT: u64 = 2_000;
 
-/// The resource `key` names, at the state's revision; `None` before `mesh init`. A service nobody
-/// registered or spoke of has routes and access (default deny) and no endpoints.
+/// Compiles the resource for `key` at the state's revision, or returns `None` before `mesh init`.
+/// An unknown service has routes and access rules (deny by default) but no endpoints.
 pub fn resource(state: &MeshState, key: &ResourceKey) -> Option<Resource> {
     match key {
         ResourceKey::Bundle => state.bundle().map(Resource::Bundle),
@@ -37,9 +37,9 @@ pub fn resource(state: &MeshState, key: &ResourceKey) -> Option<Resource> {
     }
 }
 
-/// The revision of the last change that touched what `key` names.
+/// Returns the revision of the last change that affected the resource for `key`.
 pub fn modified(state: &MeshState, key: &ResourceKey) -> Revision {
-    // A name that is not there may have been forgotten: what it was told at must not fall.
+    // An unknown service may have been removed, and its revision must never go backwards.
     let first = Revision::new(state.revision.epoch, 0);
     let forgotten = state.services_forgotten.map_or(first, |forgotten| forgotten.max(first));
     let policy =
@@ -47,20 +47,21 @@ pub fn modified(state: &MeshState, key: &ResourceKey) -> Revision {
     let instances = |service| state.services.get(service).map_or(forgotten, |entry| entry.modified);
     match key {
         ResourceKey::Bundle => state.trust_modified,
-        // who may call a service depends on the mesh's mode too; routes say it of those outside
+        // Access also depends on the mesh-wide mode, and the routes of an external service embed
+        // its access rules.
         ResourceKey::Routes(service) | ResourceKey::Access(service) => {
             policy(service).max(state.access_modified.unwrap_or(Revision::ZERO))
         }
-        // subsets are policy, so endpoints change with it
+        // Subsets are defined in policy, so policy changes affect endpoints too.
         ResourceKey::Endpoints(service) => policy(service).max(instances(service)),
     }
 }
 
-/// How to call `service`; `None` before `mesh init`.
+/// Compiles the routes of `service`, or returns `None` before `mesh init`.
 pub fn routes(state: &MeshState, service: &ServiceName) -> Option<ServiceRoutes> {
     let entry = state.policy.services.get(service);
     let policy = entry.and_then(|entry| entry.service.as_ref());
-    // gRPC callers bring deadlines of their own, and streams may be silent for long
+    // gRPC clients set their own deadlines, and streams can be idle for a long time.
     let usual = match policy.and_then(|p| p.protocol) {
         Some(Protocol::Grpc) => GRPC_TIMEOUT_MS_DEFAULT,
         Some(Protocol::Tcp | Protocol::Http | Protocol::Http2) | None => TIMEOUT_MS_DEFAULT,
@@ -130,7 +131,7 @@ fn compile_route(
     })
 }
 
-/// Where the instances of `service` are reached, in node and instance order.
+/// Compiles the endpoints of `service`, sorted by node and instance.
 pub fn endpoints(state: &MeshState, service: &ServiceName) -> ServiceEndpoints {
     let policy = state.policy.services.get(service).and_then(|entry| entry.service.as_ref());
     let endpoints =
@@ -148,7 +149,8 @@ fn endpoint(
 ) -> Option<Endpoint> {
     let node = state.nodes.get(&instance.node)?;
     let endpoint_state = match (node.liveness, instance.spec.health) {
-        // also once its lease is over: who left in order is not missing, and sends no calls out of its zone
+        // This holds even after the lease expires. An instance that left gracefully does not count
+        // as missing, so it causes no failover to other zones.
         (_, Health::Draining) => EndpointState::Draining,
         (_, Health::Passing) if node.drained.is_some() => EndpointState::Draining,
         (Liveness::Gone, _) => EndpointState::Gone,
@@ -178,7 +180,7 @@ fn subsets_of(policy: &ServicePolicy, instance: &Instance) -> Vec<SubsetName> {
         .collect()
 }
 
-/// Who may call `service`; `None` before `mesh init`.
+/// Compiles the access rules and limits of `service`, or returns `None` before `mesh init`.
 pub fn access(state: &MeshState, service: &ServiceName) -> Option<ServiceAccess> {
     let mesh = state.mesh.as_ref()?;
     let entry = state.policy.services.get(service);
@@ -196,7 +198,7 @@ pub fn access(state: &MeshState, service: &ServiceName) -> Option<ServiceAccess>
     })
 }
 
-/// The newest version among the files that speak of the service.
+/// Returns the latest version among the files that configure the service.
 fn newest(entry: &PolicyOfService) -> u64 {
     let rules = entry.rules.iter().map(|(_, version)| *version);
     let limits = entry.limits.iter().map(|(_, version)| *version);

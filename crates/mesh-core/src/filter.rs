@@ -1,6 +1,7 @@
-//! [`Filter`]: which calls somebody wants, as `status >= 500 or took > 250ms`.
+//! Filter expressions over request attributes, such as `status >= 500 or took > 250ms`.
 //!
-//! Parsed once, and then matched against each call. docs/access-logs.md has the words.
+//! A filter is parsed once and then evaluated for each request. docs/reference/attributes.md describes the
+//! syntax.
 
 mod parse;
 
@@ -12,37 +13,37 @@ use serde::{Deserialize, Serialize};
 
 use crate::attribute::{Attribute, Call, Kind, Value};
 
-/// Which calls somebody wants.
+/// A parsed filter expression.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
 pub struct Filter(Test);
 
-/// What a call is asked.
+/// A node of the expression tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Test {
-    /// Whether it has something of this.
+    /// The attribute is present and not empty.
     Has(Attribute),
-    /// Whether a text is this one, or another.
+    /// The string attribute matches the pattern, or does not if `is` is false.
     Text {
         of: Attribute,
         is: bool,
         text: Pattern,
     },
-    /// How a number compares.
+    /// A numeric comparison.
     Number {
         of: Attribute,
         order: Order,
         number: u64,
     },
     Not(Box<Test>),
-    /// All of them; two at least.
+    /// A conjunction of at least two expressions.
     And(Vec<Test>),
-    /// One of them; two at least.
+    /// A disjunction of at least two expressions.
     Or(Vec<Test>),
 }
 
-/// A text, or all that begin with it.
+/// An exact string or a prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Pattern {
     text: String,
@@ -60,32 +61,33 @@ enum Order {
 }
 
 impl Filter {
-    /// Whether `call` is one of those.
+    /// Returns whether `call` matches the filter.
     pub fn matches(&self, call: &impl Call) -> bool {
         self.0.holds(call)
     }
 
-    /// What it asks of a call that is not `told`; none if it can be answered.
+    /// Returns the first attribute that the filter uses and for which `told` is false, or `None` if
+    /// all are available.
     pub fn unanswerable(&self, told: fn(Attribute) -> bool) -> Option<Attribute> {
         self.0.asked().into_iter().find(|attribute| !told(*attribute))
     }
 
-    /// Calls that the mesh refused, or could not carry, and those of gRPC that ended by a fault of
-    /// their service.
+    /// Creates a filter for requests that the mesh rejected or could not deliver, and for gRPC
+    /// calls that ended with a server error.
     pub fn failed() -> Self {
         let is = |name: &str| {
             let text = Pattern { text: name.to_owned(), is_prefix: false };
             Test::Text { of: Attribute::Grpc, is: true, text }
         };
         let faults = Test::Or(GRPC_FAULTS.map(is).into());
-        // other calls are asked once, and not for each status
+        // Check for gRPC first, so that other requests need one lookup instead of one per status.
         let grpc = Test::And(vec![Test::Has(Attribute::Grpc), faults]);
         Self(Test::Or(vec![Test::Has(Attribute::Flags), grpc]))
     }
 }
 
 impl Test {
-    /// What it looks at.
+    /// Returns the attributes that the expression uses.
     fn asked(&self) -> Vec<Attribute> {
         match self {
             Self::Has(of) | Self::Text { of, .. } | Self::Number { of, .. } => vec![*of],
@@ -118,7 +120,7 @@ impl Test {
         }
     }
 
-    /// How tightly it holds together when it is printed.
+    /// Returns the operator precedence, for printing.
     fn rank(&self) -> u8 {
         match self {
             Self::Or(_) => 0,
@@ -183,7 +185,7 @@ impl From<Filter> for String {
     }
 }
 
-/// As it is parsed.
+/// Formats the filter in a form that parses back to it.
 impl fmt::Display for Filter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.0)
@@ -230,16 +232,16 @@ fn write_joined(f: &mut fmt::Formatter<'_>, tests: &[Test], word: &str, rank: u8
     Ok(())
 }
 
-/// `test`, in brackets if it would fall apart where `rank` is asked for.
+/// Writes `test`, in parentheses if its precedence is lower than `rank`.
 fn write_within(f: &mut fmt::Formatter<'_>, test: &Test, rank: u8) -> fmt::Result {
     if test.rank() < rank { write!(f, "({test})") } else { write!(f, "{test}") }
 }
 
-/// Statuses of gRPC for which the service is at fault, and not its caller.
+/// The gRPC statuses that indicate an error in the service rather than in the caller.
 const GRPC_FAULTS: [&str; 6] =
     ["UNKNOWN", "DEADLINE_EXCEEDED", "UNIMPLEMENTED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS"];
 
-/// Units of a time that passed, in microseconds, the longest first.
+/// Duration units and their lengths in microseconds, longest first.
 const UNITS: [(&str, u64); 4] = [("m", 60_000_000), ("s", 1_000_000), ("ms", 1_000), ("us", 1)];
 
 fn write_span(f: &mut fmt::Formatter<'_>, micros: u64) -> fmt::Result {

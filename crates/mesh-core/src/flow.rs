@@ -1,8 +1,8 @@
-//! Flows: who called whom, how, and what came of it, in sums.
+//! Flows: aggregated counts of requests by caller, destination, route and outcome.
 //!
-//! No call stands alone in them, and no query, header or body is ever a part of one. Agents count
-//! and report; servers add up. Both keep their bounds: what is rare is summed up as [`OTHER`], so that
-//! nothing is missing from the sums.
+//! Flows never contain individual requests, queries, headers or bodies. Agents count and report
+//! them, and servers merge the reports. Both limit cardinality by folding rare flows into `OTHER`,
+//! so totals stay complete.
 
 mod latency;
 mod report;
@@ -20,61 +20,61 @@ pub use traffic::Traffic;
 
 use crate::limits::{FLOW_NAME_BYTES_MAX, FLOW_PATH_BYTES_MAX};
 
-/// Stands for whatever was too rare to be told apart.
+/// The placeholder for values that were too rare to track separately.
 pub const OTHER: &str = "other";
 
-/// The code in `flags` of calls whose caller left before they were answered.
+/// The `flags` code for requests whose caller disconnected before the response.
 pub const CALLER_GONE: &str = "caller_gone";
 
-/// What calls of one flow have in common.
+/// The attributes that identify a flow.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "FlowKey"))]
 pub struct FlowKey {
-    /// Who called: a service, `node:NAME`, `unknown`, or [`OTHER`].
+    /// The caller: a service, `node:NAME`, `unknown` or `OTHER`.
     pub src: String,
-    /// Whom: a service, `unknown`, or [`OTHER`].
+    /// The destination: a service, `unknown` or `OTHER`.
     pub dst: String,
     /// The HTTP method, or [`OTHER`]; empty for a connection.
     pub method: String,
-    /// The path's [`template()`], or [`OTHER`]; empty for a connection. Agents and files of before call it
-    /// `path`.
+    /// The path template or `OTHER`, and empty for a connection. Older agents and files call this
+    /// field `path`.
     #[serde(alias = "path")]
     pub template: String,
-    /// Whether it might pass.
+    /// The authorization verdict.
     pub verdict: Verdict,
     /// The id of the rule or limit that decided, `default` or `audit`; empty if none did.
     pub rule: String,
-    /// What it was answered.
+    /// The response status class.
     pub class: Class,
-    /// The code of a refusal by the mesh itself, or empty.
+    /// The error code if the mesh rejected or failed the request, and otherwise empty.
     pub flags: String,
-    /// How it came to the service.
+    /// How the traffic reached the service.
     pub wire: Wire,
 }
 
-/// Sums by flow.
+/// Counters by flow.
 pub type Flows = BTreeMap<Arc<FlowKey>, Sums>;
 
-/// What is summed up of the calls of one flow.
+/// The counters of one flow.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Sums"))]
 pub struct Sums {
     /// Requests and connections.
     pub calls: u64,
-    /// Those whose answer broke off, or ended with a gRPC status by which the service is at fault.
+    /// Requests whose response was aborted, or ended with a gRPC server error.
     pub failed: u64,
-    /// Bytes of bodies and connections, from callers.
+    /// Body and connection bytes from callers.
     pub sent: u64,
-    /// The same to callers.
+    /// Body and connection bytes to callers.
     pub received: u64,
-    /// How long it took until the answer's head came, or the connection was made.
+    /// The time until the response headers arrived or the connection was established.
     pub latency: Latency,
 }
 
 impl Sums {
-    /// Adds `other`; what does not fit stays at the largest number.
+    /// Adds `other`, saturating on overflow.
     pub fn add(&mut self, other: &Self) {
         self.calls = self.calls.saturating_add(other.calls);
         self.failed = self.failed.saturating_add(other.failed);
@@ -95,7 +95,7 @@ macro_rules! words {
             /// Every value, in order.
             pub const ALL: &'static [Self] = &[$(Self::$name,)*];
 
-            /// As it is printed.
+            /// Returns the display name.
             pub fn as_str(self) -> &'static str {
                 match self { $(Self::$name => $word,)* }
             }
@@ -104,73 +104,74 @@ macro_rules! words {
 }
 
 words! {
-    /// Whether a call might pass.
+    /// The authorization verdict for a request or connection.
     #[cfg_attr(feature = "schema", schemars(rename = "Verdict"))]
     Verdict {
-        /// A rule let it pass.
+        /// A rule allowed it.
         Allowed = "allowed",
-        /// It passed although no rule allows it, or one denies it: the service only audits.
+        /// It would have been denied, but the service is in audit mode.
         Audited = "audited",
-        /// It was denied: by a rule, by the lack of one, or because of who called.
+        /// It was denied by a rule, by default or because of the caller's identity.
         Denied = "denied",
-        /// It was over a limit.
+        /// It exceeded a rate limit.
         Limited = "limited",
-        /// It came to nobody who decides: there was no way, or it took too long.
+        /// It never reached authorization, because the destination was unreachable or it timed out.
         Undecided = "undecided",
     }
 }
 
 words! {
-    /// What a call was answered.
+    /// The status class of a response.
     #[cfg_attr(feature = "schema", schemars(rename = "Class"))]
     Class {
-        /// It was a connection, or a request that became one.
+        /// A TCP connection, or a request that was upgraded to one.
         Connection = "tcp",
         /// A status below 200.
         Informational = "1xx",
-        /// Done.
+        /// A 2xx status.
         Success = "2xx",
-        /// To be found elsewhere.
+        /// A 3xx status.
         Redirect = "3xx",
-        /// The caller is at fault.
+        /// A 4xx status.
         Client = "4xx",
-        /// The callee is.
+        /// A status of 500 or above.
         Server = "5xx",
     }
 }
 
 words! {
-    /// How a call came to the service.
+    /// How traffic reached the service.
     #[cfg_attr(feature = "schema", schemars(rename = "Wire"))]
     Wire {
-        /// From another host or client, by TLS with both sides verified.
+        /// From another host or client, over mTLS.
         Mtls = "mtls",
-        /// From the same host, within its agent.
+        /// From the same host, inside the agent.
         Host = "host",
-        /// The service is outside of the mesh: as its policy says.
+        /// To an external service, over the transport that its policy specifies.
         Outside = "outside",
-        /// Not at all.
+        /// It did not reach the service.
         Nowhere = "nowhere",
-        /// In plain, around the service's agent. A flow without calls says that such calls are counted.
+        /// In plaintext, bypassing the service's agent. A flow with no calls indicates that such
+        /// traffic is being counted.
         Plain = "plain",
     }
 }
 
-/// What became of a call, in one word.
+/// The overall outcome of a request or connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It was answered.
+    /// It succeeded, or got a response below 500.
     Done,
-    /// By nobody, or with a status of 500 and above.
+    /// It got no response, or a status of 500 or above.
     Failed,
-    /// A rule did not let it pass.
+    /// Authorization denied it.
     Denied,
-    /// A limit did not.
+    /// A rate limit rejected it.
     Limited,
 }
 
 impl Class {
-    /// Of an HTTP status.
+    /// Returns the class of an HTTP status.
     pub fn of(status: u16) -> Self {
         match status {
             0..200 => Self::Informational,
@@ -183,20 +184,20 @@ impl Class {
 }
 
 impl FlowKey {
-    /// What became of its calls.
+    /// Returns the outcome of the flow's requests.
     pub fn outcome(&self) -> Outcome {
         match (self.verdict, self.class) {
             (Verdict::Denied, _) => Outcome::Denied,
             (Verdict::Limited, _) => Outcome::Limited,
             (_, Class::Server) => Outcome::Failed,
             (_, Class::Connection) if !self.flags.is_empty() => Outcome::Failed,
-            // a service that hangs has callers that give up
+            // Callers that give up are the symptom of a service that hangs.
             _ if self.flags == CALLER_GONE => Outcome::Failed,
             (Verdict::Allowed | Verdict::Audited | Verdict::Undecided, _) => Outcome::Done,
         }
     }
 
-    /// Whether its texts are no longer than those of an agent that keeps to the rules.
+    /// Returns whether all strings are within the length limits that agents observe.
     pub fn is_sound(&self) -> bool {
         let Self { src, dst, method, template, rule, flags, .. } = self;
         let names = [src, dst, method, rule, flags];
@@ -204,23 +205,25 @@ impl FlowKey {
             && template.len() <= FLOW_PATH_BYTES_MAX
     }
 
-    /// The same without what was asked: only who called whom, and what came of it.
+    /// Returns the key without its method, template and rule, which leaves the service graph edge
+    /// and the outcome.
     pub fn edge(&self) -> Self {
         Self { method: String::new(), template: String::new(), rule: String::new(), ..self.clone() }
     }
 
-    /// Whether it tells what was asked: a connection asks for nothing, and what was rare does not any more.
+    /// Returns whether the key has a specific path. Connections and folded flows do not.
     pub fn has_path(&self) -> bool {
         !self.template.is_empty() && self.template != OTHER
     }
 
-    /// The flow that it is summed up in when it is rare: the same, whatever was asked.
+    /// Returns the key that this flow is folded into when it is rare, with method and path replaced
+    /// by `OTHER`.
     pub fn any_path(&self) -> Self {
         let or_other = |text: &str| if text.is_empty() { "" } else { OTHER }.to_owned();
         Self { method: or_other(&self.method), template: or_other(&self.template), ..self.clone() }
     }
 
-    /// The one in which everything has room: the same, whoever called whom.
+    /// Returns the catch-all key, which is the same for every flow.
     pub fn anybody(&self) -> Self {
         Self {
             src: OTHER.to_owned(),
@@ -236,8 +239,8 @@ impl FlowKey {
     }
 }
 
-/// Brings `flows` to at most `max`, which is 4 at least, by summing up the rarest as [`OTHER`]. A
-/// quarter is free afterwards, so that this is not needed for each new flow.
+/// Reduces `flows` to at most `max` entries by folding the rarest into `OTHER`. `max` must be at
+/// least 4. Folding frees a quarter of the capacity, so that it is not needed for every new flow.
 pub fn fold(flows: &mut Flows, max: usize) {
     type Steps = [(fn(&FlowKey) -> bool, fn(&FlowKey) -> FlowKey); 2];
     let steps: Steps =

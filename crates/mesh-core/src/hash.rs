@@ -1,23 +1,23 @@
-//! Hashes of the pure part: a small one for short ids, and SHA-256 for the audit log.
+//! Hash functions: FNV-1a for short IDs, and SHA-256 for the audit log.
 
 use sha2::{Digest, Sha256};
 
-/// FNV-1a over 64 bits (draft-eastlake-fnv): the same on every machine and version. Never used
-/// where an attacker gains by a collision.
+/// Computes 64-bit FNV-1a (draft-eastlake-fnv), which is stable across machines and versions. Never
+/// use it where an attacker could benefit from a collision.
 pub fn fnv1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
     })
 }
 
-/// SHA-256 (FIPS 180-4 §6.2) of public data, such as entries of the audit log, which `apply`
-/// chains on every replica. What is secret is hashed by the edges' crypto provider, and a test of
-/// the servers compares the two.
+/// Computes the SHA-256 (FIPS 180-4 §6.2) of public data, such as the audit entries that `apply`
+/// chains on every replica. Secrets are hashed by the daemons' crypto provider instead, and a
+/// server test checks that the two agree.
 pub fn sha256(bytes: &[u8]) -> [u8; 32] {
     Sha256::digest(bytes).into()
 }
 
-/// The next number of the SplitMix64 sequence of `state` (Steele, Lea, Flood 2014).
+/// Returns the next number in the SplitMix64 sequence of `state` (Steele, Lea, Flood 2014).
 pub fn split_mix(state: u64) -> u64 {
     let mut z = state.wrapping_add(GOLDEN);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -33,14 +33,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fnv1a_gives_its_published_values() {
+    fn fnv1a_matches_test_vectors() {
         assert_eq!(fnv1a(b""), 0xcbf2_9ce4_8422_2325);
         assert_eq!(fnv1a(b"a"), 0xaf63_dc4c_8601_ec8c);
         assert_eq!(fnv1a(b"foobar"), 0x8594_4171_f739_67e8);
     }
 
     #[test]
-    fn sha256_gives_its_published_values() {
+    fn sha256_matches_test_vectors() {
         let two_blocks = b"abcdbcdecdefdefgefghfghighijhijkijkljklmklmnlmnomnopnopq";
         let million = vec![b'a'; 1_000_000];
         let cases: [(&[u8], &str); 4] = [

@@ -1,7 +1,7 @@
-//! Host files: what a host's `services.d/*.toml` declare about the instances on that host.
+//! Host files: the instance declarations in a host's `services.d/*.toml`.
 //!
-//! Desired state, local to the host. Policy (`[service.NAME]`, `[[allow.NAME]]`) has no place
-//! here; it belongs to the whole mesh (see [`crate::policy`]).
+//! These files are desired state that is local to the host. They must not contain policy
+//! (`[service.NAME]`, `[[allow.NAME]]`), which applies to the whole mesh.
 
 mod check;
 mod instance;
@@ -18,45 +18,46 @@ use crate::policy::{Meta, Origin};
 pub use crate::tomltext::Diagnostic;
 use crate::tomltext::{Keys, Table, Walk, from_bytes};
 
-/// `[instance.NAME]`: one copy of a service on this host.
+/// `[instance.NAME]`: one instance of a service on this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InstanceFile {
     /// The instance's name, unique on its host.
     pub id: InstanceId,
-    /// The service it is a copy of.
+    /// The service that it belongs to.
     pub service: ServiceName,
-    /// The port it listens on, from 1.
+    /// The port that it listens on. Never 0.
     pub port: u16,
-    /// Its share of the calls beside that of others (1 to 1000; 100 unless given).
+    /// Its load balancing weight (1 to 1000, default 100).
     pub weight: u32,
-    /// The address it listens on; 127.0.0.1 unless given.
+    /// The address that it listens on (default 127.0.0.1).
     pub address: IpAddr,
     /// The systemd unit it runs in: a unit's name such as `web.service`, or its full cgroup path.
     pub unit: Option<String>,
     /// The user it runs as.
     pub user: Option<String>,
-    /// Facts that subsets select by.
+    /// Metadata that subsets select on.
     pub meta: Meta,
     /// The services it calls.
     pub upstreams: Vec<UpstreamFile>,
-    /// How to tell whether it works.
+    /// Its health checks.
     pub checks: Vec<CheckFile>,
-    /// Where it stands.
+    /// Where it is defined.
     pub origin: Origin,
-    /// How calls are taken that come to its own port, around the agent; `None` leaves them alone.
+    /// How to handle connections to the instance's own port that bypass the agent. `None` leaves
+    /// them untouched.
     pub plaintext: Option<Plaintext>,
-    /// Where it shows its metrics, if the agent is to show them too.
+    /// The instance's metrics endpoint, if the agent should scrape and re-export it.
     pub metrics: Option<MetricsFile>,
 }
 
-/// `metrics`: where an instance shows its metrics.
+/// `metrics`: an instance's metrics endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MetricsFile {
-    /// At its address; its own port unless given.
+    /// The port at the instance's address. Defaults to the instance's port.
     pub port: u16,
-    /// The path, and a query if there is one; `/metrics` unless given.
+    /// The path and optional query (default `/metrics`).
     pub path: String,
 }
 
@@ -64,12 +65,13 @@ pub struct MetricsFile {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct UpstreamFile {
-    /// The service called.
+    /// The upstream service.
     pub service: ServiceName,
-    /// The loopback address on which the agent takes its calls; `None` leaves it to DNS.
+    /// The loopback address on which the agent listens for this upstream. With `None`, the service
+    /// is reached through DNS.
     pub listen: Option<SocketAddr>,
-    /// The address that the application dials for it, where the packet filter redirects that: one that
-    /// is no instance's own, such as that of a load balancer.
+    /// An address that the application dials for this upstream and that nftables redirects. It is
+    /// not the address of an instance but, for example, that of a load balancer.
     pub at: Option<SocketAddr>,
 }
 
@@ -77,42 +79,42 @@ pub struct UpstreamFile {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CheckFile {
-    /// What is tried.
+    /// The type of check.
     pub kind: CheckKind,
-    /// Time from one try to the next, in milliseconds (100 to 3,600,000; 5,000 unless given).
+    /// The interval between probes, in milliseconds (100 to 3,600,000, default 5,000).
     pub interval_ms: u64,
-    /// Longest time for a try, in milliseconds (1 to the interval; 2,000 unless given).
+    /// The timeout of a probe, in milliseconds (1 to the interval, default 2,000).
     pub timeout_ms: u64,
-    /// Good tries in a row until a failing instance passes (1 to 100; 2 unless given).
+    /// The consecutive successes after which a failing instance passes (1 to 100, default 2).
     pub rise: u32,
-    /// Bad tries in a row until a passing instance fails (1 to 100; 3 unless given).
+    /// The consecutive failures after which a passing instance fails (1 to 100, default 3).
     pub fall: u32,
 }
 
-/// What a check tries.
+/// The type of a health check, with its condition for passing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum CheckKind {
-    /// A GET of this path (and query) on the instance's address answers 2xx.
+    /// A GET of this path and query on the instance's address returns 2xx.
     Http(String),
-    /// A connection to the instance's address opens.
+    /// A TCP connection to the instance's address succeeds.
     Tcp,
-    /// This command, by absolute path, exits with 0.
+    /// This command, given by absolute path, exits with 0.
     Exec(Vec<String>),
-    /// The application says over gRPC (`grpc.health.v1`) that this service of it serves; an empty name
-    /// asks for the whole application.
+    /// The gRPC health service (`grpc.health.v1`) reports this service as serving. An empty name
+    /// checks the whole application.
     Grpc(String),
-    /// Somebody says so by `mesh service pass`, and says it again within this time, in milliseconds
-    /// (1,000 to 86,400,000).
+    /// `mesh service pass` has been run within this TTL, in milliseconds (1,000 to 86,400,000).
     Ttl(u64),
-    /// The instance's systemd unit runs.
+    /// The instance's systemd unit is running.
     Unit,
-    /// This other instance of the host passes its checks.
+    /// This other instance on the same host passes its checks.
     Alias(InstanceId),
 }
 
 impl CheckKind {
-    /// Whether it is tried at an interval; else it is told, or seen at once.
+    /// Returns whether the check is probed at an interval. Other checks are reported or observed
+    /// directly.
     pub fn is_tried(&self) -> bool {
         match self {
             Self::Http(_) | Self::Tcp | Self::Exec(_) | Self::Grpc(_) => true,
@@ -123,21 +125,20 @@ impl CheckKind {
 
 const TOP: Keys = Keys { known: &["instance"], later: &[] };
 
-/// Reads the host file `name`.
+/// Parses the host file `name`.
 ///
-/// The same instance in two files is for the caller to find.
+/// The caller must detect instances that are declared in more than one file.
 ///
 /// # Errors
-/// All that is wrong, at most [`DIAGNOSTICS_MAX`](crate::limits::DIAGNOSTICS_MAX) diagnostics in
-/// the order of the text.
+/// Returns up to `DIAGNOSTICS_MAX` diagnostics, in source order.
 pub fn parse(name: &str, text: &str) -> Result<Vec<InstanceFile>, Vec<Diagnostic>> {
     Walk::read(name, text, read)
 }
 
-/// [`parse`], of bytes that may not be UTF-8.
+/// Like `parse`, for bytes that may not be UTF-8.
 ///
 /// # Errors
-/// As [`parse`], and if `bytes` are not UTF-8.
+/// Fails like `parse`, and also if `bytes` is not UTF-8.
 pub fn parse_bytes(name: &str, bytes: &[u8]) -> Result<Vec<InstanceFile>, Vec<Diagnostic>> {
     from_bytes(name, bytes, parse)
 }

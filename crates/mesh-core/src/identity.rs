@@ -1,8 +1,12 @@
-//! Identities: SPIFFE IDs of services, nodes, servers and of the CA's roles.
+//! SPIFFE IDs of services, nodes, servers, operators and CA roles.
 //!
-//! The shapes (design of the names; SPIFFE-ID §2):
-//! `spiffe://<td>/ns/<ns>/dc/<dc>/svc/<service>`, `spiffe://<td>/dc/<dc>/node/<node>`,
-//! `spiffe://<td>/dc/<dc>/server/<name>`, `spiffe://<td>/ca/<role>`.
+//! The formats are (SPIFFE-ID §2):
+//!
+//! - `spiffe://<td>/ns/<ns>/dc/<dc>/svc/<service>`
+//! - `spiffe://<td>/dc/<dc>/node/<node>`
+//! - `spiffe://<td>/dc/<dc>/server/<name>`
+//! - `spiffe://<td>/operator/<name>`
+//! - `spiffe://<td>/ca/<role>`
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,33 +18,33 @@ use crate::name::{Datacenter, InvalidName, NodeName, OperatorName, ServerName, S
 /// The namespace every service is in.
 pub const NAMESPACE: &str = "default";
 
-/// The DNS names in the certificate of a control server, for clients that verify by name and know
-/// nothing of SPIFFE, such as Prometheus.
+/// The DNS names in a control server's certificate, for clients such as Prometheus that verify
+/// names and do not support SPIFFE.
 pub const SERVER_NAMES: [&str; 2] = ["meshd", MESH_NAME];
 
-/// The DNS name in the certificates of nodes and control servers alike. Who asks an agent for it asks
-/// for the agent itself, and not for a service behind it. Nothing secret belongs on such a connection:
-/// every node can answer it.
+/// The DNS name in the certificates of both nodes and control servers. As an SNI value, it selects
+/// the agent itself rather than a service behind it. Never send secrets on such a connection,
+/// because every node can authenticate as this name.
 pub const MESH_NAME: &str = "mesh";
 
 /// A SPIFFE trust domain, such as `corp.example`.
 ///
-/// Holds 1 to 255 bytes of `[a-z0-9._-]` (SPIFFE-ID §2.1); no other value can exist.
+/// A value always holds 1 to 255 bytes of `[a-z0-9._-]` (SPIFFE-ID §2.1).
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
 pub struct TrustDomain(std::sync::Arc<str>);
 
-/// Why a text is not a trust domain.
+/// Why a string is not a valid trust domain.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidTrustDomain {
     /// Empty or too long.
     #[error("trust domain has {len} bytes, expected 1 to {max}", max = TrustDomain::LEN_MAX)]
     Length {
-        /// Bytes found.
+        /// The length in bytes.
         len: usize,
     },
-    /// A character outside the alphabet.
+    /// A character is not allowed.
     #[error("trust domain has {found:?} at byte {at}, expected a-z, 0-9, '.', '_' or '-'")]
     Char {
         /// The character found.
@@ -51,10 +55,10 @@ pub enum InvalidTrustDomain {
 }
 
 impl TrustDomain {
-    /// The longest trust domain, in bytes.
+    /// The maximum length, in bytes.
     pub const LEN_MAX: usize = 255;
 
-    /// The trust domain as text.
+    /// Returns the trust domain as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -101,7 +105,8 @@ impl fmt::Debug for TrustDomain {
     }
 }
 
-/// What a CA intermediate may issue for; it stands in the intermediate's URI SAN.
+/// The kind of identity that an intermediate CA may issue. It appears in the intermediate's URI
+/// SAN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CaRole {
@@ -111,7 +116,7 @@ pub enum CaRole {
     Node,
     /// Issues to services.
     Service,
-    /// Issues to operators: people.
+    /// Issues to human operators.
     Operator,
 }
 
@@ -119,7 +124,7 @@ impl CaRole {
     /// Every role, in order.
     pub const ALL: [Self; 4] = [Self::Server, Self::Node, Self::Service, Self::Operator];
 
-    /// The role as it stands in a URI.
+    /// Returns the role as it appears in a URI.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Server => "server",
@@ -130,7 +135,7 @@ impl CaRole {
     }
 }
 
-/// Whom a SPIFFE ID names, within its trust domain.
+/// The entity that a SPIFFE ID identifies within its trust domain.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Subject {
     /// `/ns/<ns>/dc/<dc>/svc/<service>`; the namespace is [`NAMESPACE`].
@@ -142,74 +147,74 @@ pub enum Subject {
     },
     /// `/dc/<dc>/node/<node>`.
     Node {
-        /// Where the node stands.
+        /// The node's datacenter.
         dc: Datacenter,
         /// The node.
         node: NodeName,
     },
     /// `/dc/<dc>/server/<name>`.
     Server {
-        /// Where the server stands.
+        /// The server's datacenter.
         dc: Datacenter,
         /// The server.
         server: ServerName,
     },
-    /// `/operator/<name>`: a person, in any datacenter.
+    /// `/operator/<name>`: a human operator, who is not tied to a datacenter.
     Operator(OperatorName),
     /// `/ca/<role>`: an intermediate of the mesh CA.
     Ca(CaRole),
 }
 
-/// An identity: whom a certificate speaks for.
+/// The identity in a certificate.
 ///
-/// No other shape than those of [`Subject`] can exist.
+/// Only the forms in `Subject` can be represented.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
 pub struct SpiffeId {
-    /// The namespace of the identity.
+    /// The trust domain.
     pub trust_domain: TrustDomain,
-    /// Whom it names there.
+    /// The entity within the trust domain.
     pub subject: Subject,
 }
 
-/// Why a text is not one of the mesh's SPIFFE IDs.
+/// Why a string is not a valid SPIFFE ID of the mesh.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidSpiffeId {
-    /// Longer than a SPIFFE ID may be (SPIFFE-ID §2.3).
+    /// The ID exceeds the maximum length (SPIFFE-ID §2.3).
     #[error("SPIFFE ID has {len} bytes, expected at most {max}", max = SpiffeId::LEN_MAX)]
     Length {
-        /// Bytes found.
+        /// The length in bytes.
         len: usize,
     },
-    /// Not `spiffe://`.
+    /// The scheme is not `spiffe://`.
     #[error("SPIFFE ID {0:?} does not start with \"spiffe://\"")]
     Scheme(String),
-    /// The trust domain is none.
+    /// The trust domain is invalid.
     #[error("SPIFFE ID {text:?}: {source}")]
     TrustDomain {
-        /// The whole text.
+        /// The input.
         text: String,
-        /// Why.
+        /// The cause.
         source: InvalidTrustDomain,
     },
-    /// The path has none of the known shapes.
+    /// The path has none of the known forms.
     #[error(
         "SPIFFE ID {0:?} has an unknown path, expected /ns/default/dc/DC/svc/SERVICE, /dc/DC/node/NODE, /dc/DC/server/NAME, /operator/NAME or /ca/ROLE"
     )]
     Path(String),
-    /// A name in the path is none.
+    /// A name in the path is invalid.
     #[error("SPIFFE ID {text:?}: {source}")]
     Name {
-        /// The whole text.
+        /// The input.
         text: String,
-        /// Why.
+        /// The cause.
         source: InvalidName,
     },
 }
 
 impl SpiffeId {
-    /// The longest SPIFFE ID, in bytes (SPIFFE-ID §2.3).
+    /// The maximum length, in bytes (SPIFFE-ID §2.3).
     pub const LEN_MAX: usize = 2048;
 
     /// The identity of `service` in `dc`.
@@ -230,7 +235,7 @@ impl SpiffeId {
         Self { trust_domain: trust_domain.clone(), subject }
     }
 
-    /// The identity of the person `operator`.
+    /// The identity of the human `operator`.
     pub fn operator(trust_domain: &TrustDomain, operator: &OperatorName) -> Self {
         let subject = Subject::Operator(operator.clone());
         Self { trust_domain: trust_domain.clone(), subject }
@@ -241,7 +246,8 @@ impl SpiffeId {
         Self { trust_domain: trust_domain.clone(), subject: Subject::Ca(role) }
     }
 
-    /// Which intermediate may vouch for this identity; none may vouch for an intermediate.
+    /// Returns the role of the intermediate that may issue this identity. No intermediate may issue
+    /// another intermediate.
     pub fn issuer_role(&self) -> Option<CaRole> {
         match self.subject {
             Subject::Service { .. } => Some(CaRole::Service),
@@ -252,7 +258,7 @@ impl SpiffeId {
         }
     }
 
-    /// The service this identity names, if it names one.
+    /// Returns the datacenter and service, if this is a service identity.
     pub fn as_service(&self) -> Option<(&Datacenter, &ServiceName)> {
         match &self.subject {
             Subject::Service { dc, service } => Some((dc, service)),
@@ -263,7 +269,7 @@ impl SpiffeId {
         }
     }
 
-    /// The node this identity names, if it names one.
+    /// Returns the node, if this is a node identity.
     pub fn as_node(&self) -> Option<&NodeName> {
         match &self.subject {
             Subject::Node { node, .. } => Some(node),
@@ -274,7 +280,7 @@ impl SpiffeId {
         }
     }
 
-    /// The control server this identity names, if it names one.
+    /// Returns the server, if this is a control server identity.
     pub fn as_server(&self) -> Option<&ServerName> {
         match &self.subject {
             Subject::Server { server, .. } => Some(server),
@@ -358,13 +364,13 @@ impl fmt::Debug for SpiffeId {
     }
 }
 
-/// The TLS server name by which a caller asks an agent for `service`:
+/// Returns the TLS server name (SNI) that selects `service` on an agent:
 /// `<service>.<ns>.<dc>.<td>`.
 pub fn server_name(trust_domain: &TrustDomain, dc: &Datacenter, service: &ServiceName) -> String {
     format!("{service}.{NAMESPACE}.{dc}.{trust_domain}")
 }
 
-/// The service and datacenter that a TLS server name asks for, if it is of this trust domain.
+/// Parses a TLS server name into its service and datacenter, if it belongs to this trust domain.
 pub fn parse_server_name(
     trust_domain: &TrustDomain, text: &str,
 ) -> Option<(ServiceName, Datacenter)> {
@@ -382,7 +388,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn trust_domain_parses_only_its_alphabet() {
+    fn trust_domain_validates_length_and_characters() {
         let long = "a".repeat(256);
         let cases: &[(&str, &str, Result<(), InvalidTrustDomain>)] = &[
             ("dotted", "corp.example", Ok(())),
@@ -399,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn spiffe_ids_have_five_shapes() {
+    fn spiffe_id_accepts_only_known_forms() {
         let good = [
             "spiffe://td/ns/default/dc/dc1/svc/orders",
             "spiffe://td/dc/dc1/node/web-7",

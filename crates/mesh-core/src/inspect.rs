@@ -1,7 +1,8 @@
-//! Which parts of a request the policy of a service inspects, and what follows for forwarding it.
+//! Determines which parts of a request a service's policy inspects, and how that affects
+//! forwarding.
 //!
-//! The proxy forwards a request as it arrived, except where a different spelling could bypass a rule,
-//! a limit or a route. A part that no policy inspects is neither changed nor rejected.
+//! The proxy forwards a request as it arrived, except where a different spelling could bypass a
+//! rule, a limit or a route. A part that no policy inspects is neither changed nor rejected.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -16,7 +17,7 @@ use crate::policy::{
 use crate::resource::{CompiledRoute, ServiceAccess, ServiceRoutes};
 use crate::route::{RouteRequest, find};
 
-/// What one agent knows of the policy of one service. A caller's agent has no `access`.
+/// One agent's view of one service's policy. The caller's agent has no `access`.
 #[derive(Clone, Copy, Debug)]
 pub struct Inspector<'a> {
     access: Option<&'a ServiceAccess>,
@@ -33,9 +34,9 @@ pub enum Forward {
     Canonical,
 }
 
-/// The path of request `target` as policy, logs and metrics see it: its canonical form, or, if it has
-/// none, the original with escapes for what is not ASCII, cut to [`PATH_LEN_MAX`]. `OPTIONS *` counts
-/// as a request for the root.
+/// Returns the path of `target` as policy, logs and metrics see it. This is the canonical form if
+/// there is one, and otherwise the original with non-ASCII characters escaped, truncated to
+/// `PATH_LEN_MAX`. `OPTIONS *` counts as a request for the root.
 pub fn visible_path(target: &str) -> Cow<'_, str> {
     let original = if target == "*" { "/" } else { path_of(target) };
     path::canonical_with(original, &Escapes::ALL).unwrap_or_else(|_| {
@@ -60,7 +61,7 @@ pub fn path_of(target: &str) -> &str {
 }
 
 impl<'a> Inspector<'a> {
-    /// An inspector for the service with these resources.
+    /// Creates an inspector for the service with these resources.
     pub fn new(
         access: Option<&'a ServiceAccess>, routes: Option<&'a ServiceRoutes>,
         options: &'a ProxyOptions,
@@ -105,7 +106,7 @@ impl<'a> Inspector<'a> {
         matched.map(|header| header.name.as_str()).chain(counted).chain(balanced).chain(changed)
     }
 
-    /// Whether [`Self::header_names`] has `name`.
+    /// Returns whether `header_names` contains `name`.
     pub fn inspects_header(&self, name: &[u8]) -> bool {
         self.header_names().any(|named| named.as_bytes() == name)
     }
@@ -145,13 +146,14 @@ impl<'a> Inspector<'a> {
                 || !rules.any(|rule| rule.mode == Mode::Enforce && !rule.http.is_empty()))
     }
 
-    /// Which spelling of the path in `target` to forward. `request` has its [`visible_path`].
+    /// Decides which spelling of the path in `target` to forward. `request` must hold the
+    /// `visible_path`.
     ///
-    /// Where policy inspects paths, the original is forwarded only if it has no dot or empty segment
+    /// If policy inspects paths, the original is forwarded only if it has no dot or empty segment
     /// and gets the same decision, limits and route however an application decodes it.
     ///
     /// # Errors
-    /// [`PathError`] if policy inspects paths and this one has no canonical form.
+    /// Returns `PathError` if policy inspects paths and this path has no canonical form.
     pub fn forward(&self, target: &str, request: &RouteRequest<'_>) -> Result<Forward, PathError> {
         if target == "*" || !self.inspects_paths() {
             return Ok(Forward::Original);

@@ -1,8 +1,8 @@
-//! Interception: which connections the agent takes though nobody sent them to it, and who may still
-//! call the services of a host around it. Pure: from settings to one table of nftables.
+//! Transparent interception: which outbound connections are redirected to the agent, and who may
+//! connect to a host's services without going through it. This module does no I/O.
 //!
-//! [`Settings`] is `intercept.toml` as written; [`Table`] has all names resolved, and says both what
-//! nftables is told ([`Table::script`]) and what becomes of one connection ([`Table::taken`]).
+//! `Settings` is the parsed `intercept.toml`. `Table` has all names resolved, and provides both the
+//! nftables script (`Table::script`) and the verdict for a single connection (`Table::taken`).
 
 mod cidr;
 mod nftables;
@@ -19,78 +19,78 @@ pub use text::parse;
 use crate::name::ServiceName;
 use crate::unit::UnitPath;
 
-/// The user whom `mesh-agent.service` runs as.
+/// The user that `mesh-agent.service` runs as.
 pub const AGENT_USER: &str = "mesh-agent";
 
-/// The first port on which the agent takes connections, unless its settings say otherwise.
+/// The default first port on which the agent accepts redirected connections.
 pub const PORT: u16 = 15_001;
 
-/// How many ports it takes them on, from the first.
+/// The number of consecutive ports on which the agent accepts redirected connections.
 ///
-/// An application may call many addresses from one port of its own. Redirected to one port alone, these
-/// connections would have the same two ends, and the kernel would give them other ports to come from,
-/// by which their caller cannot be told. So each goes to another port of the agent.
+/// An application can connect to many addresses from one source port. If those connections were all
+/// redirected to one port, they would have the same 4-tuple and the kernel would rewrite their
+/// source ports, which the agent needs to identify the caller. Each one is therefore redirected to
+/// a different port.
 pub const PORTS: u16 = 32;
 
-/// The ports on which the agent takes connections if `first` is the first; `None` if there are not as
-/// many from there on.
+/// Returns the agent's port range that starts at `first`, or `None` if it would overflow.
 pub fn ports_from(first: u16) -> Option<Ports> {
     Ports::range(first, first.checked_add(PORTS - 1)?)
 }
 
-/// SSH: never taken and never closed, whatever the settings are.
+/// The SSH port, which is never redirected or blocked, regardless of the settings.
 pub const SSH_PORT: u16 = 22;
 
-/// `/etc/mesh/intercept.toml`: whose connections are taken, and which of them.
+/// The contents of `/etc/mesh/intercept.toml`, which selects the connections to intercept.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
-    /// The users whose connections are taken, by name or number.
+    /// The users whose connections are intercepted, by name or uid.
     pub users: Vec<String>,
-    /// The systemd units whose connections are taken.
+    /// The systemd units whose connections are intercepted.
     pub units: Vec<UnitPath>,
-    /// Which of them are, and which never.
+    /// The destinations to include and exclude.
     pub reach: Reach,
-    /// Whether all connections to names of services are taken, whoever makes them.
+    /// Whether to intercept all connections to service virtual IPs, from any process.
     pub names: bool,
-    /// Who may call a strict service around the mesh all the same.
+    /// The source networks that may still reach a strict service in plaintext.
     pub except_from: Vec<Net>,
-    /// The user whom the agent runs as, if not [`AGENT_USER`].
+    /// The user that the agent runs as, if not `AGENT_USER`.
     pub agent: Option<String>,
 }
 
-/// Which connections are taken, by where they go.
+/// Selects the connections to intercept by destination.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reach {
-    /// Only those to these networks; empty is all.
+    /// The networks to include. Empty means all.
     pub to: Vec<Net>,
-    /// Only those to these ports; empty is all.
+    /// The ports to include. Empty means all.
     pub ports: Vec<Ports>,
-    /// None to these networks.
+    /// The networks to exclude.
     pub except: Vec<Net>,
-    /// None to these ports.
+    /// The ports to exclude.
     pub except_ports: Vec<Ports>,
 }
 
-/// How a host takes calls that come to a service's own port, around its agent.
+/// How a host handles connections to a service's own port that bypass the agent.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
 )]
 #[serde(rename_all = "lowercase")]
 pub enum Plaintext {
-    /// They pass, and are counted by where they come from.
+    /// They are allowed, and counted by source.
     Permissive,
-    /// The same, and the kernel's log has a line of them.
+    /// They are allowed, counted, and written to the kernel log.
     Audit,
-    /// They are refused, but for those of this host itself.
+    /// They are rejected, unless they come from the same host.
     Strict,
 }
 
 impl Plaintext {
-    /// Every mode, as written.
+    /// All modes, with their names in config files.
     pub const ALL: [(&str, Self); 3] =
         [("permissive", Self::Permissive), ("audit", Self::Audit), ("strict", Self::Strict)];
 
-    /// The mode as written.
+    /// Returns the mode's name in config files.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Permissive => "permissive",
@@ -100,62 +100,63 @@ impl Plaintext {
     }
 }
 
-/// A service's own port on this host.
+/// A service's own port on this host, with its plaintext mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Door {
-    /// The service behind it.
+    /// The service that listens on the port.
     pub service: ServiceName,
-    /// How calls around the agent are taken.
+    /// How to handle connections that bypass the agent.
     pub mode: Plaintext,
 }
 
-/// What the one table of nftables is made of.
+/// The resolved inputs of the mesh's nftables table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Table {
-    /// The number of the agent's own user, whose connections are never taken.
+    /// The agent's uid. Its connections are never intercepted.
     pub agent: u32,
-    /// Where the agent takes connections, on 127.0.0.1 and ::1.
+    /// The ports on which the agent accepts redirected connections, on 127.0.0.1 and ::1.
     pub agent_ports: Ports,
-    /// Ports of the mesh itself, on this host and on others: never taken.
+    /// The mesh's own ports, on this host and on others. They are never intercepted.
     pub own: BTreeSet<u16>,
-    /// Those of them that are this host's own: never closed.
+    /// The mesh's own ports on this host. They are never blocked.
     pub open: BTreeSet<u16>,
-    /// The users whose connections are taken.
+    /// The uids whose connections are intercepted.
     pub users: BTreeSet<u32>,
-    /// The units whose connections are taken.
+    /// The units whose connections are intercepted.
     pub units: BTreeSet<UnitPath>,
-    /// Which of them.
+    /// The destinations to include and exclude.
     pub reach: Reach,
-    /// Whether connections to names of services are taken.
+    /// Whether connections to service virtual IPs are intercepted.
     pub names: bool,
-    /// The ports of services that say how they are called around the mesh.
+    /// The ports of services that set a plaintext mode.
     pub doors: BTreeMap<u16, Door>,
-    /// Who may call strict ones all the same.
+    /// The source networks that may still reach a strict service in plaintext.
     pub except_from: Vec<Net>,
 }
 
 impl Table {
-    /// Whether there is nothing to take and nothing to watch.
+    /// Returns whether there is nothing to intercept and no service port to monitor.
     pub fn is_empty(&self) -> bool {
         !self.takes() && self.doors().next().is_none()
     }
 
-    /// Whether any connection is taken.
+    /// Returns whether any connection is intercepted.
     pub fn takes(&self) -> bool {
         self.names || !self.users.is_empty() || !self.units.is_empty()
     }
 
-    /// Whether connections to this host's `port` are left alone, whatever else is said.
+    /// Returns whether connections to this host's `port` are always exempt.
     pub fn spares(&self, port: u16) -> bool {
         port == SSH_PORT || self.agent_ports.contains(port) || self.open.contains(&port)
     }
 
-    /// How calls to this host's `port` are taken; `None` if nobody looks at them.
+    /// Returns the plaintext handling for this host's `port`, or `None` if the port is not
+    /// monitored.
     pub fn door(&self, port: u16) -> Option<&Door> {
         self.doors.get(&port).filter(|_| !self.spares(port))
     }
 
-    /// The doors that are watched: none of SSH or of the mesh itself.
+    /// Returns the monitored service ports, which exclude SSH and the mesh's own ports.
     fn doors(&self) -> impl Iterator<Item = (u16, &Door)> {
         self.doors.keys().filter_map(|port| Some((*port, self.door(*port)?)))
     }

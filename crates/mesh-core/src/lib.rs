@@ -1,11 +1,16 @@
-//! The pure part of the mesh: no async, no I/O, no clock, no randomness, no hash maps.
+//! The pure core of the mesh: no async, no I/O, no clock, no randomness and no hash maps.
 //!
-//! Reading order: [`name`] and [`identity`] say who; [`revision`], [`time`] and [`hash`] are small
-//! values; [`catalog`] and [`policy`] are what users declare; [`command`] is the alphabet of the
-//! Raft log, [`state`] its fold and [`audit`] its chain; [`compile`] derives [`resource`]s from the state; [`path`],
-//! [`access`], [`route`] and [`inspect`] answer one request, [`share`] divides a limit among hosts, [`flow`] sums up what was called,
-//! [`intercept`] makes the rules of a host's packet filter; [`stream`], [`ask`] and [`api`] are the
-//! wire types, [`redact`] takes secrets out of texts.
+//! Suggested reading order:
+//!
+//! - `name` and `identity` define names and SPIFFE IDs. `revision`, `time` and `hash` are small
+//!   value types.
+//! - `catalog` and `policy` define what users declare.
+//! - `command` defines Raft log entries, `state` the state machine and `audit` the audit chain.
+//! - `compile` derives each `resource` from the state.
+//! - `path`, `access`, `route` and `inspect` evaluate a single request.
+//! - `share` divides a rate limit among hosts, and `flow` aggregates traffic.
+//! - `intercept` generates a host's nftables rules.
+//! - `stream`, `ask` and `api` define the wire types, and `redact` removes secrets from text.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 

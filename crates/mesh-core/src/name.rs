@@ -1,7 +1,7 @@
-//! Names: services, nodes, servers, instances, datacenters, subsets and rules.
+//! Validated names of services, nodes, servers, instances, datacenters, subsets and rules.
 //!
-//! All follow one grammar, `[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?` (an RFC 1123 label in lower
-//! case), so that any name can stand in a SPIFFE ID, a DNS name, a file name and a metric label.
+//! All follow one grammar, `[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?` (a lowercase RFC 1123 label), so
+//! that any name is safe in a SPIFFE ID, a DNS name, a file name and a metric label.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -11,49 +11,49 @@ use serde::de::{self, Visitor};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-/// The longest name, in bytes.
+/// The maximum length of a name, in bytes.
 pub const NAME_LEN_MAX: usize = 63;
 
-/// Service names that would be mistaken for the mesh's own parts.
+/// Service names that could be mistaken for components of the mesh.
 pub const RESERVED_SERVICES: [&str; 5] = ["admin", "localhost", "mesh", "mesh-agent", "meshd"];
 
-/// Why a text is not a name.
+/// Why a string is not a valid name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidName {
     /// The text is empty or too long.
     #[error("{what} has {len} bytes, expected 1 to {NAME_LEN_MAX}")]
     Length {
-        /// Which kind of name.
+        /// The kind of name.
         what: &'static str,
-        /// Bytes found.
+        /// The length in bytes.
         len: usize,
     },
-    /// A character outside the alphabet, or a hyphen at an end.
+    /// A character is not allowed, or the name starts or ends with a hyphen.
     #[error(
         "{what} {text:?} has {} at byte {at}, expected a-z and 0-9, with '-' only inside",
         shown(*found)
     )]
     Char {
-        /// Which kind of name.
+        /// The kind of name.
         what: &'static str,
-        /// The text.
+        /// The input.
         text: String,
         /// The character found.
         found: char,
         /// Its byte offset.
         at: usize,
     },
-    /// The name belongs to the mesh itself.
+    /// The name is reserved for the mesh.
     #[error("{what} {text:?} is reserved, expected another name")]
     Reserved {
-        /// Which kind of name.
+        /// The kind of name.
         what: &'static str,
-        /// The text.
+        /// The input.
         text: String,
     },
 }
 
-/// `c` so that it is not mistaken for another that looks alike.
+/// Formats `c`, adding the code point of a non-ASCII character to expose lookalikes.
 fn shown(c: char) -> String {
     if c.is_ascii() { format!("{c:?}") } else { format!("{c:?} (U+{:04X})", u32::from(c)) }
 }
@@ -74,7 +74,7 @@ fn check(what: &'static str, text: &str) -> Result<(), InvalidName> {
     }
 }
 
-/// Reads a name where its text lies.
+/// A serde visitor that parses a name without copying it to a `String` first.
 struct Parsed<N>(PhantomData<N>);
 
 impl<N: FromStr<Err = InvalidName>> Visitor<'_> for Parsed<N> {
@@ -130,7 +130,7 @@ macro_rules! names {
         }
 
         impl $name {
-            /// The name as text.
+            /// Returns the name as a string.
             #[inline]
             pub fn as_str(&self) -> &str {
                 &self.0
@@ -192,17 +192,17 @@ names! {
     NodeName = "node name", &[];
     /// The name of a control server, such as `ctl-1`.
     ServerName = "server name", &[];
-    /// The name of one registered copy of a service, unique on its node, such as `web-2`.
+    /// The name of an instance of a service, such as `web-2`. It is unique on its node.
     InstanceId = "instance name", &[];
     /// The name of a datacenter, `dc1` by default.
     Datacenter = "datacenter name", &[];
-    /// The name of a zone: where a node stands, such as `rack-1` or `eu-west-1a`.
+    /// The name of a node's zone, such as `rack-1` or `eu-west-1a`.
     ZoneName = "zone name", &[];
     /// The name of a subset of a service's instances, such as `v2`.
     SubsetName = "subset name", &[];
     /// The name of a rule within its service, such as `readers`.
     RuleName = "rule name", &[];
-    /// The name of an operator, a person who asks by a certificate, such as `alice`.
+    /// The name of a human operator who authenticates with a certificate, such as `alice`.
     OperatorName = "operator name", &[];
     /// The public id of a token.
     TokenId = "token id", &[];
@@ -215,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_parse_only_their_alphabet() {
+    fn names_follow_the_grammar() {
         let long = "a".repeat(64);
         let cases: &[(&str, &str, bool)] = &[
             ("one letter", "a", true),
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_say_found_and_expected() {
+    fn errors_give_found_and_expected() {
         let text = "Web".parse::<NodeName>().map_err(|e| e.to_string());
         let want =
             "node name \"Web\" has 'W' at byte 0, expected a-z and 0-9, with '-' only inside";

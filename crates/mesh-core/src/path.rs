@@ -31,55 +31,55 @@ pub use escapes::Escapes;
 pub(crate) use escapes::{has_dot_or_empty_segment, interpretations};
 use serde::{Deserialize, Serialize};
 
-/// The longest path, before and after, in bytes.
+/// The maximum length of a path before and after normalization, in bytes.
 pub const PATH_LEN_MAX: usize = 8 << 10;
-/// The longest host, with its port, in bytes.
+/// The maximum length of a host with its port, in bytes.
 pub const HOST_LEN_MAX: usize = 255;
 
-/// Characters of one label of a host's name (RFC 1035 §2.3.4).
+/// The maximum length of one label of a host name (RFC 1035 §2.3.4).
 const LABEL_LEN_MAX: usize = 63;
 
-/// Why a path has no canonical form. Offsets are bytes of the path as it came.
+/// Why a path has no canonical form. Offsets are byte positions in the original path.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PathError {
-    /// Longer than [`PATH_LEN_MAX`], as it came or once canonical.
+    /// The path is empty, or longer than `PATH_LEN_MAX` before or after normalization.
     #[error("path has {len} bytes, expected 1 to {PATH_LEN_MAX}")]
     Length {
-        /// Bytes found.
+        /// The length in bytes.
         len: usize,
     },
     /// Does not start with a slash.
     #[error("path does not start with '/'")]
     Relative,
-    /// A byte that no path may hold.
+    /// A byte that is not allowed in a path.
     #[error("path has {:?} at byte {at}, which is refused in paths", char::from(*found))]
     Byte {
         /// The byte found.
         found: u8,
-        /// Where.
+        /// Its offset.
         at: usize,
     },
     /// A `%` without two hex digits.
     #[error("path has '%' without two hex digits at byte {at}")]
     Escape {
-        /// Where.
+        /// Its offset.
         at: usize,
     },
-    /// An escape of a byte that is refused.
+    /// A percent escape of a byte that is not allowed.
     #[error("path has '%{found:02X}' at byte {at}, which is refused in paths")]
     Escaped {
-        /// The byte escaped.
+        /// The decoded byte.
         found: u8,
-        /// Where.
+        /// The offset of the escape.
         at: usize,
     },
-    /// The escapes do not decode to UTF-8, or to a control character.
+    /// The escapes decode to invalid UTF-8 or to a control character.
     #[error("path has escapes that are not UTF-8 text")]
     NotText,
-    /// An escape within an escape.
+    /// The path is double-encoded.
     #[error("path is encoded twice: {0:?}")]
     Twice(String),
-    /// What some readers would take for `.` or `..`, or for nothing, where others would not.
+    /// A segment that only some applications would treat as `.`, `..` or empty.
     #[error("path has {0:?}, which hides a '.' or '..' from some readers")]
     Hidden(String),
     /// A `..` at the root.
@@ -87,28 +87,29 @@ pub enum PathError {
     AboveRoot,
 }
 
-/// Spellings that readers disagree about. A service may be sent them if its policy says so.
+/// Path spellings that applications interpret differently. A service receives them only if its
+/// policy allows it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Spellings {
-    /// `%2F` within a segment: to some it ends the segment.
+    /// `%2F` within a segment, which some applications treat as a separator.
     pub slash: bool,
-    /// `;` and what follows it in a segment: to some that is no part of its name.
+    /// `;` within a segment, which some applications strip along with the rest of the segment.
     pub semicolon: bool,
 }
 
 impl Spellings {
-    /// None of them.
+    /// No spellings.
     pub const NONE: Self = Self { slash: false, semicolon: false };
-    /// All of them.
+    /// All spellings.
     pub const ALL: Self = Self { slash: true, semicolon: true };
-    /// Each, as policy writes it.
+    /// Each spelling with its name in policy files.
     pub const NAMED: [(&str, Self); 2] = [
         ("%2F", Self { slash: true, ..Self::NONE }),
         (";", Self { semicolon: true, ..Self::NONE }),
     ];
 
-    /// Those that `path` has, which is canonical.
+    /// Returns the spellings that occur in the canonical `path`.
     pub fn of(path: &str) -> Self {
         if !path.bytes().any(|byte| matches!(byte, b'%' | b';')) {
             return Self::NONE;
@@ -116,39 +117,41 @@ impl Spellings {
         Self { slash: path.contains("%2F"), semicolon: path.contains(';') }
     }
 
-    /// Whether there is none.
+    /// Returns whether the set is empty.
     pub fn is_none(&self) -> bool {
         *self == Self::NONE
     }
 
-    /// Whether all of `other` are among these.
+    /// Returns whether this set includes all of `other`.
     pub fn cover(self, other: Self) -> bool {
         (self.slash || !other.slash) && (self.semicolon || !other.semicolon)
     }
 
-    /// These, and those of `other`.
+    /// Returns the union with `other`.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         Self { slash: self.slash || other.slash, semicolon: self.semicolon || other.semicolon }
     }
 }
 
-/// [`canonical_as`] without any [`Spellings`]: for all that does not say otherwise.
+/// Returns the canonical form of `path`, allowing no ambiguous spellings. This is the default.
 ///
 /// # Errors
-/// [`PathError`]: the request must be refused.
+/// Returns `PathError` if the path has no canonical form, in which case the request must be
+/// rejected.
 pub fn canonical(path: &str) -> Result<Cow<'_, str>, PathError> {
     canonical_as(path, Spellings::NONE)
 }
 
-/// The canonical form of `path`: the path of a request target, without its query. It may have the
-/// spellings that `takes` says.
+/// Returns the canonical form of `path`, allowing the spellings in `takes`. `path` must not include
+/// the query.
 ///
-/// The `*` of OPTIONS is not a path; callers handle it. See the module for the rules. A path that
-/// is canonical as it came is given back as it is.
+/// The `*` of `OPTIONS` is not a path, and callers must handle it. The module documentation lists
+/// the rules. A path that is already canonical is returned borrowed.
 ///
 /// # Errors
-/// [`PathError`]: the request must be refused.
+/// Returns `PathError` if the path has no canonical form, in which case the request must be
+/// rejected.
 pub fn canonical_as(path: &str, takes: Spellings) -> Result<Cow<'_, str>, PathError> {
     canonical_with(path, &takes.into())
 }
@@ -185,8 +188,8 @@ pub fn is_plain(path: &str) -> bool {
     path.starts_with('/') && path.len() <= PATH_LEN_MAX && is_surely_canonical(path.as_bytes())
 }
 
-/// Whether a path that starts with a slash needs no further look: nothing in it is escaped, or
-/// would have to be, and no segment is empty or begins with a dot. Nearly all paths are such.
+/// The fast path for a path that starts with a slash. Returns true if nothing is escaped or needs
+/// escaping, and no segment is empty or starts with a dot. This holds for nearly all paths.
 fn is_surely_canonical(path: &[u8]) -> bool {
     let mut before = b' ';
     path.iter().all(|byte| {
@@ -235,7 +238,7 @@ fn decode(path: &[u8], allowed: &Escapes) -> Result<String, PathError> {
     if meaning.utf8_chunks().all(is_text) { Ok(out) } else { Err(PathError::NotText) }
 }
 
-/// Appends the one spelling of `byte`.
+/// Appends the canonical spelling of `byte`.
 fn push(out: &mut String, byte: u8) {
     const HEX: &[u8; 16] = b"0123456789ABCDEF";
     if bare(byte) {
@@ -246,7 +249,7 @@ fn push(out: &mut String, byte: u8) {
     out.push(char::from(HEX[usize::from(byte & 15)]));
 }
 
-/// The byte that the escape at `at` stands for.
+/// Decodes the percent escape at offset `at`.
 fn escape_at(path: &[u8], at: usize) -> Option<u8> {
     hex_pair(path.get(at + 1..at + 3)?)
 }
@@ -257,7 +260,8 @@ fn hex_pair(digits: &[u8]) -> Option<u8> {
     Some(digit(*high)? << 4 | digit(*low)?)
 }
 
-/// Whether `byte` stands for itself in a canonical path; all others are escaped or refused.
+/// Returns whether `byte` appears unescaped in a canonical path. All other bytes are escaped or
+/// rejected.
 fn bare(byte: u8) -> bool {
     BARE[usize::from(byte)]
 }
@@ -273,7 +277,7 @@ const BARE: [bool; 256] = {
     table
 };
 
-/// Looks at the normalised text, so that `%25%32%65` is found as well as `%252e`.
+/// Checks the normalized text, so that `%25%32%65` is detected as well as `%252e`.
 fn refuse_double_encoding(decoded: &str) -> Result<(), PathError> {
     for (at, found) in decoded.match_indices("%25") {
         let inner = decoded.as_bytes().get(at + 3..at + 5).and_then(hex_pair);
@@ -291,7 +295,7 @@ fn refuse_double_encoding(decoded: &str) -> Result<(), PathError> {
 /// Merges slashes and resolves dot segments of a path that starts with a slash.
 fn resolve(decoded: &str) -> Result<String, PathError> {
     let mut out = String::with_capacity(decoded.len());
-    let mut folder = true; // whether the path, as read so far, ends in a slash
+    let mut folder = true; // Whether the path so far ends in a slash.
     for segment in decoded.split('/') {
         folder = matches!(segment, "" | "." | "..");
         match segment {
@@ -318,40 +322,40 @@ pub enum HostError {
     /// Empty or longer than [`HOST_LEN_MAX`].
     #[error("host has {len} bytes, expected 1 to {HOST_LEN_MAX}")]
     Length {
-        /// Bytes found.
+        /// The length in bytes.
         len: usize,
     },
-    /// A user name or password stands before the host.
+    /// The host is preceded by a user name or password.
     #[error("host {0:?} has user information, expected none")]
     UserInfo(String),
-    /// What follows the last colon is no port.
+    /// The text after the last colon is not a valid port.
     #[error("host {0:?} has an invalid port, expected 1 to 65535")]
     Port(String),
-    /// A label that is empty, too long, has a byte outside `[a-zA-Z0-9_-]`, or begins or ends with
-    /// `-` or `_`. Only requests may have a `_`: hosts of `[external.NAME]` have none.
+    /// A label is empty, too long, has a byte outside `[a-zA-Z0-9_-]`, or starts or ends with `-`
+    /// or `_`. Underscores are allowed only in requests, not in the hosts of `[external.NAME]`.
     #[error("host {0:?} is not a DNS name or an IP address")]
     Name(String),
-    /// Looks like an IP address, but not in the one form all readers agree on.
+    /// The host looks like an IP address but is not in the one form that all parsers agree on.
     #[error("host {0:?} is not an IP address in its normal form")]
     Address(String),
 }
 
-/// The canonical form of `host`, as it stands in `Host` or `:authority`: lower case, without port
-/// and without one trailing dot.
+/// Returns the canonical form of a `Host` or `:authority` value: lowercase, with the port and one
+/// trailing dot removed.
 ///
-/// IPv4 addresses must be four plain decimals; IPv6 addresses stand in brackets, before and
-/// after, and come out in their shortest form.
+/// An IPv4 address must be four plain decimal numbers. An IPv6 address must be in brackets, and is
+/// returned in brackets in its shortest form.
 ///
 /// # Errors
-/// [`HostError`]: the request must be refused.
+/// Returns `HostError` if the host is invalid, in which case the request must be rejected.
 pub fn canonical_host(host: &str) -> Result<Cow<'_, str>, HostError> {
     host_and_port(host).map(|(name, _)| name)
 }
 
-/// [`canonical_host`], and the port that stands beside it.
+/// Like `canonical_host`, but also returns the port.
 ///
 /// # Errors
-/// [`HostError`]: the request must be refused.
+/// Returns `HostError` if the host is invalid, in which case the request must be rejected.
 pub fn host_and_port(host: &str) -> Result<(Cow<'_, str>, Option<NonZeroU16>), HostError> {
     if is_canonical_name(host) {
         return Ok((Cow::Borrowed(host), None));
@@ -374,8 +378,8 @@ pub fn host_and_port(host: &str) -> Result<(Cow<'_, str>, Option<NonZeroU16>), H
     Ok((canonical_name(host, name.strip_suffix('.').unwrap_or(name))?, port))
 }
 
-/// Whether `host` is seen at a glance to be a name as it should stand: most are. Labels begin with
-/// a letter, so that nobody takes it for an address.
+/// The fast path for hosts that are already canonical, as most are. Every label must start with a
+/// letter, so that the name cannot be mistaken for an address.
 fn is_canonical_name(host: &str) -> bool {
     let mut before = b'.';
     for byte in host.bytes() {
@@ -393,7 +397,7 @@ fn is_canonical_name(host: &str) -> bool {
     before != b'.' && before != b'-' && host.len() <= LABEL_LEN_MAX
 }
 
-/// `text` is empty, or a colon and a port number.
+/// Parses `text`, which must be empty or a colon followed by a port.
 fn port_of(host: &str, text: &str) -> Result<Option<NonZeroU16>, HostError> {
     let number = match text.strip_prefix(':') {
         None if text.is_empty() => return Ok(None),
@@ -409,7 +413,8 @@ fn port_of(host: &str, text: &str) -> Result<Option<NonZeroU16>, HostError> {
 
 fn canonical_name<'a>(host: &str, name: &'a str) -> Result<Cow<'a, str>, HostError> {
     let label = |label: &str| {
-        // no host's name has '_' (RFC 952), but proxies send names of their own, as of an upstream
+        // Host names cannot contain '_' (RFC 952), but proxies send their own names, such as that
+        // of an upstream.
         let inner = label.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'));
         let ends = label.starts_with(['-', '_']) || label.ends_with(['-', '_']);
         inner && !ends && (1..=LABEL_LEN_MAX).contains(&label.len())
@@ -419,7 +424,7 @@ fn canonical_name<'a>(host: &str, name: &'a str) -> Result<Cow<'a, str>, HostErr
     }
     let upper = name.bytes().any(|b| b.is_ascii_uppercase());
     let name = if upper { Cow::Owned(name.to_ascii_lowercase()) } else { Cow::Borrowed(name) };
-    // WHATWG URL "ends in a number": many readers take 127.1, 0x7f.1 or 2130706433 for addresses.
+    // WHATWG URL "ends in a number": many parsers treat 127.1, 0x7f.1 or 2130706433 as addresses.
     let last = name.rsplit('.').next().unwrap_or(&name);
     let decimal = last.bytes().all(|b| b.is_ascii_digit());
     let hex = last.strip_prefix("0x").is_some_and(|h| h.bytes().all(|b| b.is_ascii_hexdigit()));

@@ -1,7 +1,8 @@
-//! Policy: what users declare for the whole mesh, in TOML files.
+//! Mesh-wide policy, which users declare in TOML files.
 //!
-//! State kind: *replicated* ([`PolicyObject`] is part of `MeshState`). Text is parsed at the edge
-//! ([`text`]), never in `apply`, so that a new parser cannot part replicas.
+//! State kind: *replicated* (`PolicyObject` is part of `MeshState`). Text is parsed by the `text`
+//! module before a command is proposed, never in `apply`, so that a parser change cannot make
+//! replicas diverge.
 
 mod balance;
 mod cors;
@@ -50,7 +51,7 @@ pub use unused_settings::unused;
 use crate::name::ServiceName;
 pub use crate::tomltext::{Meta, Origin};
 
-/// One object of policy.
+/// A policy object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[expect(
@@ -71,7 +72,7 @@ pub enum PolicyObject {
 }
 
 impl PolicyObject {
-    /// The service the object is about.
+    /// Returns the service that the object applies to.
     pub fn service(&self) -> &ServiceName {
         match self {
             Self::Service(policy) => &policy.service,
@@ -82,7 +83,7 @@ impl PolicyObject {
         }
     }
 
-    /// Where the object stands.
+    /// Returns where the object is defined.
     pub fn origin(&self) -> &Origin {
         match self {
             Self::Service(policy) => &policy.origin,
@@ -105,15 +106,15 @@ impl PolicyObject {
     }
 }
 
-/// One policy file, parsed: its objects in the order of the text.
+/// A parsed policy file, with its objects in source order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PolicyFile {
-    /// The file's name, relative to what was applied, such as `orders.toml`.
+    /// The file's name relative to the applied directory, such as `orders.toml`.
     pub name: String,
     /// The text as the user wrote it.
     pub text: String,
-    /// What the text declares.
+    /// The objects that the text declares.
     pub objects: Vec<PolicyObject>,
 }
 

@@ -1,5 +1,5 @@
-//! What people ask the agent of a host from afar: a server sends the question over the agent's
-//! stream, and the answer comes back in pieces.
+//! Remote queries to agents. A server sends a query over the agent's stream, and the agent returns
+//! the response in parts.
 
 mod slow;
 mod tap;
@@ -10,70 +10,69 @@ pub use tap::{InvalidCodes, SeenCall, TapCodes, TapFilter, TappedCall, TappedCal
 
 use crate::limits::ANSWER_PIECE_BYTES_MAX;
 
-/// What is asked.
+/// A query to an agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum Question {
-    /// What the proxy does right now. The answer is a [`ProxyView`](crate::api::ProxyView) in JSON.
+    /// The live state of the proxy. The response is a `ProxyView` in JSON.
     Proxy,
-    /// Who listens there, and who is connected to whom. The answer is a
-    /// [`HostSockets`](crate::api::HostSockets) in JSON.
+    /// The host's listening sockets and connections. The response is a `HostSockets` in JSON.
     Sockets,
-    /// All that helps to find a fault. The answer is a [`Report`](crate::api::Report) in JSON.
+    /// A diagnostic report. The response is a `Report` in JSON.
     Report,
-    /// Calls, as they end, until the question's time is over.
+    /// A stream of completed requests, until the query times out.
     Tap(TapFilter),
-    /// The slowest calls that the host made lately, at most
-    /// [`SLOW_CALLS_MAX`](crate::limits::SLOW_CALLS_MAX). The answer is a list of [`SlowCall`] in JSON.
+    /// The host's slowest recent outbound requests, up to `SLOW_CALLS_MAX`. The response is a list
+    /// of `SlowCall` in JSON.
     Slow(SlowFilter),
 }
 
-/// See [`ToAgent::Ask`](crate::stream::ToAgent::Ask).
+/// The payload of `ToAgent::Ask`, which starts a query.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Ask1 {
-    /// Names the question on this stream.
+    /// Identifies the query on this stream.
     pub id: u64,
-    /// What is asked.
+    /// The query.
     pub question: Question,
-    /// How long somebody waits for the answer, in milliseconds.
+    /// How long the client waits for the response, in milliseconds.
     pub time_ms: u64,
 }
 
-/// See [`ToAgent::Unask`](crate::stream::ToAgent::Unask).
+/// The payload of `ToAgent::Unask`, which cancels a query.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Unask1 {
-    /// The question.
+    /// The ID of the query.
     pub id: u64,
 }
 
-/// See [`ToServer::Told`](crate::stream::ToServer::Told).
+/// The payload of `ToServer::Told`, which carries one part of a query's response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Told1 {
-    /// The question.
+    /// The ID of the query.
     pub id: u64,
-    /// A part of the answer.
+    /// The next part of the response.
     pub part: Part,
 }
 
-/// A part of an answer. After [`Part::End`] or [`Part::Failed`] there is no other.
+/// A part of a query response. `End` and `Failed` are final.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum Part {
-    /// The next bytes; at most [`ANSWER_PIECE_BYTES_MAX`].
+    /// The next chunk, of at most `ANSWER_PIECE_BYTES_MAX` bytes.
     Piece(#[serde(with = "crate::trust::bytes")] Vec<u8>),
-    /// Calls that ended since the last part.
+    /// Tapped requests that completed since the previous part.
     Calls(TappedCalls),
-    /// That was all.
+    /// The response is complete.
     End,
-    /// There is no answer, for this reason.
+    /// The query failed for the given reason.
     Failed(String),
 }
 
 impl Part {
-    /// Whether there is no other after it.
+    /// Returns whether this is the final part.
     pub fn is_last(&self) -> bool {
         match self {
             Self::Piece(_) | Self::Calls(_) => false,
@@ -81,7 +80,8 @@ impl Part {
         }
     }
 
-    /// Whether it is as small as an agent sends it: who waits for many holds them in memory.
+    /// Returns whether the part is within the size limits that agents observe. A server that waits
+    /// for many responses holds them all in memory.
     pub fn is_sound(&self) -> bool {
         match self {
             Self::Piece(bytes) => bytes.len() <= ANSWER_PIECE_BYTES_MAX,

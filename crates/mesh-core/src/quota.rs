@@ -1,11 +1,12 @@
-//! Shares of a limit that holds over the whole mesh: who may let through how much of it.
+//! Divides a mesh-wide rate limit among hosts. This module does no I/O.
 //!
-//! State kind: *ephemeral*, at the leader. Every agent that hosts the service says now and then how
-//! many calls came to it, and is answered with its share of the limit's rate and burst. Pure.
+//! State kind: *ephemeral*, on the leader. Every agent that hosts the service periodically reports
+//! how many requests it received, and gets back its share of the limit's rate and burst.
 //!
-//! What agents hold never adds up to more than the whole: a share grows only by what others have
-//! given back, in their next report, or whose lease has ended. That holds because an agent puts no
-//! answer in force but that to its last report, and counts the lease from when it sent that one.
+//! Invariant: the shares that agents hold never add up to more than the whole limit. A share grows
+//! only by quota that other agents have released in a later report, or whose lease has expired.
+//! This holds because an agent applies only the response to its latest report, and measures the
+//! lease from when it sent that report.
 
 use std::collections::BTreeMap;
 
@@ -14,54 +15,56 @@ use serde::{Deserialize, Serialize};
 use crate::limits::SHARE_LEASE_MS;
 use crate::name::NodeName;
 
-/// The whole of a limit; a share is a part of it.
+/// The whole of a limit. Shares are fractions of this value.
 pub const WHOLE: u32 = 1_000_000;
-/// What is divided equally, so that a host where calls begin lets some through at once.
+/// The part of a limit that is divided equally, so that a host with new traffic can admit some of
+/// it immediately.
 const EQUALLY: u32 = WHOLE / 50;
 
-/// What an agent says of one limit.
+/// An agent's report on one limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Demand {
-    /// The share it holds; 0 if its lease has ended.
+    /// The share that the agent holds, or 0 if its lease has expired.
     pub share: u32,
-    /// Calls that came since its last report, with those refused.
+    /// The number of requests since its last report, including rejected ones.
     pub calls: u32,
 }
 
-/// How one limit is divided.
+/// The allocation of one limit among hosts.
 #[derive(Clone, Debug, Default)]
 pub struct Division {
     holders: BTreeMap<NodeName, Holder>,
-    /// The calls of all holders.
+    /// The total demand of all holders.
     calls: u64,
-    /// The shares of all holders: never more than the whole.
+    /// The sum of all shares, which never exceeds `WHOLE`.
     given: u64,
-    /// How many have less than they are due, for others had not given back yet.
+    /// The number of holders that have less than their fair share because others have not released
+    /// quota yet.
     short: u64,
-    /// No lease ends before.
+    /// A lower bound on the next lease expiry.
     next_end: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Holder {
-    /// Of its last report.
+    /// The number of its latest report.
     number: u64,
-    /// The most that it may have in force.
+    /// The largest share that it may be using.
     share: u32,
     short: bool,
-    /// Of late; in sixteenths of a call.
+    /// Its smoothed recent demand, in sixteenths of a request.
     calls: u64,
-    /// When its lease ends, in milliseconds of the leader's clock.
+    /// When its lease expires, in milliseconds on the leader's clock.
     until: u64,
 }
 
 impl Division {
-    /// Answers report `number` of `node`, at `now` in milliseconds of any steady clock, with its
-    /// share; `None` if a later one was answered.
+    /// Handles report `number` from `node` and returns the node's share, or `None` if a later
+    /// report was already handled. `now` is in milliseconds on any monotonic clock.
     ///
-    /// A leader that has just begun does not know all that its predecessor gave away. Until that
-    /// has ended it says so by `grow`: then no share grows, and who has none is given none.
+    /// A new leader does not know which shares its predecessor granted. Until those leases expire
+    /// it passes `grow = false`: no share grows, and a node without a share gets none.
     pub fn answer(
         &mut self, now: u64, node: &NodeName, (number, demand): (u64, Demand), grow: bool,
     ) -> Option<u32> {
@@ -71,15 +74,15 @@ impl Division {
             return None;
         }
         let calls = u64::from(demand.calls) * 16;
-        // a quarter of what is new, so that chance moves shares little
+        // An exponential moving average with weight 1/4, so that noise barely moves the shares.
         let calls = before.map_or(calls, |before| (before.calls * 3 + calls) / 4);
-        // who knows of all shares knows of none here: its lease ended on the way
+        // An established leader knows all valid shares, so an unknown one expired in transit.
         let most = before.map_or(if grow { 0 } else { WHOLE }, |before| before.share);
         let (held, until) = (demand.share.min(most), now + SHARE_LEASE_MS);
         self.put(node, Holder { number, share: held, short: false, calls, until });
         let due = self.due(calls);
-        // what is little too much stays, if nobody lacks it: shares that never rest are never used
-        // whole
+        // Keep a slight excess if no other host is short, because shares that keep moving are never
+        // fully used.
         let rests = self.short == 0 && due >= held - held / 8;
         let kept = if rests { held } else { held.min(due) };
         if !grow {
@@ -103,7 +106,7 @@ impl Division {
         self.short -= u64::from(before.short);
     }
 
-    /// Forgets whose leases have ended.
+    /// Removes holders whose leases have expired.
     fn forget(&mut self, now: u64) {
         if now < self.next_end {
             return;
@@ -116,7 +119,7 @@ impl Division {
         self.next_end = all().map(|holder| holder.until).min().unwrap_or(u64::MAX);
     }
 
-    /// The share of a host with `calls` of all that come.
+    /// Returns the fair share of a host whose demand is `calls`.
     fn due(&self, calls: u64) -> u32 {
         let hosts = self.holders.len().max(1) as u64;
         let (by_calls, equally) =
@@ -126,8 +129,8 @@ impl Division {
     }
 }
 
-/// Whether report `number` was made after `last`. Agents number by the clock; those of before did so in
-/// fewer bits than it has, and went on with the lowest after the highest.
+/// Returns whether report `number` is later than `last`, allowing for wraparound. Agents derive the
+/// numbers from the clock, and older agents used too few bits for it and wrapped.
 fn is_after(number: u64, last: u64) -> bool {
     (1..=u64::MAX / 2).contains(&number.wrapping_sub(last))
 }

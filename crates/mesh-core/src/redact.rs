@@ -1,27 +1,27 @@
-//! Texts without their secrets, for what people pass on to others.
+//! Redacts secrets from text that users share, such as debug bundles.
 //!
-//! Nothing here writes secrets on purpose; this is the second lock on the door.
+//! The mesh never writes secrets on purpose, so this is defense in depth.
 
 use std::borrow::Cow;
 use std::sync::LazyLock;
 
 use regex::Regex;
 
-/// What stands where a secret was.
+/// The replacement for a secret.
 pub const REDACTED: &str = "(redacted)";
 
-/// `text` without tokens of the mesh and private keys, which are known by their look.
+/// Redacts mesh tokens and private keys, which are recognized by their format.
 pub fn redact_keys(text: &str) -> Cow<'_, str> {
     static PATTERNS: LazyLock<Vec<Pattern>> = LazyLock::new(|| compiled(&keys()));
     replaced(text, &PATTERNS)
 }
 
-/// [`redact_keys`], and without what headers hold in policy, and what is called a password, a secret, a
-/// cookie or a credential, in TOML and lines of a log. Whoever still has data instead of a text goes by
-/// [`is_secret`].
+/// Redacts everything that `redact_keys` does, header values in policy, and values with names such
+/// as password, secret or cookie in TOML and log lines. For structured data, use `is_secret`
+/// instead.
 pub fn redact(text: &str) -> Cow<'_, str> {
     static PATTERNS: LazyLock<Vec<Pattern>> = LazyLock::new(|| compiled(&named()));
-    // policy first, while it is still as it was written
+    // Redact policy headers first, while the TOML is still intact.
     let steps: [fn(&str) -> Cow<'_, str>; 3] =
         [redact_headers, redact_keys, |text| replaced(text, &PATTERNS)];
     steps.iter().fold(Cow::Borrowed(text), |text, step| match text {
@@ -30,7 +30,7 @@ pub fn redact(text: &str) -> Cow<'_, str> {
     })
 }
 
-/// Whether what a header or field of this name holds is a secret.
+/// Returns whether a header or field with this name holds a secret.
 pub fn is_secret(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let parts = [
@@ -48,7 +48,7 @@ pub fn is_secret(name: &str) -> bool {
     parts.iter().any(|part| name.contains(part))
 }
 
-/// What is looked for, and what is put in its place.
+/// A regex and its replacement.
 type Pattern = (Regex, &'static str);
 
 fn replaced<'a>(text: &'a str, patterns: &[Pattern]) -> Cow<'a, str> {
@@ -60,14 +60,15 @@ fn replaced<'a>(text: &'a str, patterns: &[Pattern]) -> Cow<'a, str> {
     })
 }
 
-/// One that did not compile would let secrets pass: the tests below hold each of them.
+/// Compiles the patterns. One that failed to compile would leak secrets, so the tests check all of
+/// them.
 fn compiled(patterns: &[(String, &'static str)]) -> Vec<Pattern> {
     let compile = |(pattern, instead): &(String, _)| Some((Regex::new(pattern).ok()?, *instead));
     patterns.iter().filter_map(compile).collect()
 }
 
 fn keys() -> [(String, &'static str); 2] {
-    // its id stays, which tells an operator which token to delete
+    // Keep the token's ID, which tells an operator which token to delete.
     let token = r"(mesh1\.[ajs]\.[a-z0-9-]+)\.[0-9a-zA-Z.]+";
     let key = r"(?s:(-----BEGIN [A-Z ]*PRIVATE KEY-----).*?(-----END [A-Z ]*PRIVATE KEY-----|$))";
     [(token.to_owned(), "$1.(redacted)"), (key.to_owned(), "$1(redacted)$2")]
@@ -76,17 +77,17 @@ fn keys() -> [(String, &'static str); 2] {
 fn named() -> [(String, &'static str); 2] {
     let names =
         "(?i-u:authorization|cookie|api[-_]?key|password|passwd|passphrase|secret|[-_]token)";
-    // a text in quotes, perhaps in a table of its own, as matches of policy have it ...
+    // A quoted value, possibly inside an inline table as in policy matches.
     let table = r#"(?:\{[^"'\n]*?=[ \t]*)?"#;
     let text = r#"(?:"""(?s:.*?)"""|'''(?s:.*?)'''|"(?:[^"\\\n]|\\.)*"?|'[^'\n]*'?)"#;
     let quoted = format!(r#"({names}["']?[ \t]*[=:][ \t]*{table}){text}"#);
-    // ... or one up to the end of its line
+    // An unquoted value, up to the end of its line.
     let plain = format!(r#"({names}[ \t]*[=:][ \t]*)[^"' \t\r\n{{\[][^"'\r\n]*"#);
     [(quoted, r#"$1"(redacted)""#), (plain, "$1(redacted)")]
 }
 
-/// `text` without the values of headers that policy sets, answers with or looks for: any may be a
-/// credential, whatever it is called. Their names stay.
+/// Redacts the values of all headers that policy sets, returns or matches, because any of them
+/// could be a credential. Header names are kept.
 fn redact_headers(text: &str) -> Cow<'_, str> {
     static TOKEN: LazyLock<Option<Regex>> = LazyLock::new(|| Regex::new(&token()).ok());
     let (mut scan, mut out, mut from) = (Scan::default(), String::new(), 0);
@@ -105,49 +106,49 @@ fn redact_headers(text: &str) -> Cow<'_, str> {
     Cow::Owned(out)
 }
 
-/// What TOML is made of: comments, texts, words, and each other character by itself.
+/// Returns a regex for TOML tokens: comments, strings, words and single other characters.
 fn token() -> String {
     let long = r#""""(?s:[^\\]|\\.)*?"{3,5}|'''(?s:.)*?'{3,5}"#;
     let short = r#""(?:[^"\\\n]|\\.)*"|'[^'\n]*'"#;
     format!(r"#[^\n]*|{long}|{short}|[A-Za-z0-9_-]+|[^ \t\r]")
 }
 
-/// Where in a file of policy one is.
+/// Tracks the position in a policy file while it is tokenized.
 #[derive(Default)]
 struct Scan {
-    /// The innermost table or list, and those around it.
+    /// The innermost table or array. `around` holds the enclosing ones.
     at: Level,
     around: Vec<Level>,
     key: Key,
 }
 
-/// A table or a list.
+/// The scanner's state for one table or array.
 #[derive(Clone, Copy, Default)]
 struct Level {
     is_list: bool,
-    /// Whether a value comes next, and no key.
+    /// Whether a value comes next rather than a key.
     in_value: bool,
-    /// Whether its keys are names of headers, or say what the value of one must be.
+    /// Whether the keys are header names, or matchers for a header value.
     is_of_headers: bool,
-    /// Whether a text that comes next is the value of one.
+    /// Whether the next string is a header value.
     hides: bool,
-    /// Whether a table that comes next is of headers.
+    /// Whether the next table holds headers.
     leads_there: bool,
 }
 
-/// A key such as `headers.request.set`, as far as it was read.
+/// The part of a dotted key, such as `headers.request.set`, that has been read so far.
 #[derive(Clone, Copy, Default)]
 struct Key {
-    /// Whether its last part says that headers follow.
+    /// Whether the last part is `header` or `headers`.
     last: bool,
-    /// Whether one before that does.
+    /// Whether an earlier part is.
     above: bool,
-    /// Whether another part comes.
+    /// Whether another part follows.
     goes_on: bool,
 }
 
 impl Scan {
-    /// What is to stand in place of `token`, if that may tell what a header holds.
+    /// Consumes `token` and returns its replacement if it could reveal a header value.
     fn instead_of(&mut self, token: &str) -> Option<&'static str> {
         let Level { is_list, in_value, hides, .. } = self.at;
         let is_text = token.len() > 1 && token.starts_with(['"', '\'']);
@@ -158,14 +159,14 @@ impl Scan {
             "=" if !in_value => self.expect_value(),
             "{" | "[" if in_value => self.enter(token == "["),
             "}" | "]" if !self.around.is_empty() => self.at = self.around.pop().unwrap_or_default(),
-            // the line that begins a table
+            // This starts a table header.
             "[" => self.at.is_of_headers = false,
             "]" => {
                 self.at.is_of_headers |= self.key.above || self.key.last;
                 self.key = Key::default();
             }
             "." => self.key.goes_on = true,
-            // what was taken out for now, or was there before
+            // A comment may contain a disabled setting or an old value.
             _ if token.starts_with('#') => {
                 return token.contains(['=', '"']).then_some("# (redacted)");
             }
@@ -187,7 +188,8 @@ impl Scan {
         self.key = Key::default();
     }
 
-    /// A table or list begins. Texts in lists are names, as those of headers that are removed.
+    /// Enters a table or array. Strings in arrays are names, such as those of removed headers, and
+    /// are kept.
     fn enter(&mut self, is_list: bool) {
         let leads_there = self.at.leads_there;
         let is_of_headers = leads_there;
@@ -210,13 +212,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_pattern_is_one() {
+    fn all_patterns_compile() {
         assert_eq!((compiled(&keys()).len(), compiled(&named()).len()), (2, 2));
         assert!(Regex::new(&token()).is_ok());
     }
 
     #[test]
-    fn headers_in_policy_keep_their_names_alone() {
+    fn policy_headers_keep_only_their_names() {
         let text = r#"
 [[service.orders.route]]
 match = { path = "/p1", header = { x-n1 = "h1", "x-n2" = { prefix = 'h2', ignore_case = true } } }
@@ -257,7 +259,7 @@ cors = { origins = ["https://o1"], headers = ["x-m2"] }
     }
 
     #[test]
-    fn secrets_go_and_the_rest_stays() {
+    fn only_secrets_are_redacted() {
         let hex = "ab".repeat(32);
         let cases = [
             (format!("with mesh1.a.k3v9.{hex}.{hex}."), "with mesh1.a.k3v9.(redacted)"),
@@ -295,7 +297,7 @@ cors = { origins = ["https://o1"], headers = ["x-m2"] }
     }
 
     #[test]
-    fn names_tell_what_is_a_secret() {
+    fn secrets_are_recognized_by_name() {
         for secret in ["Authorization", "set-cookie", "X-Api-Key", "password", "private-token"] {
             assert!(is_secret(secret), "{secret}");
         }

@@ -22,65 +22,69 @@ use crate::rotation::CaLife;
 use crate::time::UnixMillis;
 use crate::trust::{CertAuthority, Login, Revocation, Token};
 
-/// Everything the control cluster knows. Cheap to clone: maps are persistent, values shared.
+/// The complete replicated state. It is cheap to clone, because its maps are persistent and its
+/// values shared.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MeshState {
-    /// The last change.
+    /// The revision of the last change.
     pub revision: Revision,
-    /// The latest time any command carried.
+    /// The latest timestamp of any applied command.
     pub clock: UnixMillis,
-    /// What the servers can all speak.
+    /// The feature level that all servers support.
     pub feature_level: u32,
     /// `None` until `mesh init`.
     pub mesh: Option<Arc<Mesh>>,
     /// Control servers, by name.
     pub servers: OrdMap<ServerName, Arc<ServerRecord>>,
-    /// The highest Raft id ever given to a server: ids are never used twice.
+    /// The highest Raft ID ever assigned. IDs are never reused.
     pub server_id_last: u64,
     /// Nodes, by name.
     pub nodes: OrdMap<NodeName, Arc<Node>>,
     /// Instances, by service, then by node and instance.
     pub services: OrdMap<ServiceName, Arc<ServiceInstances>>,
-    /// Policy in force.
+    /// The active policy.
     pub policy: Policy,
     /// Tokens, by id.
     pub tokens: OrdMap<TokenId, Arc<Token>>,
     /// The deny list, in order.
     pub revoked: OrdSet<Revocation>,
-    /// When trust (bundle or deny list) last changed.
+    /// The revision of the last change to the trust bundle or the deny list.
     pub trust_modified: Revision,
-    /// What became of the CA since `mesh init`. Of feature level 2: left out while there is
-    /// nothing to say, so that a release of level 1 reads the state.
+    /// The CA's rotation state. Requires feature level 2, and is omitted when unset so that a level
+    /// 1 release can read the state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca: Option<Arc<CaLife>>,
-    /// Who changed what, but for operators and nodes. Of feature level 2, as above.
+    /// The audit log of changes by admins and servers. Requires feature level 2 and is omitted when
+    /// unset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub audit: Option<Arc<AuditLog>>,
-    /// What nodes changed by themselves: a log of their own, so that none of them can push out what
-    /// people did. Of feature level 2, as above.
+    /// The audit log of changes by nodes. It is separate so that a node cannot evict the entries of
+    /// users. Requires feature level 2 and is omitted when unset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub audit_nodes: Option<Arc<AuditLog>>,
-    /// What operators changed: a log of their own, for the same reason. Of feature level 2, as above.
+    /// The audit log of changes by operators, which is separate for the same reason. Requires
+    /// feature level 2 and is omitted when unset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub audit_operators: Option<Arc<AuditLog>>,
-    /// Certificates of operators, by serial. Of feature level 2, as above.
+    /// Operator certificates, by serial. Requires feature level 2 and is omitted when empty.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     pub logins: OrdMap<String, Arc<Login>>,
-    /// Where the names of services lead. Of feature level 2, as above.
+    /// The virtual IPs of services. Requires feature level 2 and is omitted when empty.
     #[serde(default, skip_serializing_if = "Addresses::is_empty")]
     pub addresses: Addresses,
-    /// The last change of the services whose names were forgotten, by the catalog or by policy; none
-    /// while all are known.
+    /// The latest change among the services whose entries were evicted from the catalog or the
+    /// policy index. `None` if none was evicted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub services_forgotten: Option<Revision>,
-    /// The last change of [`Mesh::access`]; none since `mesh init`. Of feature level 3.
+    /// The revision of the last change to `Mesh::access`, or `None` if it is unchanged since `mesh
+    /// init`. Requires feature level 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access_modified: Option<Revision>,
 }
 
 impl MeshState {
-    /// The feature level that a release must speak to read this state.
+    /// Returns the feature level that a release needs in order to read this state.
     pub fn level(&self) -> u32 {
         let replaced = self.policy.trial.iter().flat_map(|trial| trial.replaced.values().flatten());
         if self.policy.files.values().chain(replaced).any(|one| one.file.has_options()) {
@@ -96,7 +100,7 @@ impl MeshState {
         if newer || of_policy { 2 } else { 1 }
     }
 
-    /// The audit log of changes by one kind of principals; none if it was never begun.
+    /// Returns the audit log for one kind of principal, or `None` if it has never been written.
     pub fn audit_log(&self, of: AuditOf) -> Option<&Arc<AuditLog>> {
         match of {
             AuditOf::Admins => self.audit.as_ref(),
@@ -105,35 +109,35 @@ impl MeshState {
         }
     }
 
-    /// All audit logs that were begun.
+    /// Returns all audit logs that exist.
     pub(crate) fn audit_logs(&self) -> impl Iterator<Item = &Arc<AuditLog>> {
         AuditOf::ALL.into_iter().filter_map(|of| self.audit_log(of))
     }
 }
 
-/// What `mesh init` began with.
+/// The mesh-wide settings, first set by `mesh init`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Mesh {
-    /// The namespace of all identities.
+    /// The trust domain of all identities.
     pub trust_domain: TrustDomain,
     /// This datacenter.
     pub datacenter: Datacenter,
-    /// What happens to calls that no rule allows, unless a service says otherwise.
+    /// The default handling of requests that no rule allows.
     pub access: AccessMode,
     /// The CA.
     pub ca: CertAuthority,
-    /// When.
+    /// When the mesh was initialized.
     pub created_at: UnixMillis,
 }
 
-/// A control server as known to the mesh.
+/// A control server's record in the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ServerRecord {
     /// Its name.
     pub name: ServerName,
-    /// Its Raft node id: never used twice.
+    /// Its Raft node ID, which is never reused.
     pub id: u64,
     /// Where agents and operators reach its API, as `host:port`.
     pub api_address: String,
@@ -141,47 +145,48 @@ pub struct ServerRecord {
     pub raft_address: String,
     /// SHA-256 of its public key.
     pub key: KeyHash,
-    /// The highest feature level it speaks.
+    /// The highest feature level that it supports.
     pub feature_level: u32,
 }
 
-/// The instances of one service, in node and instance order.
+/// The instances of one service, sorted by node and instance.
 #[derive(Clone, Debug, Default, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ServiceInstances {
-    /// By node and instance name.
+    /// The instances, by node and instance name.
     pub instances: OrdMap<NodeName, OrdMap<InstanceId, Arc<Instance>>>,
-    /// The last change of any of them, or of the liveness or address of one's node.
+    /// The revision of the last change to an instance, or to the liveness or address of its node.
     pub modified: Revision,
 }
 
 impl PartialEq for ServiceInstances {
-    /// The revision first, as for an [`Instance`].
+    /// Compares the revision first, as `Instance` does.
     fn eq(&self, other: &Self) -> bool {
         let Self { instances, modified } = self;
         *modified == other.modified && *instances == other.instances
     }
 }
 
-/// Policy in force, and by service what it says.
+/// The active policy files, with an index by service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Policy {
-    /// Counts applies: `v12`.
+    /// The version number, which increases with each apply and is shown as `v12`.
     pub version: u64,
-    /// The files in force, by name.
+    /// The active files, by name.
     pub files: OrdMap<String, Arc<FileInForce>>,
-    /// What the files say, by service: derived from them by `apply`.
+    /// The policy of each service, which `apply` derives from the files.
     pub services: OrdMap<ServiceName, Arc<PolicyOfService>>,
-    /// How it came to be, by version. Of feature level 2: left out while there is nothing to say.
+    /// The history, by version. Requires feature level 2 and is omitted when empty.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     pub versions: OrdMap<u64, Arc<PolicyVersion>>,
-    /// The version that is taken back unless somebody confirms it. Of feature level 2, as above.
+    /// The version that is pending confirmation. Requires feature level 2 and is omitted when
+    /// unset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial: Option<Arc<Trial>>,
 }
 
-/// A policy file and the version that put it in force.
+/// An active policy file and its version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FileInForce {
@@ -191,74 +196,74 @@ pub struct FileInForce {
     pub version: u64,
 }
 
-/// Everything policy says about one service.
+/// All policy for one service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PolicyOfService {
     /// `[service.NAME]`.
     pub service: Option<ServicePolicy>,
-    /// The version of the file that holds it; 0 if there is none.
+    /// The version of the file that defines `[service.NAME]`, or 0 if there is none.
     pub service_version: u64,
-    /// Allows and denies, each with the version of its file, in id order.
+    /// The allow and deny rules, sorted by ID, each with the version of its file.
     pub rules: Vec<(Rule, u64)>,
-    /// Limits, each with the version of its file, in id order.
+    /// The rate limits, sorted by ID, each with the version of its file.
     pub limits: Vec<(Limit, u64)>,
-    /// Where it is if it runs outside of the mesh, with the version of the file.
+    /// `[external.NAME]`, with the version of its file.
     pub external: Option<(External, u64)>,
-    /// The last change.
+    /// The revision of the last change.
     pub modified: Revision,
 }
 
-/// One version. State kind: *replicated*.
+/// One policy version. State kind: *replicated*.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PolicyVersion {
-    /// When, by the mesh's clock.
+    /// The time of the change, by the mesh's clock.
     pub at: UnixMillis,
-    /// The state that it made.
+    /// The revision that the change produced.
     pub revision: Revision,
-    /// On whose behalf.
+    /// Who made the change.
     pub by: String,
-    /// For people.
+    /// The description of the change.
     pub message: String,
-    /// The version before it: further back than by one if it stands for several.
+    /// The previous version. It is more than one lower if this entry merges several versions.
     pub since: u64,
-    /// Whether an operator made it, who may change some services only.
+    /// Whether the change was made by an operator, who may change only some services.
     pub operators: bool,
-    /// The files that it changed, as they were before; none for one that was not there.
+    /// The previous text of each changed file, or `None` if the file did not exist.
     pub replaced: BTreeMap<String, Option<String>>,
 }
 
-/// The version in force while it is on trial. State kind: *replicated*.
+/// An active version that is pending confirmation. State kind: *replicated*.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Trial {
     /// The version.
     pub version: u64,
-    /// From then on it is taken back, by the mesh's clock.
+    /// The deadline for confirmation, by the mesh's clock.
     pub until: UnixMillis,
-    /// What comes back.
+    /// The files that a rollback restores.
     pub replaced: Replaced,
 }
 
-/// Files as they were, by name; none for one that was not there.
+/// The previous contents of files, by name. `None` means that the file did not exist.
 pub type Replaced = OrdMap<String, Option<Arc<FileInForce>>>;
 
-/// Which service has which address of 127.64.0.0/10.
+/// The allocation of virtual IPs in 127.64.0.0/10.
 ///
-/// Applications hold on to where a name once led. So a name keeps its address also while there is no
-/// such service, and no address is ever given to two.
+/// Applications cache DNS results. A name therefore keeps its address even while the service does
+/// not exist, and an address is never reused.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Addresses {
-    /// The number of the last one, below [`ADDRESSES_MAX`].
+    /// The offset of the last allocated address, below `ADDRESSES_MAX`.
     pub last: u32,
-    /// By service.
+    /// The addresses, by service.
     pub by_service: OrdMap<ServiceName, Ipv4Addr>,
 }
 
 impl Addresses {
-    /// Whether none was given yet.
+    /// Returns whether no address has been allocated.
     pub(crate) fn is_empty(&self) -> bool {
         self.last == 0 && self.by_service.is_empty()
     }

@@ -1,7 +1,7 @@
-//! What servers send to agents: three resources per service, and the bundle.
+//! The resources that servers send to agents: three for each service, and the trust bundle.
 //!
-//! State kind: *derived*, by [`crate::compile`]. Plain data that a proxy matches; it never holds
-//! user policy.
+//! State kind: *derived*, by the `compile` module. Resources are plain data for the proxy to match
+//! on, and never contain the policy as users wrote it.
 
 mod delta;
 
@@ -24,20 +24,20 @@ pub use crate::policy::{
 use crate::revision::Revision;
 use crate::trust::Bundle;
 
-/// Names one resource.
+/// Identifies a resource.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ResourceKey {
-    /// For everyone.
+    /// The trust bundle, sent to every agent.
     Bundle,
-    /// For callers of the service.
+    /// The service's routes, sent to its callers.
     Routes(ServiceName),
-    /// For callers of the service.
+    /// The service's endpoints, sent to its callers.
     Endpoints(ServiceName),
-    /// For hosts of the service only.
+    /// The service's access rules, sent only to its hosts.
     Access(ServiceName),
 }
 
-/// One resource.
+/// A resource and its contents.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Resource {
     /// See [`ResourceKey::Bundle`].
@@ -48,14 +48,14 @@ pub enum Resource {
     Endpoints(ServiceEndpoints),
     /// See [`ResourceKey::Access`].
     Access(ServiceAccess),
-    /// Follows the routes of a service that sets options, in the same batch and under their key.
-    /// Routes without it mean default options. Only agents that announce
-    /// [`ProxyOptions::LEVEL`] are sent it.
+    /// Follows the routes of a service that sets options, in the same batch and under the same key.
+    /// Routes without it imply the default options. It is sent only to agents that announce
+    /// `ProxyOptions::LEVEL`.
     Options(Box<ServiceOptions>),
 }
 
 impl Resource {
-    /// The resource's name.
+    /// Returns the resource's key.
     pub fn key(&self) -> ResourceKey {
         match self {
             Self::Bundle(_) => ResourceKey::Bundle,
@@ -67,55 +67,57 @@ impl Resource {
     }
 }
 
-/// How to call a service.
+/// The routing configuration of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ServiceRoutes {
     /// The service.
     pub service: ServiceName,
-    /// Whom a caller must find at the other end.
+    /// The identity that a caller must verify at the other end.
     pub id: SpiffeId,
-    /// The last change that touched this resource.
+    /// The revision of the last change to this resource.
     pub revision: Revision,
-    /// What the service speaks; `None` is undeclared: opaque TCP.
+    /// The protocol. `None` means undeclared, which is treated as opaque TCP.
     pub protocol: Option<Protocol>,
-    /// Longest time for one request, in milliseconds.
+    /// The request timeout, in milliseconds.
     pub timeout_ms: u64,
-    /// Longest time to connect, in milliseconds.
+    /// The connect timeout, in milliseconds.
     pub connect_timeout_ms: u64,
-    /// How its endpoints are chosen among.
+    /// The load balancing settings.
     pub balance: Balance,
-    /// What callers do when it is slow, failing or busy.
+    /// The timeout, retry, outlier and circuit breaker settings.
     pub resilience: Resilience,
-    /// Failures on purpose, where no route has its own.
+    /// Fault injection for routes that have none of their own.
     pub fault: Option<Fault>,
-    /// How many of the traces that begin with a call of it are recorded.
+    /// The sampling rate for traces that start with a request to this service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trace: Option<Percent>,
-    /// Odd spellings that paths of its requests may have.
+    /// The ambiguous spellings that request paths may contain.
     #[serde(default, skip_serializing_if = "Spellings::is_none")]
     pub path_allows: Spellings,
-    /// Where the service's table stands, if it has one.
+    /// Where the service's table is defined, if it has one.
     pub origin: Option<Origin>,
-    /// The version of the policy file it stands in; 0 if it has none.
+    /// The version of the file that defines the table, or 0 if there is none.
     pub version: u64,
-    /// First match wins; no match goes to all endpoints of the service.
+    /// The routes in order. The first match wins, and unmatched requests go to all endpoints of the
+    /// service.
     pub routes: Vec<CompiledRoute>,
-    /// Where it is, if outside of the mesh.
+    /// The hosts and access rules, if this is an external service.
     pub outside: Option<Box<Outside>>,
 }
 
-/// A service outside of the mesh: with no agent there, that of the caller decides and counts.
+/// An external service. It has no agent, so the caller's agent enforces its access rules and rate
+/// limits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Outside {
-    /// Any of these. Never empty.
+    /// The hosts, any of which may be used. Never empty.
     pub hosts: Vec<OutsideHost>,
-    /// `None` speaks in plain.
+    /// The TLS settings. `None` means plaintext.
     pub tls: Option<OutsideTls>,
-    /// Longest time to connect to one address, in milliseconds.
+    /// The timeout for connecting to one address, in milliseconds.
     pub connect_timeout_ms: u64,
-    /// Who may call it, and how often.
+    /// The access rules and rate limits.
     pub access: ServiceAccess,
 }
 
@@ -123,24 +125,25 @@ pub struct Outside {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CompiledRoute {
-    /// Its place among the routes, from 0: `service.orders/route[0]`.
+    /// The route's zero-based position, as in `service.orders/route[0]`.
     pub index: u32,
-    /// Which requests.
+    /// The route's conditions.
     pub matches: RouteMatch,
-    /// Where they go. Weights sum to at least 1; empty only if the route answers itself.
+    /// The weighted backends. The weights sum to at least 1. Empty only if the route has a direct
+    /// response.
     pub backends: Vec<Backend>,
-    /// Longest time for one request, in milliseconds.
+    /// The request timeout, in milliseconds.
     pub timeout_ms: u64,
-    /// What holds for its requests: the service's, with the route's own on top.
+    /// The service's settings, overridden by the route's own.
     pub resilience: Resilience,
-    /// What else is done to its requests.
+    /// The route's actions.
     pub steering: Steering,
-    /// Where it stands.
+    /// Where it is defined.
     pub origin: Origin,
 }
 
 impl CompiledRoute {
-    /// Every service that requests of this route, or copies of them, go to.
+    /// Returns every service that this route forwards or mirrors requests to.
     pub fn leads_to(&self) -> impl Iterator<Item = &ServiceName> {
         let mirror = self.steering.mirror.as_ref();
         let copies = mirror.and_then(|mirror| mirror.service.as_ref());
@@ -154,7 +157,7 @@ impl CompiledRoute {
 pub struct Backend {
     /// The service.
     pub service: ServiceName,
-    /// Whom a caller must find at the other end.
+    /// The identity that a caller must verify at the other end.
     pub id: SpiffeId,
     /// A subset of its endpoints; `None` is all.
     pub subset: Option<SubsetName>,
@@ -162,23 +165,23 @@ pub struct Backend {
     pub weight: u32,
 }
 
-/// Where the instances of a service are reached.
+/// The endpoints of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ServiceEndpoints {
     /// The service.
     pub service: ServiceName,
-    /// The last change that touched this resource.
+    /// The revision of the last change to this resource.
     pub revision: Revision,
-    /// In node and instance order. Healthy and suspect ones, and those that are out with their
-    /// reason, so that `mesh why` can say why.
+    /// The endpoints, sorted by node and instance. Unusable ones are included, so that `mesh why`
+    /// can explain them.
     pub endpoints: Vec<Endpoint>,
-    /// Where the service's name leads on every host, of 127.64.0.0/10; `None` if there is no such
-    /// service.
+    /// The service's virtual IP in 127.64.0.0/10, which is the same on every host. `None` if the
+    /// service does not exist.
     pub address: Option<Ipv4Addr>,
 }
 
-/// One instance as peers reach it: through its node's agent.
+/// An instance as other agents reach it, through the agent on its node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Endpoint"))]
@@ -189,28 +192,29 @@ pub struct Endpoint {
     pub node: NodeName,
     /// The inbound mTLS port of the node's agent.
     pub address: SocketAddr,
-    /// Its share of the calls beside that of others, 1 to 1000.
+    /// Its load balancing weight, from 1 to 1000.
     pub weight: u32,
-    /// Where its node stands.
+    /// The zone of its node.
     pub zone: Option<ZoneName>,
-    /// The subsets that the instance belongs to, in order.
+    /// The subsets that the instance belongs to, sorted by name.
     pub subsets: Vec<SubsetName>,
-    /// Whether it may be used.
+    /// Whether it can receive traffic.
     pub state: EndpointState,
-    /// The port that the instance itself listens on at its node; calls do not go there.
+    /// The instance's own port on its node. Mesh traffic is not sent there directly.
     pub port: u16,
 }
 
-/// Whether an endpoint may be used, and if not, why not.
+/// Whether an endpoint can receive traffic, and if not, why.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "EndpointState"))]
 pub enum EndpointState {
-    /// It may.
+    /// It can receive traffic.
     Healthy,
-    /// After healthy ones: its node's lease expired together with many others.
+    /// It is used only after healthy endpoints, because its node's lease expired together with many
+    /// others.
     Suspect,
-    /// A check of it fails.
+    /// One of its checks is failing.
     Critical,
     /// It is being taken out of service.
     Draining,
@@ -219,7 +223,7 @@ pub enum EndpointState {
 }
 
 impl EndpointState {
-    /// Whether calls may go there.
+    /// Returns whether the endpoint can receive traffic.
     pub fn usable(self) -> bool {
         match self {
             Self::Healthy | Self::Suspect => true,
@@ -227,7 +231,7 @@ impl EndpointState {
         }
     }
 
-    /// Why calls do not go there, for people.
+    /// Returns a human-readable description of the state.
     pub fn reason(self) -> &'static str {
         match self {
             Self::Healthy => "healthy",
@@ -239,7 +243,7 @@ impl EndpointState {
     }
 }
 
-/// Who may call a service: decided by the agents that host it.
+/// The access rules and rate limits of a service, enforced by the agents that host it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ServiceAccess {
@@ -247,59 +251,59 @@ pub struct ServiceAccess {
     pub service: ServiceName,
     /// Its identity.
     pub id: SpiffeId,
-    /// The last change that touched this resource.
+    /// The revision of the last change to this resource.
     pub revision: Revision,
-    /// What the service speaks; `None` is undeclared: opaque TCP.
+    /// The protocol. `None` means undeclared, which is treated as opaque TCP.
     pub protocol: Option<Protocol>,
-    /// What happens to a call that no rule allows.
+    /// How to handle a request that no rule allows.
     pub mode: AccessMode,
-    /// The newest version of a file that speaks of the service; 0 if none does.
+    /// The latest version among the files that configure the service, or 0 if there are none.
     pub version: u64,
-    /// Denies first, each kind in id order.
+    /// The deny rules followed by the allow rules, each sorted by ID.
     pub rules: Vec<CompiledRule>,
-    /// How often it may be called, in id order: a call must keep all that count it.
+    /// The rate limits, sorted by ID. A request must be within every limit that applies to it.
     pub limits: Vec<CompiledLimit>,
-    /// Odd spellings that paths of its requests may have.
+    /// The ambiguous spellings that request paths may contain.
     #[serde(default, skip_serializing_if = "Spellings::is_none")]
     pub path_allows: Spellings,
 }
 
-/// One limit, ready to count.
+/// A rate limit with its defaults resolved.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CompiledLimit {
     /// Its stable id.
     pub id: LimitId,
-    /// How often.
+    /// The sustained rate.
     pub rate: Rate,
-    /// How many calls may come at once.
+    /// The burst size.
     pub burst: u32,
-    /// Over what it holds.
+    /// Whether the limit is per host or mesh-wide.
     pub scope: LimitScope,
-    /// What calls are counted apart by; empty counts all together.
+    /// The keys by which requests are counted separately. If empty, all are counted together.
     pub key: Vec<LimitKey>,
-    /// Any of these requests; empty is every request and every connection.
+    /// The requests that the limit applies to. Empty means every request and every connection.
     pub http: Vec<HttpMatch>,
-    /// Where it stands.
+    /// Where it is defined.
     pub origin: Origin,
-    /// The version of the file it stands in.
+    /// The version of the file that defines it.
     pub version: u64,
 }
 
-/// One rule, ready to match.
+/// An access rule as agents evaluate it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CompiledRule {
     /// Its stable id.
     pub id: RuleId,
-    /// Any of these callers.
+    /// The callers that the rule applies to.
     pub from: Vec<Source>,
-    /// Any of these requests; empty is every request and every connection.
+    /// The requests that the rule applies to. Empty means every request and every connection.
     pub http: Vec<HttpMatch>,
-    /// Acts or only counts.
+    /// Whether the rule is enforced or only audited.
     pub mode: Mode,
-    /// Where it stands.
+    /// Where it is defined.
     pub origin: Origin,
-    /// The version of the file it stands in.
+    /// The version of the file that defines it.
     pub version: u64,
 }

@@ -1,14 +1,14 @@
-//! [`Revision`]: which state of the mesh a thing belongs to.
+//! Revisions, which identify and order the states of the mesh.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// A state of the mesh: epoch first, then the index of the last change, compared in that order.
+/// Identifies a state of the mesh. Revisions are ordered by epoch, then by index.
 ///
-/// The index is the Raft log index; the epoch rises only by restore or recovery, above any that
-/// was seen before. Receivers refuse revisions older than the one they hold.
+/// The index is the Raft log index of the last change. Only a restore or recovery raises the epoch,
+/// above any seen before. Receivers reject revisions older than the one that they hold.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
 #[serde(try_from = "String")]
 #[cfg_attr(
@@ -25,16 +25,16 @@ pub struct Revision {
 }
 
 impl Revision {
-    /// Before any state.
+    /// The revision before any state.
     pub const ZERO: Self = Self { epoch: 0, index: 0 };
 
-    /// The revision `index` of `epoch`.
+    /// Creates a revision.
     pub fn new(epoch: u64, index: u64) -> Self {
         Self { epoch, index }
     }
 }
 
-/// A text that is not `<epoch>.<index>`.
+/// The error for a string that is not `<epoch>.<index>`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("revision is {0:?}, expected EPOCH.INDEX such as 1.42")]
 pub struct InvalidRevision(String);
@@ -62,7 +62,8 @@ impl TryFrom<String> for Revision {
 }
 
 impl Serialize for Revision {
-    /// As it is shown, without taking memory: nearly every object of the state has one.
+    /// Serializes the display form without allocating, because nearly every object in the state has
+    /// a revision.
     fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let mut text = [b'.'; 2 * 20 + 1];
         let dot = put_digits(self.index, &mut text) - 1;
@@ -71,7 +72,8 @@ impl Serialize for Revision {
     }
 }
 
-/// Writes `number` at the end of `text`, which has room for 20 digits; where it begins.
+/// Writes `number` at the end of `text`, which must have room for 20 digits, and returns its start
+/// offset.
 fn put_digits(mut number: u64, text: &mut [u8]) -> usize {
     let mut begin = text.len();
     loop {
@@ -101,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn revisions_parse_what_they_print() {
+    fn revision_round_trips() {
         let revision = Revision::new(3, 1_000);
         assert_eq!(revision.to_string().parse(), Ok(revision));
         for bad in ["", "1", "1.", ".1", "1.-2", "+1.2", "1.2.3", "99999999999999999999.1"] {

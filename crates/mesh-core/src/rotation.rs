@@ -1,19 +1,21 @@
-//! Rotation of the CA: what is replicated of it, and what the leader does next.
+//! CA rotation: its replicated state, and the leader's next step.
 //!
-//! State kind: *replicated* ([`CaLife`]); [`next()`] is pure. A rotation goes
+//! State kind: *replicated* (`CaHistory`). `next` is a pure function. A rotation has these phases:
 //!
 //! ```text
 //! staged -> acknowledged -> active -> retiring -> done
 //! ```
 //!
-//! *Staged*: everyone is told to trust the next anchor too; the old CA signs. *Acknowledged*: every
-//! live agent does. *Active*: the next CA signs, both anchors are trusted, and chains carry a
-//! certificate of the new anchor by the old one. *Retiring*: nothing of the old CA is left in
-//! force, the old anchor is trusted no more; servers show its certificate of the new one to hosts
-//! that were off all the while, until the offline grace is over. Each arrow is one command, so that
-//! whoever leads next goes on where the last one stopped.
+//! - *Staged*: the new root is added to the trust bundle, and the old CA still signs.
+//! - *Acknowledged*: every live agent trusts the new root.
+//! - *Active*: the new CA signs, both roots are trusted, and chains include the new root
+//!   cross-signed by the old one.
+//! - *Retiring*: no certificate of the old CA is in use, and the old root is no longer trusted.
+//!   Until the offline grace period ends, servers present the cross-signed certificate to hosts
+//!   that were offline throughout.
 //!
-//! A rotation of the intermediates alone goes the same way, without what concerns anchors.
+//! Each transition is one command, so a new leader continues where the previous one stopped. A
+//! rotation of only the intermediates has the same phases, without the steps that concern roots.
 
 use serde::{Deserialize, Serialize};
 
@@ -24,38 +26,38 @@ use crate::revision::Revision;
 use crate::time::UnixMillis;
 use crate::trust::{CertAuthority, CertDer, SealedKey};
 
-/// What became of the CA since `mesh init`.
+/// The CA's rotation state since `mesh init`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CaLife {
-    /// How many rotations have begun: the number of the last one.
+    /// The number of rotations started, which is also the number of the latest one.
     pub rotations: u64,
-    /// The one under way.
+    /// The rotation in progress.
     pub rotation: Option<Rotation>,
-    /// Anchors that are trusted no more, the newest last.
+    /// The retired roots, oldest first.
     pub former: Vec<Former>,
-    /// An anchor that waits for somebody else's signature.
+    /// A root CSR that is waiting to be signed by an external CA.
     pub request: Option<AnchorRequest>,
 }
 
-/// A rotation under way.
+/// A rotation in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Rotation {
-    /// Its number: commands about another are refused.
+    /// The rotation's number. Commands for any other number are rejected.
     pub number: u64,
     /// What it replaces.
     pub scope: Scope,
-    /// Who began it, for people.
+    /// Who started it, for display.
     pub by: String,
     /// When it was staged.
     pub staged_at: UnixMillis,
-    /// Whoever has this revision in force trusts both anchors.
+    /// The revision from which agents trust both roots.
     pub staged_in: Revision,
-    /// The new anchor, signed by each one that a host may still know alone. Empty for
-    /// [`Scope::Intermediates`].
+    /// The new root, cross-signed by each root that a host might still have as its only one. Empty
+    /// for `Scope::Intermediates`.
     pub crosses: Vec<Cross>,
-    /// How far it is.
+    /// The current phase.
     pub phase: Phase,
 }
 
@@ -64,92 +66,93 @@ pub struct Rotation {
 #[serde(rename_all = "lowercase")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Scope"))]
 pub enum Scope {
-    /// The anchor, and with it the intermediates.
+    /// The root, and with it the intermediates.
     Root,
     /// The intermediates.
     Intermediates,
 }
 
-/// How far a rotation is, and the CA that does not sign now.
+/// The phase of a rotation, together with the CA that is not currently signing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum Phase {
-    /// Waits until the live agents trust both anchors.
+    /// Waiting until all live agents trust both roots.
     Staged {
-        /// The CA to come.
+        /// The new CA.
         next: CertAuthority,
     },
-    /// They do, or an operator did not want to wait.
+    /// All live agents trust both roots, or an operator forced the step.
     Acknowledged {
-        /// The CA to come.
+        /// The new CA.
         next: CertAuthority,
-        /// Since when.
+        /// When this phase started.
         at: UnixMillis,
-        /// Who had not acknowledged then.
+        /// The nodes that had not acknowledged.
         missing: Missing,
     },
-    /// The new CA signs; waits until no leaf of the old one is left.
+    /// The new CA is signing. The rotation waits until no leaf of the old CA remains.
     Active {
-        /// The CA that signed before.
+        /// The previous CA.
         before: CertAuthority,
-        /// Since when.
+        /// When this phase started.
         at: UnixMillis,
-        /// Who had not acknowledged.
+        /// The nodes that had not acknowledged.
         missing: Missing,
     },
 }
 
-/// Nodes that did not acknowledge: some names, and how many there were.
+/// The nodes that did not acknowledge a rotation, as a truncated list and a total.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Missing"))]
 pub struct Missing {
-    /// The first of them, at most [`crate::limits::CA_MISSING_MAX`].
+    /// The first nodes, up to `CA_MISSING_MAX`.
     pub nodes: Vec<NodeName>,
-    /// How many there were.
+    /// The total number of nodes.
     pub count: u64,
 }
 
-/// A certificate of one anchor's key by another anchor.
+/// A cross-signed certificate: one root's key, signed by another root.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Cross {
-    /// The anchor that signed it.
+    /// The root that signed it.
     pub issuer: CertDer,
     /// The certificate.
     pub cert: CertDer,
 }
 
-/// An anchor that is trusted no more, but that hosts may know which were off.
+/// A root that is no longer trusted, but that hosts that were offline may still rely on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Former {
-    /// The anchor.
+    /// The root certificate.
     pub root: CertDer,
-    /// Its key, sealed: to sign the next anchor, should there be one within the grace.
+    /// Its sealed key, kept to cross-sign another new root during the grace period.
     pub root_key: SealedKey,
-    /// Its certificate of the anchor in force.
+    /// The active root, cross-signed by this one.
     pub cross: CertDer,
     /// The number of the rotation that retired it.
     pub number: u64,
-    /// When that was.
+    /// When it was retired.
     pub retired_at: UnixMillis,
 }
 
-/// An anchor that waits to be signed by somebody else's CA.
+/// A new root that is waiting to be signed by an external CA.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AnchorRequest {
     /// Its key, sealed.
     pub key: SealedKey,
-    /// The request (PKCS#10 in PEM).
+    /// The CSR (PKCS#10 in PEM).
     pub csr_pem: String,
-    /// When it was made.
+    /// When the CSR was created.
     pub at: UnixMillis,
 }
 
 impl Rotation {
-    /// The CA that does not sign now: the next one, or the one before.
+    /// Returns the CA that is not signing: the new one before activation, and the previous one
+    /// after it.
     pub fn other(&self) -> &CertAuthority {
         match &self.phase {
             Phase::Staged { next } | Phase::Acknowledged { next, .. } => next,
@@ -157,7 +160,7 @@ impl Rotation {
         }
     }
 
-    /// Whether the new CA signs.
+    /// Returns whether the new CA is signing.
     pub fn is_active(&self) -> bool {
         match self.phase {
             Phase::Active { .. } => true,
@@ -165,14 +168,14 @@ impl Rotation {
         }
     }
 
-    /// The certificate of the new anchor by `root`.
+    /// Returns the new root as cross-signed by `root`.
     pub fn cross_by(&self, root: &CertDer) -> Option<&CertDer> {
         self.crosses.iter().find(|cross| cross.issuer == *root).map(|cross| &cross.cert)
     }
 }
 
 impl Phase {
-    /// The phase in a word.
+    /// Returns the phase's name.
     pub fn as_str(&self) -> &'static str {
         match self {
             Self::Staged { .. } => "staged",
@@ -183,7 +186,7 @@ impl Phase {
 }
 
 impl Missing {
-    /// These nodes, named as far as there is room.
+    /// Records `nodes`, keeping up to `CA_MISSING_MAX` names.
     pub fn of(nodes: &[NodeName]) -> Self {
         let named = nodes.iter().take(crate::limits::CA_MISSING_MAX).cloned().collect();
         Self { nodes: named, count: nodes.len() as u64 }

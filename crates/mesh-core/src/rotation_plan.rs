@@ -1,4 +1,5 @@
-//! What the leader does next about the CA, and for whom it waits. Pure.
+//! Decides the leader's next step in a CA rotation, and which nodes it is waiting for. All
+//! functions are pure.
 
 use std::collections::BTreeMap;
 
@@ -11,62 +12,62 @@ use crate::rotation::{CaLife, Missing, Phase, Rotation, Scope};
 use crate::state::MeshState;
 use crate::time::UnixMillis;
 
-/// How long things last, in milliseconds.
+/// The durations that govern a rotation, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rules {
-    /// The longest life of a leaf.
+    /// The maximum lifetime of a leaf certificate.
     pub leaf: u64,
-    /// How far the clocks of servers may be apart.
+    /// The maximum clock skew between servers.
     pub skew: u64,
-    /// How long after its end a node's certificate may renew itself.
+    /// How long after expiry a node certificate can still be used to renew itself.
     pub grace: u64,
 }
 
-/// From when to when a certificate of the CA is valid.
+/// The validity period of a CA certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lives {
-    /// Its begin.
+    /// The start of the period.
     pub not_before: UnixMillis,
-    /// Its end.
+    /// The end of the period.
     pub not_after: UnixMillis,
 }
 
-/// What the leader does.
+/// The leader's next action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// Proposes this.
+    /// Propose this command.
     Propose(CommandKind),
-    /// Makes new intermediates and stages them.
+    /// Create and stage new intermediates.
     RenewIntermediates,
 }
 
-/// Why a rotation does not go on.
+/// What a rotation is waiting for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Waiting {
-    /// Live nodes that are waited for, and why, in order.
+    /// The live nodes that it is waiting for, sorted by name, each with the reason.
     pub on: Vec<(NodeName, Why)>,
-    /// Nodes that are away: not waited for, but named.
+    /// Unreachable nodes. They are reported but not waited for.
     pub away: Vec<NodeName>,
-    /// Until when it waits at least.
+    /// The earliest time at which it can proceed.
     pub until: Option<UnixMillis>,
 }
 
-/// Why a node is waited for.
+/// Why a rotation is waiting for a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Why {
-    /// It lives, but has not opened a stream to any server that told the leader.
+    /// The node is alive, but the leader has no report from its agent.
     NotHeard,
-    /// It has this in force, and not yet what tells of the new anchor.
+    /// The agent has applied only this revision, which predates the new root.
     Behind(Revision),
-    /// It still shows a certificate of the CA before, which ends then.
+    /// The agent still uses a certificate from the previous CA, which expires at this time.
     OldLeaf(UnixMillis),
 }
 
-/// The next step, if it is time for one.
+/// Returns the next action, if one is due.
 ///
-/// `agents` is what the leader knows of them; `intermediates` are the lives of those in force.
-/// It is a function of what is replicated and what is so now: a leader that is new, or that died
-/// half-way, goes on the same.
+/// `agents` holds the leader's latest agent reports, and `intermediates` the validity of the active
+/// intermediates. The result depends only on the replicated state and these inputs, so a new or
+/// restarted leader continues correctly.
 pub fn next(
     state: &MeshState, agents: &[AgentStatus], intermediates: &[Lives], now: UnixMillis,
     rules: Rules,
@@ -95,7 +96,7 @@ pub fn next(
     step(rotation.number, what)
 }
 
-/// For whom and how long `rotation` waits before its next step.
+/// Returns which nodes `rotation` is waiting for before its next step, and until when.
 pub fn waiting(
     state: &MeshState, rotation: &Rotation, agents: &[AgentStatus], rules: Rules,
 ) -> Waiting {
@@ -108,7 +109,7 @@ pub fn waiting(
     for (name, node) in &state.nodes {
         match node.liveness {
             Liveness::Gone => waiting.away.push(name.clone()),
-            // one that may only seem dead serves, and is not left behind
+            // A suspect node may still be serving traffic, so it must not be left behind.
             Liveness::Alive | Liveness::Suspect => {
                 let why = why(rotation, agents.get(name).copied(), anchors, rules);
                 waiting.on.extend(why.map(|why| (name.clone(), why)));
@@ -134,11 +135,13 @@ fn why(
         Phase::Active { at, .. } => {
             let leaves = agent.map(|agent| &agent.report.leaves).filter(|all| !all.is_empty());
             let Some(leaves) = leaves else { return Some(Why::NotHeard) };
-            // A leaf lives for `leaf` at most, so that one which ends later is of the new CA. The
-            // agents' word counts beside the clock: the leader's own may be ahead.
+            // A leaf is valid for at most `leaf`, so one that expires later came from the new CA.
+            // Agent reports are checked in addition to the time, because the leader's clock may be
+            // ahead.
             let old = leaves.values().filter(|end| **end <= at.plus(rules.leaf));
-            // One that is not renewed ends, and is reported for ever. That it has ended is told by
-            // the newest beside it, which was made `leaf` before its own end at the earliest.
+            // A leaf that is not renewed expires but is still reported. The agent's newest leaf
+            // proves that it has expired, because that leaf was issued no earlier than `leaf`
+            // before its own expiry.
             let newest = leaves.values().max().copied().unwrap_or_default();
             let lasts = |end: &&UnixMillis| newest < end.plus(rules.leaf).plus(rules.skew);
             old.filter(lasts).min().map(|end| Why::OldLeaf(*end))
@@ -146,7 +149,7 @@ fn why(
     }
 }
 
-/// Whether a certificate of the CA is to be replaced: at half of its life.
+/// Returns whether a CA certificate is due for renewal, which happens halfway through its lifetime.
 pub fn due(life: Lives, now: UnixMillis) -> bool {
     now >= life.not_before.plus(life.not_after.since(life.not_before) / 2)
 }

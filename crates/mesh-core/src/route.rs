@@ -1,4 +1,4 @@
-//! `find`: which route takes this request? First match wins, top down.
+//! Route selection. Routes are tried in order, and the first match wins.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,41 +7,41 @@ use crate::identity::SpiffeId;
 use crate::policy::{Fault, HttpRequest, Origin, Resilience, RouteMatch, Steering, preflight};
 use crate::resource::{Backend, CompiledRoute, ServiceRoutes};
 
-/// What routes look at.
+/// The parts of a request that routes match on.
 #[derive(Clone, Copy, Debug)]
 pub struct RouteRequest<'a> {
-    /// Who calls.
+    /// The caller's identity.
     pub caller: &'a SpiffeId,
     /// The request.
     pub http: HttpRequest<'a>,
-    /// What stands behind the `?`.
+    /// The query string, without the `?`.
     pub query: Option<&'a str>,
 }
 
-/// The route found, with its reason.
+/// The result of route selection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Found<'a> {
     /// This route matched first.
     Route(&'a CompiledRoute),
-    /// None matched: all endpoints of the service.
+    /// No route matched, so the request goes to all endpoints of the service.
     Default,
 }
 
-/// A route, as named in logs and answers.
+/// A reference to a route, as used in logs and API responses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "RouteRef"))]
 pub struct RouteRef {
     /// `service.orders/route[0]`, or `service.orders/default`.
     pub id: String,
-    /// Where it stands, if anywhere.
+    /// Where the route is defined, if anywhere.
     pub origin: Option<Origin>,
-    /// The version of the file it stands in; 0 if there is none.
+    /// The version of the file that defines it, or 0 if there is none.
     pub version: u64,
 }
 
-/// The first route of `routes` that takes `request`; a connection whose requests are not seen
-/// (`None`) is taken by routes that ask nothing of them.
+/// Returns the first route that matches `request`. An opaque connection (`None`) matches only
+/// routes without conditions.
 pub fn find<'a>(routes: &'a ServiceRoutes, request: Option<&RouteRequest<'_>>) -> Found<'a> {
     let taken = |route: &&CompiledRoute| match request {
         Some(request) => takes(routes, route, request),
@@ -51,10 +51,10 @@ pub fn find<'a>(routes: &'a ServiceRoutes, request: Option<&RouteRequest<'_>>) -
     first.map_or(Found::Default, Found::Route)
 }
 
-/// Whether `route`, one of `routes`, takes `request`.
+/// Returns whether `route`, which belongs to `routes`, matches `request`.
 fn takes(routes: &ServiceRoutes, route: &CompiledRoute, request: &RouteRequest<'_>) -> bool {
     let (wanted, http) = (&route.matches, &request.http);
-    // a browser that asks for leave asks where the request itself would go
+    // A CORS preflight is routed like the request that it asks about.
     let asked = route.steering.cors.as_ref().and_then(|_| preflight(http));
     let method = asked.unwrap_or(http.method);
     (wanted.methods.is_empty() || wanted.methods.iter().any(|wanted| wanted.as_str() == method))
@@ -65,7 +65,7 @@ fn takes(routes: &ServiceRoutes, route: &CompiledRoute, request: &RouteRequest<'
 }
 
 impl<'a> Found<'a> {
-    /// What is done to its requests besides sending them.
+    /// Returns the route's actions.
     pub fn steering(&self) -> Option<&'a Steering> {
         match self {
             Self::Route(route) => Some(&route.steering),
@@ -73,14 +73,14 @@ impl<'a> Found<'a> {
         }
     }
 
-    /// The failures on purpose that `caller` gets: the route's, or else those of all of `routes`.
+    /// Returns the fault to inject for `caller`: the route's own, or else the service's.
     pub fn fault(&self, routes: &'a ServiceRoutes, caller: &SpiffeId) -> Option<&'a Fault> {
         let own = self.steering().and_then(|steering| steering.fault.as_ref());
         let fault = own.or(routes.fault.as_ref());
         fault.filter(|fault| is_caller(&fault.from, &routes.id.trust_domain, caller))
     }
 
-    /// The route as named in logs and answers.
+    /// Returns a reference to the route for logs and API responses.
     pub fn reference(&self, routes: &ServiceRoutes) -> RouteRef {
         let (id, origin) = match self {
             Self::Route(route) => {
@@ -92,7 +92,7 @@ impl<'a> Found<'a> {
         RouteRef { id, origin, version: routes.version }
     }
 
-    /// Longest time for one request, in milliseconds.
+    /// Returns the request timeout, in milliseconds.
     pub fn timeout_ms(&self, routes: &ServiceRoutes) -> u64 {
         match self {
             Self::Route(route) => route.timeout_ms,
@@ -100,7 +100,7 @@ impl<'a> Found<'a> {
         }
     }
 
-    /// What callers do when the service is slow, failing or busy.
+    /// Returns the timeout, retry, outlier and circuit breaker settings.
     pub fn resilience(&self, routes: &'a ServiceRoutes) -> &'a Resilience {
         match self {
             Self::Route(route) => &route.resilience,
@@ -108,14 +108,14 @@ impl<'a> Found<'a> {
         }
     }
 
-    /// The backend at `draw`, a place on a line from 0 to the largest number on which each has a part
-    /// as long as its weight; `None` is all endpoints of the service itself.
+    /// Picks a backend by weight, given a `draw` that is uniform over all of `u64`. `None` means
+    /// all endpoints of the service itself.
     pub fn backend(&self, draw: u64) -> Option<&'a Backend> {
         let Self::Route(route) = self else {
             return None;
         };
         let total: u64 = route.backends.iter().map(|backend| u64::from(backend.weight)).sum();
-        // below `total`, so that it fits
+        // The result is below `total`, so the cast is lossless.
         let mut at = ((u128::from(draw) * u128::from(total)) >> 64) as u64;
         for backend in &route.backends {
             let weight = u64::from(backend.weight);

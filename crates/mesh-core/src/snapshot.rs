@@ -1,7 +1,7 @@
-//! [`ProxySnapshot`]: everything one agent's proxy goes by, swapped in whole.
+//! The complete configuration of one agent's proxy, which is replaced atomically.
 //!
-//! State kind: *derived*, from resources that servers sent and from the host's own files. Plain
-//! data: it holds nothing that runs.
+//! State kind: *derived*, from the resources that servers sent and from the host's own files. It is
+//! plain data and holds no runtime state.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,31 +18,31 @@ use crate::resource::{
 use crate::revision::Revision;
 use crate::trust::Bundle;
 
-/// The config in force of one proxy. A request loads it once.
+/// The active configuration of one proxy. Each request loads it once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ProxySnapshot {
-    /// Who this agent is.
+    /// This agent's identity.
     pub host: HostIdentity,
-    /// The newest revision that is in force whole.
+    /// The latest revision that has been applied completely.
     pub revision: Revision,
-    /// What everyone verifies against.
+    /// The trust bundle.
     pub bundle: Arc<Bundle>,
-    /// How to call services.
+    /// The routes, by service.
     pub routes: BTreeMap<ServiceName, Arc<ServiceRoutes>>,
-    /// Where services are reached.
+    /// The endpoints, by service.
     pub endpoints: BTreeMap<ServiceName, Arc<ServiceEndpoints>>,
-    /// Who may call the services of this host.
+    /// The access rules of the services on this host.
     pub access: BTreeMap<ServiceName, Arc<ServiceAccess>>,
     /// The instances of this host.
     pub hosted: BTreeMap<InstanceId, Arc<HostedInstance>>,
 }
 
-/// Who an agent is, fixed at enrolment.
+/// An agent's identity, which is fixed at enrollment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HostIdentity {
-    /// The mesh.
+    /// The trust domain.
     pub trust_domain: TrustDomain,
     /// The datacenter.
     pub datacenter: Datacenter,
@@ -68,43 +68,45 @@ impl HostIdentity {
 pub struct HostedInstance {
     /// Its name.
     pub id: InstanceId,
-    /// The service it is a copy of.
+    /// The service that it belongs to.
     pub service: ServiceName,
     /// Where the application listens.
     pub address: SocketAddr,
-    /// The outcome of its checks.
+    /// The combined result of its checks.
     pub health: Health,
-    /// Whether the service names a unit or a user: its explicit ports then refuse all others. If
-    /// not, whoever reaches such a port acts as the service.
+    /// Whether the service specifies a unit or a user. If so, its explicit ports reject all other
+    /// processes. If not, any process that connects to such a port acts as the service.
     pub exclusive: bool,
-    /// The explicit ports through which it calls others.
+    /// The explicit ports through which it calls its upstreams.
     pub upstreams: Vec<UpstreamListener>,
-    /// The addresses that it dials for others, where the packet filter redirects that.
+    /// The upstream addresses that it dials and that nftables redirects.
     pub dials: Vec<DialledUpstream>,
 }
 
-/// An address that stands for a service to the applications of a host, though no instance is there.
+/// An address that the host's applications dial to reach a service, although no instance listens
+/// there.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DialledUpstream {
-    /// The service called.
+    /// The upstream service.
     pub service: ServiceName,
     /// Where the application connects.
     pub at: SocketAddr,
 }
 
-/// An explicit port: what connects to it calls `service` as the instance's own service.
+/// An explicit upstream port. Connections to it go to `service`, with the identity of the
+/// instance's own service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct UpstreamListener {
-    /// The service called.
+    /// The upstream service.
     pub service: ServiceName,
     /// A loopback address and port.
     pub listen: SocketAddr,
 }
 
 impl ProxySnapshot {
-    /// A snapshot with no services.
+    /// Creates a snapshot with no services.
     pub fn empty(host: HostIdentity, bundle: Bundle) -> Self {
         Self {
             host,
@@ -117,8 +119,8 @@ impl ProxySnapshot {
         }
     }
 
-    /// This snapshot with a batch of `resources` that brings it to `revision`; `None` if the batch
-    /// is older than what is in force. `full` drops what the batch does not hold.
+    /// Returns a copy with the batch `resources` applied at `revision`, or `None` if the batch is
+    /// older than this snapshot. If `full` is set, resources that are not in the batch are dropped.
     pub fn with_batch(
         &self, revision: Revision, full: bool, resources: Vec<Resource>,
     ) -> Option<Self> {
@@ -141,7 +143,7 @@ impl ProxySnapshot {
                 Resource::Endpoints(new) => {
                     drop(next.endpoints.insert(new.service.clone(), Arc::new(new)));
                 }
-                // The agent holds them beside the snapshot.
+                // The agent stores options outside the snapshot.
                 Resource::Options(_) => {}
                 Resource::Access(new) => {
                     drop(next.access.insert(new.service.clone(), Arc::new(new)))
@@ -151,14 +153,15 @@ impl ProxySnapshot {
         Some(next)
     }
 
-    /// Drops the resources that `keep` does not want.
+    /// Drops the resources for which `keep` returns false.
     pub fn retain(&mut self, keep: impl Fn(&ResourceKey) -> bool) {
         self.routes.retain(|name, _| keep(&ResourceKey::Routes(name.clone())));
         self.endpoints.retain(|name, _| keep(&ResourceKey::Endpoints(name.clone())));
         self.access.retain(|name, _| keep(&ResourceKey::Access(name.clone())));
     }
 
-    /// What is held, and the revision of each; the bundle's is the snapshot's own.
+    /// Returns the revision of each resource in the snapshot. The bundle has the snapshot's own
+    /// revision.
     pub fn held(&self) -> BTreeMap<ResourceKey, Revision> {
         let mut held = BTreeMap::from([(ResourceKey::Bundle, self.revision)]);
         held.extend(self.routes.iter().map(|(n, r)| (ResourceKey::Routes(n.clone()), r.revision)));
@@ -169,19 +172,19 @@ impl ProxySnapshot {
         held
     }
 
-    /// Where `service` is, if outside of the mesh.
+    /// Returns the definition of `service` if it is an external service.
     pub fn outside(&self, service: &ServiceName) -> Option<&Outside> {
         self.routes.get(service)?.outside.as_deref()
     }
 
-    /// What this host decides calls of `service` by: as its host, or, if it is outside of the mesh,
-    /// as its callers'.
+    /// Returns the access rules that this host enforces for `service`, either because it hosts the
+    /// service or because the service is external.
     pub fn rules(&self, service: &ServiceName) -> Option<&ServiceAccess> {
         let hosted = self.access.get(service).map(|access| &**access);
         hosted.or_else(|| self.outside(service).map(|outside| &outside.access))
     }
 
-    /// [`Self::rules`] of all services.
+    /// Returns the access rules of all services, as `rules` would.
     pub fn all_rules(&self) -> impl Iterator<Item = &ServiceAccess> {
         let outside = self.routes.values().filter_map(|routes| routes.outside.as_deref());
         let outside = outside.map(|outside| &outside.access);
@@ -189,15 +192,15 @@ impl ProxySnapshot {
         self.access.values().map(|access| &**access).chain(outside)
     }
 
-    /// The instances of `service` on this host, in name order.
+    /// Returns the instances of `service` on this host, sorted by name.
     pub fn instances_of(
         &self, service: &ServiceName,
     ) -> impl Iterator<Item = &Arc<HostedInstance>> {
         self.hosted.values().filter(move |instance| instance.service == *service)
     }
 
-    /// What this host must know: access, routes and endpoints of what it hosts, routes and
-    /// endpoints of what its instances call, and the bundle.
+    /// Returns the resources that a host needs: the bundle, the routes and endpoints of its
+    /// services and their upstreams, and the access rules of its own services.
     pub fn wanted<'a>(
         hosted: impl IntoIterator<Item = (&'a ServiceName, &'a [ServiceName])>,
     ) -> Vec<ResourceKey> {

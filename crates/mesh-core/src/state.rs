@@ -1,4 +1,5 @@
-//! [`MeshState`]: the fold of the log, *replicated* state, the same bytes on every server.
+//! The replicated state machine. `MeshState` results from applying the Raft log, and is
+//! byte-identical on every server.
 
 mod access;
 mod addresses;
@@ -39,7 +40,7 @@ use crate::trust::Bundle;
 type Hosted = OrdMap<InstanceId, Arc<Instance>>;
 
 impl PolicyOfService {
-    /// Whether policy says anything of the service now.
+    /// Returns whether any active policy refers to the service.
     fn speaks(&self) -> bool {
         let declared = self.service.is_some() || self.external.is_some();
         declared || !self.rules.is_empty() || !self.limits.is_empty()
@@ -47,7 +48,7 @@ impl PolicyOfService {
 }
 
 impl MeshState {
-    /// The instances of `service`; none if nobody registered it.
+    /// Returns the instances of `service`.
     pub fn instances(&self, service: &ServiceName) -> impl Iterator<Item = &Arc<Instance>> {
         self.services
             .get(service)
@@ -56,17 +57,17 @@ impl MeshState {
             .flat_map(|(_, of_node)| of_node.iter().map(|(_, instance)| instance))
     }
 
-    /// The instances on `node`.
+    /// Returns the instances on `node`.
     pub fn instances_on<'a>(
         &'a self, node: &'a NodeName,
     ) -> impl Iterator<Item = &'a Arc<Instance>> {
         self.hosted_on(node).into_iter().flat_map(|(_, here)| here.values())
     }
 
-    /// The same by service, in order.
+    /// Returns the instances on `node`, grouped by service and sorted.
     ///
-    /// A node hosts only what its policy allows. Where that names each service, those alone are looked
-    /// at, and not all that the mesh has.
+    /// A node hosts only what its node policy allows. If that policy has no wildcards, only the
+    /// listed services are looked up instead of scanning all of them.
     fn hosted_on(&self, node: &NodeName) -> Vec<(&ServiceName, &Hosted)> {
         let globs = self.nodes.get(node).map(|known| &known.policy.services);
         let named: Option<BTreeSet<&str>> =
@@ -78,7 +79,8 @@ impl MeshState {
         services.filter_map(|(name, entry)| Some((name, entry.instances.get(node)?))).collect()
     }
 
-    /// Those of them that have one of `ids`: a host may have a thousand, and mostly one is asked for.
+    /// Returns the instances on `node` that have one of `ids`. A host can have a thousand
+    /// instances, and usually only one is wanted.
     pub fn instances_named<'a>(
         &'a self, node: &NodeName, ids: &BTreeSet<&InstanceId>,
     ) -> Vec<&'a Arc<Instance>> {
@@ -93,7 +95,7 @@ impl MeshState {
         found
     }
 
-    /// What everyone verifies against; `None` before `mesh init`.
+    /// Returns the trust bundle, or `None` before `mesh init`.
     pub fn bundle(&self) -> Option<Bundle> {
         let mesh = self.mesh.as_ref()?;
         Some(Bundle {
@@ -103,28 +105,28 @@ impl MeshState {
         })
     }
 
-    /// The identity of `service` in this datacenter; `None` before `mesh init`.
+    /// Returns the identity of `service` in this datacenter, or `None` before `mesh init`.
     pub fn service_id(&self, service: &ServiceName) -> Option<SpiffeId> {
         let mesh = self.mesh.as_ref()?;
         Some(SpiffeId::service(&mesh.trust_domain, &mesh.datacenter, service))
     }
 
-    /// The identity of `node` in this datacenter; `None` before `mesh init`.
+    /// Returns the identity of `node` in this datacenter, or `None` before `mesh init`.
     pub fn node_id(&self, node: &NodeName) -> Option<SpiffeId> {
         let mesh = self.mesh.as_ref()?;
         Some(SpiffeId::node(&mesh.trust_domain, &mesh.datacenter, node))
     }
 
-    /// Whether `service` is registered, or policy speaks of it.
+    /// Returns whether `service` has instances or policy.
     pub fn has_service(&self, service: &ServiceName) -> bool {
-        // an emptied entry stays to tell its last change, and is no service any more
+        // An empty entry only records its last change and does not count as a service.
         let registered = self.services.get(service).is_some_and(|of| !of.instances.is_empty());
         registered || self.policy.services.get(service).is_some_and(|entry| entry.speaks())
     }
 
-    /// Every service that is registered or that policy speaks of, in order, without doubles.
+    /// Returns all services that have instances or policy, sorted and without duplicates.
     pub fn service_names(&self) -> Vec<ServiceName> {
-        // an emptied entry stays to tell its last change, and is no service any more
+        // An empty entry only records its last change and does not count as a service.
         let registered = self.services.iter().filter(|(_, entry)| !entry.instances.is_empty());
         let spoken_of = self.policy.services.iter().filter(|(_, entry)| entry.speaks());
         let mut names: Vec<_> = registered.map(|(name, _)| name.clone()).collect();

@@ -1,8 +1,9 @@
-//! The agents' stream: one bidirectional exchange of length-prefixed messages.
+//! The agent stream: a bidirectional exchange of length-prefixed messages.
 //!
-//! A frame is `length u32 | kind u16 | version u16 | body`, big-endian; `length` counts what
-//! follows it. Bodies are MessagePack maps, written by `mesh-net`. A kind's version never gains a
-//! field; an unknown kind or version ends the stream, with an error that names it.
+//! A frame is `length u32 | kind u16 | version u16 | body`, in big-endian order, where `length`
+//! counts the bytes after it. Bodies are MessagePack maps, encoded by `mesh-net`. A released
+//! message version never gains a field. An unknown kind or version closes the stream with an error
+//! that names it.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -24,10 +25,10 @@ use crate::time::UnixMillis;
 /// that sends none is at level 3 or lower.
 pub const LEVEL_HEADER: &str = "mesh-feature-level";
 
-/// Bytes before a frame's body.
+/// The size of a frame header, in bytes.
 pub const HEADER_BYTES: usize = 8;
 
-/// What a frame is, with its version.
+/// A frame's message type and version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Kind {
     /// The kind's number.
@@ -43,19 +44,19 @@ macro_rules! messages {
         pub enum $enum { $($(#[$vdoc])* $name($body),)* }
 
         impl $enum {
-            /// The kind and version that announce this message.
+            /// Returns the kind and version of this message.
             pub fn kind(&self) -> Kind {
                 match self { $(Self::$name(_) => Kind { kind: $kind, version: $version },)* }
             }
 
-            /// Every kind and version this process reads.
+            /// All kinds and versions that this release can decode.
             pub const KINDS: &'static [Kind] = &[$(Kind { kind: $kind, version: $version },)*];
 
-            /// Decodes `body` as what `kind` announces, with `decode` for each body type.
+            /// Decodes `body` as the message that `kind` identifies.
             ///
             /// # Errors
-            /// [`FrameError::Unknown`] for a kind or version this process does not read, else
-            /// those of the decoder.
+            /// Returns `FrameError::Unknown` for an unsupported kind or version, and
+            /// `FrameError::Body` if decoding fails.
             pub fn decode<D: Decode>(kind: Kind, body: &[u8], decoder: &D) -> Result<Self, FrameError> {
                 match (kind.kind, kind.version) {
                     $(($kind, $version) => decoder.decode(body).map(Self::$name).map_err(|why| {
@@ -68,7 +69,7 @@ macro_rules! messages {
             /// Encodes the body with `encoder`.
             ///
             /// # Errors
-            /// Those of the encoder.
+            /// Returns the encoder's error.
             pub fn encode<E: Encode>(&self, encoder: &E) -> Result<Vec<u8>, String> {
                 match self { $(Self::$name(body) => encoder.encode(body),)* }
             }
@@ -78,32 +79,32 @@ macro_rules! messages {
 
 /// Reads message bodies; `mesh-net` implements it with MessagePack.
 pub trait Decode {
-    /// Reads `body` strictly: unknown fields and trailing bytes are errors.
+    /// Decodes `body` strictly: unknown fields and trailing bytes are errors.
     ///
     /// # Errors
-    /// What is wrong, for the log.
+    /// Returns a description for the log.
     fn decode<T: for<'de> Deserialize<'de>>(&self, body: &[u8]) -> Result<T, String>;
 }
 
 /// Writes message bodies; `mesh-net` implements it with MessagePack.
 pub trait Encode {
-    /// Writes `body`.
+    /// Encodes `body`.
     ///
     /// # Errors
-    /// What is wrong, for the log.
+    /// Returns a description for the log.
     fn encode<T: Serialize>(&self, body: &T) -> Result<Vec<u8>, String>;
 }
 
 /// Why a frame cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// Larger than any message may be.
+    /// The length is out of range.
     #[error("message has {found} bytes, expected 4 to {max}", max = STREAM_MESSAGE_BYTES_MAX)]
     Length {
-        /// Bytes announced.
+        /// The length in the header.
         found: usize,
     },
-    /// Not read by this process.
+    /// This release does not support the kind or version.
     #[error("message kind {kind} version {version} is unknown")]
     Unknown {
         /// The kind.
@@ -111,7 +112,7 @@ pub enum FrameError {
         /// The version.
         version: u16,
     },
-    /// The body is not what the kind announces.
+    /// The body does not decode as the given kind.
     #[error("message kind {kind} version {version}: {why}")]
     Body {
         /// The kind.
@@ -123,10 +124,10 @@ pub enum FrameError {
     },
 }
 
-/// The header of a frame with a body of `body_len` bytes.
+/// Builds the header of a frame with a body of `body_len` bytes.
 ///
 /// # Errors
-/// [`FrameError::Length`] if the body is too large.
+/// Returns `FrameError::Length` if the body is too large.
 pub fn header(kind: Kind, body_len: usize) -> Result<[u8; HEADER_BYTES], FrameError> {
     let found = body_len + 4;
     let length = u32::try_from(found).ok().filter(|_| found <= STREAM_MESSAGE_BYTES_MAX);
@@ -135,10 +136,10 @@ pub fn header(kind: Kind, body_len: usize) -> Result<[u8; HEADER_BYTES], FrameEr
     Ok([length[0], length[1], length[2], length[3], k[0], k[1], v[0], v[1]])
 }
 
-/// The kind and body length that `header` announces.
+/// Parses a header into its kind and body length.
 ///
 /// # Errors
-/// [`FrameError::Length`] if the length is out of bounds.
+/// Returns `FrameError::Length` if the length is out of range.
 pub fn parse_header(header: [u8; HEADER_BYTES]) -> Result<(Kind, usize), FrameError> {
     let [a, b, c, d, k0, k1, v0, v1] = header;
     let found = u32::from_be_bytes([a, b, c, d]) as usize;
@@ -150,126 +151,127 @@ pub fn parse_header(header: [u8; HEADER_BYTES]) -> Result<(Kind, usize), FrameEr
 }
 
 messages! {
-    /// Server to agent.
+    /// Messages from a server to an agent.
     ToAgent {
         /// First message.
         Hello(ServerHello1) = (1, 1);
-        /// The next `resources` messages are [`ToAgent::Resource`]s and [`ToAgent::Delta`]s of one
+        /// Starts a batch. The next `resources` messages are `Resource` or `Delta` messages of one
         /// revision.
         Batch(Batch1) = (2, 1);
         /// One resource of the batch.
         Resource(Resource) = (3, 1);
-        /// What changed of one resource of the batch, which the agent holds.
+        /// A delta for one resource of the batch that the agent already holds.
         Delta(EndpointsDelta) = (16, 1);
-        /// The node's instances take no new calls, and its callers know it: see
-        /// [`ToServer::Leave`].
+        /// The response to `ToServer::Leave`: the node's instances receive no new requests, and
+        /// their callers know.
         Left(Left1) = (17, 1);
-        /// The server ends the stream and says where, or when, to open the next one.
+        /// Closes the stream and tells the agent where or when to reconnect.
         Redirect(Redirect1) = (18, 1);
-        /// The server ends the stream and says why; the agent tries another server.
+        /// Closes the stream with a reason. The agent tries another server.
         Goodbye(Goodbye1) = (4, 1);
-        /// The servers are others than the hello, or the last such message, said.
+        /// The list of servers has changed since it was last sent.
         Servers(Servers1) = (5, 1);
-        /// The agent's shares of limits that hold over the mesh.
+        /// The agent's shares of mesh-wide rate limits.
         Shares(Shares1) = (6, 1);
-        /// A question of somebody who waits for the answer.
+        /// A query from a waiting client.
         Ask(Ask1) = (32, 1);
-        /// Nobody waits for that answer any more.
+        /// Cancels a query.
         Unask(Unask1) = (33, 1);
-        /// A report of flows is kept.
+        /// Acknowledges that a flow report is stored.
         FlowsTaken(FlowsTaken1) = (40, 1);
-        /// Whether callers know who is out of service: see [`ToServer::Drain`].
+        /// The response to `ToServer::Drain`: whether callers know that the instances are out of
+        /// service.
         Drained(Drained1) = (30, 1);
     }
 }
 
 messages! {
-    /// Agent to server.
+    /// Messages from an agent to a server.
     ToServer {
         /// First message.
         Hello(AgentHello1) = (65, 1);
-        /// Subscribes to more, or to less.
+        /// Adds or removes subscriptions.
         Subscribe(Subscribe1) = (66, 1);
-        /// Everything up to this revision is in force.
+        /// Everything up to this revision has been applied.
         Ack(Ack1) = (67, 1);
-        /// A batch could not be put in force; the agent keeps what it had.
+        /// A batch could not be applied. The agent keeps its previous config.
         Nack(Nack1) = (68, 1);
-        /// The agent is about to stop: its instances are to take no new calls. It reports no health
-        /// afterwards.
+        /// The agent is about to stop, and its instances should receive no new requests. It reports
+        /// no health afterwards.
         Leave(Leave1) = (80, 1);
-        /// The agent lives.
+        /// Renews the agent's lease.
         Heartbeat(Heartbeat1) = (69, 1);
         /// The health of instances changed.
         Health(HealthReport1) = (70, 1);
-        /// How many calls came, for limits that hold over the mesh; answered by shares.
+        /// Reports demand for mesh-wide rate limits. The server responds with shares.
         Demands(Demands1) = (71, 1);
-        /// A part of the answer to a question.
+        /// A part of the response to a query.
         Told(Told1) = (96, 1);
-        /// What was called lately, in sums; answered once it is kept.
+        /// Recent aggregated traffic. The server acknowledges it once it is stored.
         Flows(FlowReport1) = (90, 1);
-        /// These instances are told to take no new calls: the agent wants to know when all their
-        /// callers know it.
+        /// Asks to be notified when all callers know that these instances are out of service.
         Drain(Drain1) = (104, 1);
     }
 }
 
-/// See [`ToAgent::Hello`].
+/// The payload of `ToAgent::Hello`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ServerHello1 {
-    /// Who answers.
+    /// The server's name.
     pub server: ServerName,
-    /// The state it serves from.
+    /// The revision that the server serves.
     pub revision: Revision,
-    /// How often to heartbeat, in milliseconds.
+    /// The heartbeat interval, in milliseconds.
     pub heartbeat_ms: u64,
-    /// After how long without one the lease expires, in milliseconds.
+    /// The time without a heartbeat after which the lease expires, in milliseconds.
     pub lease_ms: u64,
     /// API addresses of all servers, as `host:port`, to reconnect to.
     pub servers: Vec<String>,
 }
 
-/// See [`ToAgent::Batch`].
+/// The payload of `ToAgent::Batch`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Batch1 {
-    /// The state the batch brings the agent to.
+    /// The revision of the batch.
     pub revision: Revision,
-    /// Whether it replaces everything the agent holds (a higher epoch), or adds to it.
+    /// Whether the batch replaces all of the agent's resources (after an epoch change) rather than
+    /// adding to them.
     pub full: bool,
     /// How many resources follow.
     pub resources: u32,
 }
 
-/// See [`ToAgent::Goodbye`].
+/// The payload of `ToAgent::Goodbye`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Goodbye1 {
-    /// For the log.
+    /// The reason, for the log.
     pub reason: String,
 }
 
-/// See [`ToAgent::Left`].
+/// The payload of `ToAgent::Left`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Left1 {
-    /// Whether every agent that is connected and concerned has acknowledged it.
+    /// Whether every connected, affected agent has acknowledged the change.
     pub known: bool,
 }
 
-/// See [`ToAgent::Redirect`].
+/// The payload of `ToAgent::Redirect`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Redirect1 {
-    /// For the log.
+    /// The reason, for the log.
     pub reason: String,
-    /// The API address of the server to go to, as `host:port`; `None` for any.
+    /// The API address of the server to connect to, as `host:port`. `None` means any server.
     pub server: Option<String>,
-    /// How long to wait before, in milliseconds; the agent adds chance of its own.
+    /// How long to wait before reconnecting, in milliseconds. The agent adds its own jitter.
     pub pause_ms: u64,
 }
 
-/// See [`ToAgent::Servers`].
+/// The payload of `ToAgent::Servers`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Servers1 {
@@ -277,133 +279,134 @@ pub struct Servers1 {
     pub servers: Vec<String>,
 }
 
-/// See [`ToServer::Hello`].
+/// The payload of `ToServer::Hello`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AgentHello1 {
-    /// Who calls; must be the node of the certificate.
+    /// The agent's node, which must match its certificate.
     pub node: NodeName,
-    /// Rises with each process of the agent, so that an old and a new one can overlap.
+    /// Increases with each agent process, so that an old and a new process can overlap.
     pub generation: u64,
     /// The agent's software version.
     pub version: String,
-    /// What it has in force.
+    /// The revision that the agent has applied.
     pub applied: Revision,
-    /// What it wants, and the revision it holds of each; [`Revision::ZERO`] for none.
+    /// The resources that the agent wants, each with the revision that it holds, or
+    /// `Revision::ZERO` if none.
     pub subscriptions: Vec<(ResourceKey, Revision)>,
 }
 
-/// See [`ToServer::Subscribe`].
+/// The payload of `ToServer::Subscribe`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Subscribe1 {
-    /// More of these.
+    /// Resources to subscribe to.
     pub add: Vec<ResourceKey>,
-    /// No more of these.
+    /// Resources to unsubscribe from.
     pub remove: Vec<ResourceKey>,
 }
 
-/// See [`ToServer::Ack`].
+/// The payload of `ToServer::Ack`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Ack1 {
-    /// In force.
+    /// The applied revision.
     pub revision: Revision,
 }
 
-/// See [`ToServer::Nack`].
+/// The payload of `ToServer::Nack`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Nack1 {
-    /// Refused.
+    /// The rejected revision.
     pub revision: Revision,
-    /// Why.
+    /// The reason.
     pub error: String,
 }
 
-/// See [`ToServer::Leave`].
+/// The payload of `ToServer::Leave`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Leave1 {
-    /// Whether another process of the agent is to be expected at once, which those who call meanwhile
-    /// can wait for. Then instances that nobody else stands in for are still called.
+    /// Whether a new agent process is expected immediately, so that callers can wait for it. If so,
+    /// instances with no alternative keep receiving requests.
     pub returns: bool,
 }
 
-/// See [`ToServer::Heartbeat`].
+/// The payload of `ToServer::Heartbeat`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Heartbeat"))]
 pub struct Heartbeat1 {
-    /// In force.
+    /// The revision that the agent has applied.
     pub applied: Revision,
-    /// Leaf certificates held: identity and end of life.
+    /// The expiry of each leaf certificate that the agent holds, by identity.
     pub leaves: BTreeMap<String, UnixMillis>,
-    /// Ports of protected services that can be reached around the agent.
+    /// Ports of protected services that are reachable without going through the agent.
     pub exposed: Vec<ExposedPort>,
-    /// Caught by checks that the agent makes of its own host, for people.
+    /// Human-readable warnings from the agent's checks of its own host.
     pub warnings: Vec<String>,
 }
 
-/// A service's own port that answers without the agent.
+/// A service's own port that accepts connections that bypass the agent.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ExposedPort"))]
 pub struct ExposedPort {
     /// The instance.
     pub instance: InstanceId,
-    /// The address that answers.
+    /// The reachable address.
     pub address: SocketAddr,
 }
 
-/// See [`ToServer::Health`].
+/// The payload of `ToServer::Health`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HealthReport1 {
-    /// By instance.
+    /// The changes, by instance.
     pub changes: BTreeMap<InstanceId, HealthChange>,
 }
 
-/// See [`ToServer::Demands`].
+/// The payload of `ToServer::Demands`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Demands1 {
-    /// Rises with each report, also from one process of the agent to the next.
+    /// The report number, which increases with each report, even across agent restarts.
     pub number: u64,
-    /// By limit; at most [`LIMITS_PER_REPORT_MAX`](crate::limits::LIMITS_PER_REPORT_MAX).
+    /// The demand for each limit, up to `LIMITS_PER_REPORT_MAX` limits.
     pub limits: BTreeMap<LimitId, Demand>,
 }
 
-/// See [`ToAgent::Shares`].
+/// The payload of `ToAgent::Shares`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Shares1 {
-    /// The report that is answered: any but the last one's answer is void.
+    /// The number of the report that this responds to. The agent ignores responses to all but its
+    /// latest report.
     pub number: u64,
-    /// How long the shares hold, in milliseconds from when that report was sent.
+    /// How long the shares are valid, in milliseconds from when that report was sent.
     pub lease_ms: u64,
-    /// By limit, in parts of [`WHOLE`](crate::share::WHOLE).
+    /// The share of each limit, as a fraction of `WHOLE`.
     pub shares: BTreeMap<LimitId, u32>,
 }
 
-/// See [`ToServer::Drain`].
+/// The payload of `ToServer::Drain`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Drain1 {
-    /// Rises with each question: the answer to the last one is one to all.
+    /// Increases with each request. The response to the latest request covers all earlier ones.
     pub number: u64,
-    /// All instances of the node that are out of service; at most
-    /// [`INSTANCES_PER_NODE_MAX`](crate::limits::INSTANCES_PER_NODE_MAX).
+    /// All of the node's instances that are out of service, up to `INSTANCES_PER_NODE_MAX`.
     pub instances: Vec<InstanceId>,
 }
 
-/// See [`ToAgent::Drained`].
+/// The payload of `ToAgent::Drained`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Drained1 {
-    /// The question that is answered.
+    /// The number of the request that this responds to.
     pub number: u64,
-    /// Whether every agent that is connected and concerned has acknowledged it.
+    /// Whether every connected, affected agent has acknowledged the change.
     pub known: bool,
 }
 
@@ -412,7 +415,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_keep_their_bounds() {
+    fn frame_length_is_limited() {
         let kind = Kind { kind: 2, version: 1 };
         assert_eq!(header(kind, 5).and_then(parse_header), Ok((kind, 5)));
         let max = STREAM_MESSAGE_BYTES_MAX - 4;

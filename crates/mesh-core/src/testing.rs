@@ -33,10 +33,10 @@ use crate::trust::{
     Token, TokenGrant,
 };
 
-/// When the sample mesh begins.
+/// The time at which the test mesh starts.
 pub const START: UnixMillis = UnixMillis(1_795_366_861_000);
 
-/// Parses what a test knows to be valid.
+/// Parses a value that the test knows to be valid.
 pub fn name<T: FromStr<Err: Debug>>(text: &str) -> T {
     text.parse().unwrap()
 }
@@ -151,13 +151,13 @@ pub fn files(files: Vec<PolicyFile>, remove: &[&str]) -> CommandKind {
     CommandKind::ApplyPolicy1(ApplyPolicy1 { expected, files, remove, message, confirm_ms: None })
 }
 
-/// The same apply, to be confirmed within `confirm_ms`.
+/// Makes an apply require confirmation within `confirm_ms`.
 pub fn on_trial(apply: CommandKind, confirm_ms: u64) -> CommandKind {
     let CommandKind::ApplyPolicy1(apply) = apply else { panic!("{apply:?}") };
     CommandKind::ApplyPolicy1(ApplyPolicy1 { confirm_ms: Some(confirm_ms), ..apply })
 }
 
-/// The certificate with the key `with` that `operator` got as [`admin`] by `token`, for an hour.
+/// Returns a one-hour admin login for `operator`, obtained with `token`, for the key `with`.
 pub fn login(token: &str, operator: &str, with: u8) -> Login {
     Login {
         operator: name(operator),
@@ -174,7 +174,7 @@ pub fn revoke(what: Revoked) -> CommandKind {
     CommandKind::Revoke1(Revocation { what, at: START, reason: "lost".to_owned() })
 }
 
-/// Somebody looks at calls of `service` to `db`.
+/// Returns a command that taps the requests from `service` to `db`.
 pub fn tap(service: &str) -> CommandKind {
     let filter = TapFilter {
         service: name(service),
@@ -220,7 +220,7 @@ pub fn init(access: AccessMode) -> CommandKind {
     }))
 }
 
-/// A mesh and the log that made it.
+/// A mesh state, with the log index and time for the next command.
 pub struct World {
     pub state: MeshState,
     pub index: u64,
@@ -228,12 +228,12 @@ pub struct World {
 }
 
 impl World {
-    /// Before `mesh init`.
+    /// Creates a world before `mesh init`.
     pub fn blank() -> Self {
         Self { state: MeshState::default(), index: 0, at: START }
     }
 
-    /// After `mesh init` with default deny.
+    /// Creates an initialized world that denies by default.
     pub fn new() -> Self {
         Self::with_access(AccessMode::Enforce)
     }
@@ -244,7 +244,7 @@ impl World {
         world
     }
 
-    /// Applies a command; a rejected one must change nothing.
+    /// Applies a command, and checks that a rejected one changes nothing.
     pub fn apply(&mut self, by: &Principal, kind: CommandKind) -> Outcome {
         let before = self.state.clone();
         self.index += 1;
@@ -268,7 +268,7 @@ impl World {
         self.done(&server(), CommandKind::SetFeatureLevel1(level));
     }
 
-    /// Takes `node` in, with a token of its own.
+    /// Enrolls `node` with its own token.
     pub fn node(&mut self, node: &str, globs: &[&str], with: u8) {
         let id = format!("t-{node}");
         self.done(&admin(), CommandKind::CreateToken1(token(&id, join_node(Some(node), globs))));
@@ -280,18 +280,18 @@ impl World {
         self.done(&agent(node), sync(node, vec![spec(id, service, meta)], &[]));
     }
 
-    /// Puts a policy file in force.
+    /// Applies a policy file.
     pub fn policy(&mut self, file_name: &str, toml: &str) {
         self.done(&admin(), files(vec![file(file_name, toml)], &[]));
     }
 
-    /// What breaks a promise of the state, if anything.
+    /// Describes the first violated invariant of the state, if any.
     pub fn flaw(&self) -> Option<String> {
         flaw(&self.state)
     }
 }
 
-/// What breaks a promise of the state, if anything.
+/// Describes the first violated invariant of `state`, if any.
 pub fn flaw(state: &MeshState) -> Option<String> {
     let mut ids = std::collections::BTreeSet::new();
     for (service, entry) in &state.services {
@@ -359,17 +359,17 @@ pub fn forget(nodes: &[&str], seen_until: UnixMillis, enrolment: bool) -> Comman
     CommandKind::ForgetNodes1(ForgetNodes1 { nodes, seen_until, enrolment })
 }
 
-/// Takes a server in by the name of the one with the Raft id `replaces`.
+/// Returns a command that replaces the server with the Raft ID `replaces`.
 pub fn replace_server(enrol: EnrolServer1, replaces: u64) -> CommandKind {
     CommandKind::ReplaceServer1(ReplaceServer1 { enrol, replaces })
 }
 
-/// `kind`, as a request to the API asks for it.
+/// Wraps `kind` with an API request ID.
 pub fn asked(kind: CommandKind) -> CommandKind {
     CommandKind::Asked1(Box::new(Asked1 { request: name("00aa11bb22cc33dd"), kind }))
 }
 
-/// What one server says it speaks.
+/// Returns a command that sets a server's feature level.
 pub fn set_server_level(server: &str, level: u32) -> CommandKind {
     CommandKind::SetServerLevel1(SetServerLevel1 { server: name(server), level })
 }

@@ -1,4 +1,4 @@
-//! Time as data: the pure part reads no clock.
+//! Timestamps as plain data. This crate never reads a clock.
 
 use std::fmt;
 
@@ -13,18 +13,18 @@ use serde::{Deserialize, Serialize};
 pub struct UnixMillis(pub u64);
 
 impl UnixMillis {
-    /// This instant plus `millis`, at most the largest instant.
+    /// Adds `millis`, saturating on overflow.
     pub fn plus(self, millis: u64) -> Self {
         Self(self.0.saturating_add(millis))
     }
 
-    /// Milliseconds from `earlier` to this instant; 0 if `earlier` is later.
+    /// Returns the milliseconds since `earlier`, or 0 if `earlier` is later.
     pub fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 }
 
-/// Prints as RFC 3339 in UTC with seconds, such as `2026-11-22T17:01:00Z`.
+/// Formats as RFC 3339 in UTC with second precision, such as `2026-11-22T17:01:00Z`.
 impl fmt::Display for UnixMillis {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let seconds = self.0 / 1000;
@@ -36,29 +36,29 @@ impl fmt::Display for UnixMillis {
 }
 
 impl UnixMillis {
-    /// Appends it in RFC 3339 with milliseconds, such as `2026-11-22T17:01:01.042Z`; years beyond 9999
-    /// as that. For lines that come by the thousand: several times as fast as formatting.
+    /// Appends the time as RFC 3339 with milliseconds, such as `2026-11-22T17:01:01.042Z`. Years
+    /// are capped at 9999. This is several times faster than `format!`, for high-volume logs.
     pub fn write_with_millis(self, text: &mut String) {
         Clock::default().write(self, text);
     }
 }
 
-/// Writes times one after the other, most of which are alike.
+/// Formats a sequence of timestamps, reusing the previous text where possible.
 #[derive(Clone, Debug, Default)]
 pub struct Clock {
     at: u64,
-    /// That time.
+    /// The formatted form of `at`.
     text: String,
 }
 
 impl Clock {
-    /// As [`UnixMillis::write_with_millis`].
+    /// Appends `at` in the format of `UnixMillis::write_with_millis`.
     #[inline]
     pub fn write(&mut self, at: UnixMillis, text: &mut String) {
         if at.0 != self.at || self.text.is_empty() {
             self.turn(at.0);
         }
-        // it is never of another length, and one that is known is copied in place
+        // The length is always the same, and a constant length lets the copy be inlined.
         text.push_str(self.text.get(..SECOND_LEN + "000Z".len()).unwrap_or_default());
     }
 
@@ -79,7 +79,7 @@ impl Clock {
 
 const SECOND_LEN: usize = "0000-00-00T00:00:00.".len();
 
-/// `2026-11-22T17:01:01.`
+/// Formats the time up to the decimal point, such as `2026-11-22T17:01:01.`
 fn up_to_fraction(seconds: u64) -> String {
     let (days, rest) = (seconds / 86_400, seconds % 86_400);
     let (year, month, day) = civil(days);
@@ -101,7 +101,8 @@ fn up_to_fraction(seconds: u64) -> String {
     String::from_utf8_lossy(&all).into_owned()
 }
 
-/// The proleptic Gregorian date `days` after 1970-01-01, counted in 400-year eras from March.
+/// Converts days since 1970-01-01 to a proleptic Gregorian date, using 400-year eras that start in
+/// March.
 fn civil(days: u64) -> (u64, u64, u64) {
     let shifted = days + 719_468;
     let (era, day_of_era) = (shifted / 146_097, shifted % 146_097);

@@ -1,5 +1,5 @@
-//! What policy files and host files share: diagnostics, and a walk over TOML that collects every
-//! error with its place instead of stopping at the first.
+//! TOML support shared by policy files and host files: diagnostics, and a reader that collects
+//! every error with its position instead of stopping at the first.
 
 mod diagnostic;
 mod meta;
@@ -16,10 +16,11 @@ pub(crate) use value::{Table, Value, format_duration};
 pub(crate) use walk::{Keys, Walk};
 pub(crate) use write::{inline, key, list, string};
 
-/// Applies `read` to `bytes` as text, or says where they are not UTF-8.
+/// Decodes `bytes` as UTF-8 and calls `read` on the text.
 ///
 /// # Errors
-/// The diagnostics of `read`, or one that names the first byte that is not UTF-8.
+/// Returns the diagnostics of `read`, or one for an oversized file, a byte order mark or the first
+/// invalid byte.
 pub(crate) fn from_bytes<T>(
     file: &str, bytes: &[u8], read: impl FnOnce(&str, &str) -> Result<T, Vec<Diagnostic>>,
 ) -> Result<T, Vec<Diagnostic>> {
@@ -31,7 +32,7 @@ pub(crate) fn from_bytes<T>(
     };
     let at = wrong.valid_up_to();
     let byte = bytes.get(at).copied().unwrap_or_default();
-    // Each broken byte becomes one replacement character; what stands before keeps its offset.
+    // Lossy decoding keeps the offsets of everything before the first invalid byte.
     let end = bytes.len().min(at.saturating_add(256));
     let text = String::from_utf8_lossy(bytes.get(..end).unwrap_or(bytes));
     let message = format!("byte 0x{byte:02x} is not UTF-8, expected a text file in UTF-8");

@@ -1,6 +1,6 @@
-//! Trust: the CA's certificates and sealed keys, tokens, roles and the deny list.
+//! The CA's certificates and sealed keys, tokens, roles and the deny list.
 //!
-//! State kind: *replicated*. Private keys are here only sealed, under a key that never enters the
+//! State kind: *replicated*. Private keys appear only sealed, under a key that never enters the
 //! state, the log or a backup.
 
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use crate::identity::{CaRole, SpiffeId, TrustDomain};
 use crate::name::{NodeName, OperatorName, ServerName, ServiceName, TokenId};
 use crate::time::UnixMillis;
 
-/// A certificate in DER. Public.
+/// A certificate in DER. It is not secret.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct CertDer(#[serde(with = "bytes")] pub Vec<u8>);
@@ -23,7 +23,8 @@ impl std::fmt::Debug for CertDer {
     }
 }
 
-/// A private key encrypted under the cluster's key-encryption key. Its form is the CA's affair.
+/// A private key encrypted under the cluster's key-encryption key. Its format is opaque to this
+/// crate.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SealedKey(#[serde(with = "bytes")] pub Vec<u8>);
@@ -34,25 +35,25 @@ impl std::fmt::Debug for SealedKey {
     }
 }
 
-/// Bytes as one MessagePack `bin`; in JSON as an array of numbers.
+/// Serializes bytes as one MessagePack `bin`, or in JSON as an array of numbers.
 pub mod bytes {
     use std::fmt;
 
     use serde::de::{Error, SeqAccess, Visitor};
     use serde::{Deserializer, Serializer};
 
-    /// Writes `bytes` as one value.
+    /// Serializes `bytes` as one value.
     ///
     /// # Errors
-    /// Those of the serializer.
+    /// Returns the serializer's error.
     pub fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(bytes)
     }
 
-    /// Reads what [`serialize`] wrote.
+    /// Deserializes the output of `serialize`.
     ///
     /// # Errors
-    /// Those of the deserializer.
+    /// Returns the deserializer's error.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
         deserializer.deserialize_byte_buf(Bytes)
     }
@@ -84,11 +85,11 @@ pub mod bytes {
     }
 }
 
-/// The CA: one root, and below it one intermediate per role.
+/// The CA: one root, with one intermediate per role.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CertAuthority {
-    /// The trust anchor.
+    /// The root certificate.
     pub root: CertDer,
     /// The root's key, sealed.
     pub root_key: SealedKey,
@@ -96,7 +97,7 @@ pub struct CertAuthority {
     pub intermediates: BTreeMap<CaRole, Intermediate>,
 }
 
-/// An issuing certificate of one role.
+/// The issuing certificate for one role.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Intermediate {
@@ -106,14 +107,13 @@ pub struct Intermediate {
     pub key: SealedKey,
 }
 
-/// What everyone verifies against: the roots trusted now, and whom not to trust although they
-/// verify.
+/// The trust bundle: the trusted roots and the deny list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Bundle {
-    /// The namespace the roots vouch for.
+    /// The trust domain of the roots.
     pub trust_domain: TrustDomain,
-    /// Trust anchors. Never empty.
+    /// The root certificates. Never empty.
     pub roots: Vec<CertDer>,
     /// The deny list.
     pub revoked: Vec<Revocation>,
@@ -123,15 +123,15 @@ pub struct Bundle {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Revocation {
-    /// What is refused.
+    /// What is revoked.
     pub what: Revoked,
-    /// From when.
+    /// When it was revoked.
     pub at: UnixMillis,
-    /// Why, for people.
+    /// A human-readable reason.
     pub reason: String,
 }
 
-/// What a deny-list entry refuses.
+/// What a deny list entry revokes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Revoked"))]
@@ -140,77 +140,78 @@ pub enum Revoked {
     Identity(SpiffeId),
     /// Every certificate with this public key.
     Key(KeyHash),
-    /// The certificate with this serial (big-endian, no leading zero byte), as hex; or, with 16
-    /// digits and a `*`, every one whose serial begins so: see [`serials_of`].
+    /// The certificate with this serial, in hex (big-endian, no leading zero byte). Sixteen digits
+    /// followed by `*` match every serial with that prefix; see `serials_of`.
     Serial(String),
 }
 
-/// What the serials of all certificates begin with that are issued to the node with `key`, its own
-/// and those of its services: so that a node can be refused whole.
+/// Returns the serial prefix of all certificates issued to the node with `key`, including those of
+/// its services. It lets one entry revoke them all.
 pub fn serial_tag(key: &KeyHash) -> [u8; SERIAL_TAG_LEN] {
     let mut tag = [0; SERIAL_TAG_LEN];
     tag.copy_from_slice(&key.0[..SERIAL_TAG_LEN]);
-    // positive, and without a zero byte in front, which texts leave out
+    // Make the serial positive and its first byte nonzero, because the hex form omits leading zero
+    // bytes.
     tag[0] = tag[0] & 0x7f | 0x40;
     tag
 }
 
-/// The serials of the node with `key`, as [`Revoked::Serial`] names them.
+/// Returns the `Revoked::Serial` pattern for all serials of the node with `key`.
 pub fn serials_of(key: &KeyHash) -> String {
     let digits: String = serial_tag(key).iter().map(|byte| format!("{byte:02x}")).collect();
     digits + "*"
 }
 
-/// The first digits that `serial` of the deny list stands for, if it stands for many.
+/// Returns the prefix of a deny list `serial`, if it is a pattern.
 pub fn serial_prefix(serial: &str) -> Option<&str> {
     serial.strip_suffix('*').filter(|digits| digits.len() == 2 * SERIAL_TAG_LEN)
 }
 
-/// Bytes of a serial that tell whose it is.
+/// The length of the serial prefix that identifies a node, in bytes.
 pub const SERIAL_TAG_LEN: usize = 8;
 
 /// What a token's bearer may do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum TokenGrant {
-    /// Enrols one node, once.
+    /// Enrolls one node, once.
     JoinNode {
-        /// The node that may use it; `None`: any name not taken.
+        /// The only node that may use the token. `None` accepts any unused name.
         node: Option<NodeName>,
         /// The node policy that the node gets.
         policy: NodePolicy,
     },
     /// Adds one server, once.
     JoinServer {
-        /// The server that may use it; `None`: any name not taken.
+        /// The only server that may use the token. `None` accepts any unused name.
         server: Option<ServerName>,
     },
-    /// Uses the API, until it ends.
+    /// Authenticates API requests until it expires.
     Api {
-        /// With these rights.
+        /// The role that the token grants.
         role: Role,
     },
 }
 
-/// What a person may do.
+/// The role of an API user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Role"))]
 pub enum Role {
-    /// Everything.
+    /// Can do everything.
     Admin,
-    /// Reads everything but secrets; writes policy of these services.
+    /// Can read everything except secrets, and write the policy of some services.
     Operator {
-        /// Which services.
+        /// The services that the operator may change.
         services: Vec<crate::catalog::ServiceGlob>,
     },
-    /// Reads everything but secrets.
+    /// Can read everything except secrets.
     Viewer,
-    /// Reads metrics.
+    /// Can read metrics.
     Metrics,
 }
 
-/// A token as kept: never its secret.
+/// A stored token. It holds only a hash of the secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Token {
@@ -218,30 +219,30 @@ pub struct Token {
     pub id: TokenId,
     /// SHA-256 of its secret.
     pub secret: KeyHash,
-    /// What it may do.
+    /// What the token grants.
     pub grant: TokenGrant,
-    /// When it was made: how long it was to last tells when its end is worth a warning.
+    /// When it was created. Its total lifetime determines when to warn about expiry.
     pub made_at: UnixMillis,
-    /// From then on it is refused.
+    /// When it expires.
     pub expires_at: UnixMillis,
     /// When and by whom a single-use token was used.
     pub used: Option<TokenUse>,
-    /// For people.
+    /// A description.
     pub note: String,
 }
 
-/// One certificate of an operator, got for a token. What its holder may do stands here and not in
-/// the certificate: one that is not on record is worth nothing.
+/// The record of an operator certificate that was obtained with a token. The role is stored here
+/// rather than in the certificate, so a certificate without a record grants nothing.
 ///
 /// State kind: *replicated*.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Login {
-    /// Whom the certificate names.
+    /// The operator's name.
     pub operator: OperatorName,
-    /// The token that was shown for it; once that is deleted, this ends too.
+    /// The token that was presented. Deleting it ends this login.
     pub token: TokenId,
-    /// What the token allowed.
+    /// The token's role.
     pub role: Role,
     /// SHA-256 of the certificate's public key.
     pub key: KeyHash,
@@ -249,7 +250,7 @@ pub struct Login {
     pub serial: String,
     /// When it was issued.
     pub at: UnixMillis,
-    /// When it ends.
+    /// When the certificate expires.
     pub expires_at: UnixMillis,
 }
 
@@ -257,46 +258,48 @@ pub struct Login {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TokenUse {
-    /// When.
+    /// When the token was used.
     pub at: UnixMillis,
-    /// The key that enrolled by it: the same key may repeat the request, and gets the same answer.
+    /// The key that enrolled with it. The same key may repeat the request and gets the same
+    /// response.
     pub key: KeyHash,
 }
 
-/// Who asks: derived from a certificate or a token at the edge, never claimed by the asker.
+/// The authenticated caller. A server derives it from a certificate or token; the caller never
+/// claims it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum Principal {
-    /// Nobody known.
+    /// An unauthenticated caller.
     Anonymous,
-    /// The mesh itself: a server acting on its own account.
+    /// A server acting on its own behalf.
     Server(ServerName),
     /// An agent with a valid certificate.
     Node(NodeName),
-    /// An agent whose certificate expired: may renew and nothing else.
+    /// An agent whose certificate has expired. It may only renew.
     ExpiredNode(NodeName),
-    /// A service that shows its own certificate.
+    /// A service that presents its own certificate.
     Service(ServiceName),
-    /// A person or tool with an API token.
+    /// A user or tool with an API token.
     Token {
-        /// Which token.
+        /// The token's ID.
         id: TokenId,
-        /// Its rights at the time of asking.
+        /// Its role at the time of the request.
         role: Role,
     },
-    /// A person with a certificate.
+    /// An operator with a certificate.
     Operator {
-        /// Who.
+        /// The operator's name.
         name: OperatorName,
-        /// The token that the certificate was got for.
+        /// The token that was used to obtain the certificate.
         token: TokenId,
-        /// The rights on record.
+        /// The role recorded at login.
         role: Role,
     },
 }
 
 impl Principal {
-    /// What a person may do; none for others.
+    /// Returns the role of a token or operator, and `None` for other principals.
     pub fn role(&self) -> Option<&Role> {
         match self {
             Self::Token { role, .. } | Self::Operator { role, .. } => Some(role),
@@ -323,31 +326,32 @@ impl std::fmt::Display for Principal {
     }
 }
 
-/// What an API route needs of its caller. Every route declares one.
+/// The permission that an API route requires. Every route declares one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Permission {
-    /// Nothing: public facts, or the request carries its own proof (a join token).
+    /// No permission. The data is public, or the request carries its own proof, such as a join
+    /// token.
     Public,
     /// Reading the catalog, policy and status.
     Read,
     /// Reading metrics.
     Metrics,
-    /// Writing policy of a service; the service is checked by the handler with [`may_write`].
+    /// Writing a service's policy. The handler checks the service with `may_write`.
     WritePolicy,
-    /// Making tokens: admins do, and a server for root on its host, who could read the CA's keys as
-    /// well. Nobody is locked out for good.
+    /// Creating tokens. Admins may, and so may a server on behalf of root on its host, who could
+    /// read the CA's keys anyway. This prevents a permanent lockout.
     Tokens,
-    /// Everything else an operator does: nodes, servers, backups.
+    /// All other administration: nodes, servers and backups.
     Admin,
     /// An agent acting for its own node.
     Node,
-    /// An agent renewing, also with an expired certificate.
+    /// An agent renewing its certificate, even an expired one.
     Renew,
-    /// Getting a certificate for a token, by a name of one's choice: for people who write. One got so
-    /// gets no other: it would never end.
+    /// Exchanging a token for a certificate under a chosen name, for roles that can write. A
+    /// certificate cannot be exchanged for another, because access would then never expire.
     Login,
-    /// Looking at the calls of a service; the service is checked by the handler with [`may_write`].
+    /// Tapping a service. The handler checks the service with `may_write`.
     Tap,
 }
 
@@ -367,11 +371,11 @@ impl Permission {
     ];
 }
 
-/// The service that reads metrics by its certificate alone: Prometheus, or what scrapes in its place.
-/// Who may be it is said by the policies of nodes.
+/// The service that may read metrics with only its certificate: Prometheus, or another scraper.
+/// Node policies control which hosts may run it.
 pub const SCRAPER: &str = "prometheus";
 
-/// Whether `principal` has `permission`. Fails closed: what is not listed is refused.
+/// Returns whether `principal` has `permission`. Anything not listed is denied.
 pub fn permits(principal: &Principal, permission: Permission) -> bool {
     use Permission as P;
     let writer = |role: &Role| matches!(role, Role::Admin | Role::Operator { .. });
@@ -395,7 +399,7 @@ pub fn permits(principal: &Principal, permission: Permission) -> bool {
     logs_in || granted.contains(&permission)
 }
 
-/// Whether `principal` may write policy about `service`, and look at its calls.
+/// Returns whether `principal` may write the policy of `service` and tap it.
 pub fn may_write(principal: &Principal, service: &ServiceName) -> bool {
     match principal.role() {
         Some(Role::Admin) => true,
@@ -418,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn one_service_reads_metrics_and_nothing_else() {
+    fn only_scraper_service_reads_metrics() {
         for (name, reads) in [(SCRAPER, true), ("prometheus-2", false), ("web", false)] {
             let service = Principal::Service(name.parse().unwrap());
             for permission in Permission::ALL {
@@ -439,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_gives_what_its_token_gave_but_for_another_one() {
+    fn certificate_has_token_permissions_except_login() {
         for role in [Role::Admin, Role::Operator { services: vec![] }, Role::Viewer, Role::Metrics]
         {
             let id: TokenId = "t1".parse().unwrap();

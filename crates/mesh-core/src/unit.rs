@@ -1,4 +1,4 @@
-//! Units: where systemd puts a unit's processes in the cgroup tree.
+//! Maps systemd units to their cgroup paths.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -10,53 +10,55 @@ use crate::limits::{UNIT_NAME_LEN_MAX, UNIT_PATH_LEN_MAX};
 
 /// The full cgroup v2 path of a unit, such as `/system.slice/web.service`.
 ///
-/// Holds an absolute path of at most 4095 bytes, without empty, `.` or `..` parts, and not the
-/// root. Parsed from such a path, or from the name of a unit of the system manager:
-/// `web.service` is `/system.slice/web.service`, an instance `web@1.service` is
-/// `/system.slice/system-web.slice/web@1.service`, and `shop-web.slice` is
-/// `/shop.slice/shop-web.slice`. A unit with `Slice=` of its own, or of a user's manager, must be given
-/// as a path.
+/// A value is an absolute path of at most 4095 bytes, other than the root, with no empty, `.` or
+/// `..` parts. It is parsed from such a path or from the name of a system unit:
+///
+/// - `web.service` is `/system.slice/web.service`.
+/// - `web@1.service` is `/system.slice/system-web.slice/web@1.service`.
+/// - `shop-web.slice` is `/shop.slice/shop-web.slice`.
+///
+/// A unit that sets `Slice=`, or that belongs to a user manager, must be given as a path.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct UnitPath(String);
 
-/// Why a text names no unit.
+/// Why a string is not a valid unit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidUnit {
-    /// A path with a part that cannot be, or none.
+    /// The path is the root or has an invalid part.
     #[error("unit path {text:?} is no cgroup, expected one such as /system.slice/web.service")]
     Path {
-        /// The text found.
+        /// The input.
         text: String,
     },
-    /// A name of no kind that has processes.
+    /// The name is not that of a service, scope or slice.
     #[error(
         "unit {text:?} is no service, scope or slice, expected a name such as web.service, or a full path"
     )]
     Kind {
-        /// The text found.
+        /// The input.
         text: String,
     },
     /// A template, which never runs itself.
     #[error("unit {text:?} is a template, expected an instance such as web@1.service")]
     Template {
-        /// The text found.
+        /// The input.
         text: String,
     },
-    /// Over the bound.
+    /// The input is too long.
     #[error("unit has {len} bytes, expected at most {max}")]
     Length {
-        /// Bytes found.
+        /// The length in bytes.
         len: usize,
-        /// The bound that applies to its form.
+        /// The limit for a path or a name, whichever was given.
         max: usize,
     },
-    /// A character that systemd allows in no unit name.
+    /// A character that systemd does not allow in unit names.
     #[error(
         "unit {text:?} has {found:?}, expected letters, digits and ':', '-', '_', '.', '\\', '@'"
     )]
     Char {
-        /// The text found.
+        /// The input.
         text: String,
         /// The character.
         found: char,
@@ -64,14 +66,14 @@ pub enum InvalidUnit {
 }
 
 impl UnitPath {
-    /// The path as text, with its leading slash.
+    /// Returns the path, with its leading slash.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Whether the cgroup at `path` is this unit's or one below it.
+    /// Returns whether the cgroup at `path` is this unit's or is nested in it.
     pub fn holds(&self, path: &str) -> bool {
-        // The slash keeps `web.service-evil` out of `web.service`.
+        // Requiring the slash stops `web.service-evil` from matching `web.service`.
         path.strip_prefix(self.0.as_str())
             .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
@@ -141,7 +143,7 @@ fn parse_name(text: &str) -> Result<String, InvalidUnit> {
     }
 }
 
-/// Where the slice `stem` is: each `-` puts it into another one (systemd.slice(5)).
+/// Returns the path of the slice `stem`. Each `-` adds a level of nesting (systemd.slice(5)).
 fn slice(stem: &str) -> Option<String> {
     let ends = stem.match_indices('-').map(|(at, _)| at).chain([stem.len()]);
     let outer: Vec<String> = ends.map(|end| format!("{}.slice", &stem[..end])).collect();
@@ -149,7 +151,7 @@ fn slice(stem: &str) -> Option<String> {
     is_whole.then(|| outer.iter().map(|name| format!("/{}", cgroup_name(name))).collect())
 }
 
-/// The prefix of a template inside its slice's name, where `-` would mean a nested slice
+/// Escapes a template's prefix for use in its slice name, where `-` would mean nesting
 /// (systemd-escape(1)).
 fn escape(prefix: &str) -> String {
     let mut escaped = String::with_capacity(prefix.len());
@@ -163,7 +165,8 @@ fn escape(prefix: &str) -> String {
     escaped
 }
 
-/// A unit's directory: its name, behind `_` where it could be taken for one of the kernel's files.
+/// Returns a unit's directory name. It gets a `_` prefix if it could be confused with one of the
+/// kernel's files.
 fn cgroup_name(unit: &str) -> Cow<'_, str> {
     let kernels = unit.split_once('.').is_some_and(|(first, _)| CONTROLLERS.contains(&first));
     if kernels || unit.starts_with(['_', '.']) {
@@ -176,7 +179,8 @@ fn cgroup_name(unit: &str) -> Cow<'_, str> {
 const CONTROLLERS: [&str; 9] =
     ["cgroup", "cpu", "cpuacct", "cpuset", "io", "blkio", "memory", "devices", "pids"];
 
-/// A user's name as useradd(8) takes it, with dots and upper case, or a numeric id.
+/// Returns whether `text` is a numeric ID or a user name that useradd(8) accepts, allowing dots and
+/// uppercase.
 pub(crate) fn is_user(text: &str) -> bool {
     let inner = |b: u8| b.is_ascii_alphanumeric() || b"_.-".contains(&b);
     (1..=32).contains(&text.len()) && text.bytes().all(inner) && !text.starts_with(['-', '.'])
@@ -207,13 +211,13 @@ mod tests {
         for (text, want) in cases {
             let unit = text.parse::<UnitPath>();
             assert_eq!(unit.as_ref().map(UnitPath::as_str), Ok(want), "{text}");
-            // What was parsed once parses to itself.
+            // A parsed path parses to itself.
             assert_eq!(want.parse::<UnitPath>(), unit, "{text}");
         }
     }
 
     #[test]
-    fn what_is_no_unit_says_why() {
+    fn invalid_units_report_the_cause() {
         let path = |text: &str| InvalidUnit::Path { text: text.to_owned() };
         let kind = |text: &str| InvalidUnit::Kind { text: text.to_owned() };
         let long = format!("{}.service", "a".repeat(248));

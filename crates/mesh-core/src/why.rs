@@ -1,4 +1,4 @@
-//! `why`: what would happen to a call, and every reason, from the same code that the proxy runs.
+//! Explains how a request would be handled, using the same code that the proxy runs.
 
 mod normalize;
 mod route_actions;
@@ -22,21 +22,21 @@ use crate::route::{Found, RouteRef, RouteRequest, find};
 use crate::state::MeshState;
 use crate::trust::Revoked;
 
-/// The call asked about.
+/// The request or connection to explain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "WhyQuery"))]
 pub struct WhyQuery {
-    /// Who calls.
+    /// The caller.
     pub from: WhyCaller,
-    /// The service called.
+    /// The destination service.
     pub to: ServiceName,
-    /// The request; `None` asks about an opaque connection.
+    /// The HTTP request. `None` means an opaque connection.
     #[cfg_attr(feature = "schema", schemars(default))]
     pub http: Option<WhyHttp>,
 }
 
-/// Who calls.
+/// The caller in a `WhyQuery`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "snake_case")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "WhyCaller"))]
@@ -49,66 +49,66 @@ pub enum WhyCaller {
     Spiffe(SpiffeId),
 }
 
-/// The request asked about.
+/// The HTTP request to explain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "WhyHttp"))]
 pub struct WhyHttp {
-    /// Such as `GET`.
+    /// The method, such as `GET`.
     pub method: String,
-    /// As the caller would send it, with its query if a route looks at that.
+    /// The path as the caller would send it, with the query if a route matches on it.
     pub path: String,
-    /// Names in any case, values as sent.
+    /// The headers, with names in any case and values as sent.
     #[cfg_attr(feature = "schema", schemars(with = "Vec<crate::schema::HeaderPair>"))]
     pub headers: Vec<(String, String)>,
 }
 
-/// What would happen, and why.
+/// How a request would be handled, and why.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "WhyAnswer"))]
 pub struct WhyAnswer {
-    /// The state asked.
+    /// The revision that was evaluated.
     pub revision: Revision,
-    /// The version of policy in force.
+    /// The active policy version.
     pub version: u64,
     /// The caller.
     pub caller: SpiffeId,
-    /// Whether every backend that could be chosen lets the call pass and has an endpoint, and the
-    /// caller is not on the deny list.
+    /// Whether the caller is not on the deny list, and every backend that could be chosen allows
+    /// the request and has an endpoint.
     pub allowed: bool,
-    /// What the service speaks; `None` is undeclared: opaque TCP.
+    /// The service's protocol. `None` means undeclared, which is treated as opaque TCP.
     pub protocol: Option<Protocol>,
-    /// The path as asked.
+    /// The path as given.
     pub path_before: Option<String>,
-    /// The path as decided on: canonical, and rewritten if the route says so.
+    /// The path that was authorized: canonical, and rewritten if the route does so.
     pub path_after: Option<String>,
-    /// The route that takes the call.
+    /// The matching route.
     pub route: RouteRef,
-    /// What the caller's agent does to it besides sending it, in its order.
+    /// The actions that the caller's agent takes, in order.
     pub steps: Vec<String>,
-    /// What the caller's agent does when the service is slow, failing or busy.
+    /// The timeouts and retry settings that the caller's agent applies.
     pub resilience: WhyResilience,
-    /// Where it may go; nowhere if the caller's agent answers it.
+    /// The possible destinations. Empty if the caller's agent responds directly.
     pub backends: Vec<WhyBackend>,
-    /// Things worth knowing that decided nothing.
+    /// Additional information that did not affect the result.
     pub notes: Vec<String>,
 }
 
-/// What holds for a call that is not answered as it should.
+/// The timeouts and retry settings for a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "WhyResilience"))]
 pub struct WhyResilience {
-    /// Longest time until the head of the answer, in milliseconds.
+    /// The timeout for the response headers, in milliseconds.
     pub timeout_ms: u64,
-    /// Longest time to connect, in milliseconds.
+    /// The connect timeout, in milliseconds.
     pub connect_timeout_ms: u64,
-    /// The route's keys on top of the service's, but for what each backend has of its own.
+    /// The service's settings, overridden by the route's. Per-backend settings are omitted.
     pub policy: Resilience,
 }
 
-/// One destination the call may go to, and what its hosts would say.
+/// A possible destination of the request, and its hosts' decision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "WhyBackend"))]
@@ -117,30 +117,31 @@ pub struct WhyBackend {
     pub service: ServiceName,
     /// A subset of it; `None` is all.
     pub subset: Option<SubsetName>,
-    /// Share of the calls.
+    /// Its weight in the route.
     pub weight: u32,
-    /// How one of its endpoints is chosen, as policy writes it.
+    /// Its load balancing settings, as TOML.
     pub balance: String,
-    /// What callers hold against this service, wherever the route to it stands: its `outlier`,
-    /// `circuit` and `concurrency`, and no other key.
+    /// The `outlier`, `circuit` and `concurrency` settings of this backend's service. They apply
+    /// whichever route leads to it.
     pub guards: Resilience,
     /// The verdict of the service's hosts.
     pub decision: Decision,
-    /// Rules of the service that did not decide, and why not.
+    /// The service's other rules, each with the reason why it did not decide.
     pub losers: Vec<Loser>,
-    /// The limits that count the call, each on its own: over one of them it is refused with 429.
+    /// The rate limits that apply. Exceeding any one of them results in a 429 response.
     pub limits: Vec<WhyLimit>,
-    /// The endpoints, those out with their reason.
+    /// The endpoints, including unusable ones with their reason.
     pub endpoints: Vec<WhyEndpoint>,
-    /// Where it goes, if outside of the mesh: then the caller's own host decides.
+    /// The hosts of an external service. In that case the caller's own agent authorizes the
+    /// request.
     pub outside: Vec<OutsideHost>,
-    /// How it is spoken to there; `None` is in plain.
+    /// The TLS settings for those hosts. `None` means plaintext.
     #[serde(default)]
     pub tls: Option<OutsideTls>,
 }
 
 impl WhyBackend {
-    /// Whether there is somebody to answer.
+    /// Returns whether the backend has an external host or a usable endpoint.
     pub fn is_there(&self) -> bool {
         !self.outside.is_empty() || self.endpoints.iter().any(|endpoint| endpoint.usable)
     }
@@ -153,28 +154,28 @@ impl WhyBackend {
 pub struct Loser {
     /// The rule.
     pub rule: RuleRef,
-    /// Why it did not.
+    /// Why it did not decide.
     pub why: String,
 }
 
-/// A limit that counts the call.
+/// A rate limit that applies to the request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "WhyLimit"))]
 pub struct WhyLimit {
     /// Its stable id.
     pub id: LimitId,
-    /// How often.
+    /// The sustained rate.
     pub rate: Rate,
-    /// How many calls may come at once.
+    /// The burst size.
     pub burst: u32,
-    /// Over what it holds.
+    /// Whether the limit is per host or mesh-wide.
     pub scope: LimitScope,
-    /// What calls are counted apart by.
+    /// The keys by which requests are counted separately.
     pub key: Vec<LimitKey>,
-    /// Where it stands.
+    /// Where it is defined.
     pub origin: Origin,
-    /// The version of the file it stands in.
+    /// The version of the file that defines it.
     pub version: u64,
 }
 
@@ -192,27 +193,27 @@ impl From<&CompiledLimit> for WhyLimit {
 pub struct WhyEndpoint {
     /// The endpoint.
     pub endpoint: Endpoint,
-    /// Whether a call could go there.
+    /// Whether it could receive the request.
     pub usable: bool,
-    /// Why, or why not.
+    /// The reason.
     pub why: String,
 }
 
-/// Why there is no answer.
+/// Why a request cannot be explained.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WhyError {
-    /// No mesh yet.
+    /// The mesh is not initialized.
     #[error("the mesh is not initialised, run `mesh init` on its first server")]
     NotInitialised,
-    /// The proxy would refuse the request before any rule.
+    /// The proxy would reject the request before evaluating any rule.
     #[error("the request would be refused with 400: {0}")]
     Path(#[from] PathError),
 }
 
-/// What would happen to `query` in `state`.
+/// Explains how `query` would be handled in `state`.
 ///
 /// # Errors
-/// [`WhyError`] if the request could not even be asked about.
+/// Returns `WhyError` if the mesh is not initialized or the path would be rejected.
 pub fn why(state: &MeshState, query: &WhyQuery) -> Result<WhyAnswer, WhyError> {
     let mesh = state.mesh.as_ref().ok_or(WhyError::NotInitialised)?;
     let caller = match &query.from {
@@ -320,7 +321,8 @@ fn options<'a>(state: &'a MeshState, service: &ServiceName) -> &'a ProxyOptions 
     state.options(service).map_or(&DEFAULT, |one| &one.options)
 }
 
-/// Which spelling of `target` the agents of `backends` forward: the original only if all do.
+/// Returns which spelling of `target` the backends' agents forward. It is the original only if all
+/// of them forward that.
 fn forwarded(
     state: &MeshState, backends: &[WhyBackend], target: &str, request: &RouteRequest<'_>,
 ) -> Result<Forward, PathError> {
@@ -454,7 +456,7 @@ fn notes(
     notes
 }
 
-/// Whether the deny list refuses every certificate of `caller`.
+/// Returns whether the deny list revokes the identity `caller`.
 fn is_denied(state: &MeshState, caller: &SpiffeId) -> bool {
     state.revoked.iter().any(|denied| matches!(&denied.what, Revoked::Identity(id) if id == caller))
 }

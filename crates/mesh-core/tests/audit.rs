@@ -1,8 +1,8 @@
-//! What the audit log says of every kind of command, text for text.
+//! Golden test of the exact audit log text for every kind of command.
 //!
-//! The log is replicated: a release that said something else at the same feature level would part
-//! from the others. `MESH_GOLDEN=write cargo test -p mesh-core --test audit` writes the file anew,
-//! for a change that comes with a new level.
+//! The log is replicated, so a release that wrote different text at the same feature level would
+//! diverge from the others. For a change that comes with a new level, regenerate the file with
+//! `MESH_GOLDEN=write cargo test -p mesh-core --test audit`.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ use mesh_core::rotation::{Missing, Scope};
 use mesh_core::testing::*;
 use mesh_core::trust::{Principal, Revoked, Role, TokenGrant};
 
-/// A mesh of level 2 from its beginning, to which everything happens.
+/// Returns a mesh that started at level 2 and has applied the commands under test.
 fn everything() -> World {
     let mut world = World::blank();
     let CommandKind::InitMesh1(mut begin) = init(AccessMode::Enforce) else { unreachable!() };
@@ -105,7 +105,7 @@ fn nodes(world: &mut World) {
     world.done(&admin(), asked(CommandKind::SetNodePolicy1 { node: name("n-1"), policy }));
 }
 
-/// A node falls silent with many others, is given up, and forgotten after a month.
+/// A node becomes suspect, is marked as gone, and is pruned a month later.
 fn given_up(world: &mut World) {
     world.done(&admin(), asked(drain("n-1", Some("a disk"))));
     world.done(&admin(), asked(drain("n-1", None)));
@@ -131,7 +131,7 @@ fn the_ca(world: &mut World) {
 }
 
 #[test]
-fn the_audit_log_keeps_its_texts() {
+fn audit_log_matches_golden_file() {
     let world = everything();
     assert_eq!(world.state.verify_audit(), Ok(()));
     let line = |entry: &std::sync::Arc<mesh_core::audit::AuditEntry>| {
@@ -159,7 +159,7 @@ fn the_audit_log_keeps_its_texts() {
     assert!(text == golden, "the texts changed, which takes a new feature level:\n{text}");
 }
 
-/// Neither the hash of a token's secret nor a sealed key is in it.
+/// The log contains neither the hash of a token's secret nor a sealed key.
 #[test]
 fn no_secret_is_in_the_audit_log() {
     let world = everything();

@@ -1,8 +1,10 @@
-//! The log's alphabet, byte for byte: a version in use never gains a field.
+//! Golden tests of the encoded bytes of every command. A released command version never gains a
+//! field.
 //!
-//! A failure here says that a log written by an earlier version would not be read, or not be
-//! read as the same. Then the change needs a new kind, not a new golden file. A new kind gets its
-//! file by `MESH_GOLDEN=write cargo test -p mesh-core --test commands`, which never changes one.
+//! A failure here means that a log written by an earlier release could not be read, or would be
+//! read differently. Such a change needs a new command kind, not a new golden file. To create the
+//! file for a new kind, run `MESH_GOLDEN=write cargo test -p mesh-core --test commands`, which
+//! never overwrites a file.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::path::PathBuf;
@@ -86,7 +88,8 @@ fn a_state() -> mesh_core::state::MeshState {
     world.state
 }
 
-/// One of every kind, with every variant and field of what it carries somewhere.
+/// Returns a sample of every command kind. Together they cover every variant and field of the
+/// payloads.
 fn samples() -> Vec<(&'static str, Principal, CommandKind)> {
     let (node, zone) = (name("n-1"), Some(name("rack-1")));
     let address = SetNodeAddress1 { node, address: name("fd00::1"), port: 7443, zone };
@@ -179,7 +182,7 @@ fn samples() -> Vec<(&'static str, Principal, CommandKind)> {
     samples
 }
 
-/// A mesh that rotates its CA, has done so before, and waits for a signature.
+/// Returns a mesh with a rotation in progress, an earlier rotation and a pending CSR.
 fn a_rotating_state() -> mesh_core::state::MeshState {
     let mut world = World::new();
     world.level(2);
@@ -219,7 +222,8 @@ fn of_the_ca() -> Vec<(&'static str, Principal, CommandKind)> {
     steps.chain(others).collect()
 }
 
-/// The sample file of `kind`. Exhaustive: a new kind does not compile without one.
+/// Returns the golden file name for `kind`. The match is exhaustive, so a new kind does not compile
+/// without one.
 fn file_of(kind: &CommandKind) -> &'static str {
     match kind {
         CommandKind::InitMesh1(_) => "init_mesh_1",
@@ -266,7 +270,7 @@ fn path(name: &str) -> PathBuf {
         .join(format!("{name}.hex"))
 }
 
-/// Hex in lines of 32 bytes, so that a difference shows where it is.
+/// Formats hex in lines of 32 bytes, so that a diff shows where a change is.
 fn to_hex(bytes: &[u8]) -> String {
     let line = |line: &[u8]| line.iter().map(|b| format!("{b:02x}")).collect::<String>() + "\n";
     bytes.chunks(32).map(line).collect()
@@ -279,7 +283,7 @@ fn from_hex(text: &str) -> Vec<u8> {
 }
 
 #[test]
-fn commands_keep_their_bytes() {
+fn commands_match_golden_bytes() {
     for (name, command) in commands() {
         assert!(name.starts_with(file_of(&command.kind)), "{name}");
         let bytes = rmp_serde::to_vec_named(&command).unwrap();
@@ -295,7 +299,7 @@ fn commands_keep_their_bytes() {
 }
 
 #[test]
-fn every_golden_command_is_still_read() {
+fn every_golden_file_has_a_sample() {
     let names: Vec<_> = commands().iter().map(|(name, _)| format!("{name}.hex")).collect();
     for entry in std::fs::read_dir(path("x").parent().unwrap()).unwrap() {
         let entry = entry.unwrap();
@@ -322,7 +326,7 @@ fn unknown_fields_are_errors_at_any_depth() {
     assert!(tried > 100, "only {tried} places tried");
 }
 
-/// The JSON pointers of all objects in `value`.
+/// Returns the JSON pointers of all objects in `value`.
 fn objects(value: &Value, at: String) -> Vec<String> {
     let escaped = |key: &str| key.replace('~', "~0").replace('/', "~1");
     match value {

@@ -1,4 +1,5 @@
-//! The same log gives the same bytes in another process: another hash seed, other addresses.
+//! Checks that the same log gives the same bytes in another process, which has a different hash
+//! seed and memory layout.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::process::Command;
@@ -11,7 +12,7 @@ const CHILD: &str = "MESH_CORE_DETERMINISM_CHILD";
 const LOGS: u64 = 40;
 const COMMANDS: u64 = 150;
 
-/// The state after a drawn log, and every resource compiled from it, as bytes.
+/// Returns the encoded state after a random log, followed by every resource compiled from it.
 fn run(seed: u64) -> Vec<u8> {
     let mut draw = Draw(seed);
     let mut state = World::new().state;

@@ -1,7 +1,8 @@
-//! From policy text to what agents get, as committed files: `tests/golden/*.toml` to `*.json`.
+//! Golden tests from policy text (`tests/golden/*.toml`) to the resources that agents get
+//! (`*.json`).
 //!
-//! After a change that is meant, `MESH_GOLDEN=write cargo test -p mesh-core --test golden` writes
-//! the new files; the review of their difference is the test.
+//! After an intended change, regenerate the files with `MESH_GOLDEN=write cargo test -p mesh-core
+//! --test golden` and review the diff.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::BTreeMap;
@@ -16,7 +17,7 @@ fn path(file: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(file)
 }
 
-/// Two nodes with instances of every state.
+/// Returns three nodes with instances in every state.
 fn world() -> World {
     let mut world = World::new();
     world.node("app-1", &["*"], 1);
@@ -71,7 +72,7 @@ fn policy_compiles_to_the_golden_resources() {
 }
 
 #[test]
-fn resources_come_back_as_they_were() {
+fn resources_round_trip_through_msgpack() {
     let mut world = world();
     world.policy("orders.toml", &std::fs::read_to_string(path("orders.toml")).unwrap());
     for resource in compiled(&world, &["orders", "archive", "db"]).into_values() {

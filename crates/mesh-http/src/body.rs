@@ -1,4 +1,4 @@
-//! [`RecvBody`]: the body of a message as it arrives at an edge.
+//! The body of an incoming message.
 
 use std::fmt;
 use std::pin::Pin;
@@ -9,92 +9,94 @@ use bytes::Bytes;
 
 use crate::message::{Body, Part};
 
-/// A body that arrives; read from its connection only as it is asked for.
+/// An incoming body, which is read from its connection only when polled.
 pub struct RecvBody {
-    /// `None` once it has ended.
+    /// `None` once the body has ended.
     source: Option<Arc<dyn Source>>,
-    /// All of it, if it came with its head.
+    /// The entire body, if it arrived with the headers.
     whole: Bytes,
-    /// Which exchange of the connection it belongs to.
+    /// The exchange on the connection that this body belongs to.
     turn: u64,
-    /// Bytes still to come, if a length was declared.
+    /// The remaining bytes, if a length was declared.
     left: Option<u64>,
 }
 
 /// A connection that bodies are read from.
 pub trait Source: Send + Sync {
-    /// The next part of the body of exchange `turn`.
+    /// Polls for the next part of the body of exchange `turn`.
     fn poll_part(&self, turn: u64, cx: &mut Context<'_>) -> Poll<Option<Result<Part, BodyError>>>;
 
-    /// What is wrong with the body of exchange `turn`, if its framing was found to be broken.
+    /// Returns the framing error found in the body of exchange `turn`, if any.
     fn malformed(&self, _turn: u64) -> Option<&'static str> {
         None
     }
 
-    /// Whether all of the body of exchange `turn` is here, read or not.
+    /// Returns whether the whole body of exchange `turn` has arrived, read or not.
     fn has_arrived(&self, _turn: u64) -> bool {
         false
     }
 
-    /// Nobody reads the rest of the body of exchange `turn`.
+    /// Signals that the rest of the body of exchange `turn` will not be read.
     fn abandon(&self, _turn: u64) {}
 
-    /// See [`RecvBody::uploading`].
+    /// Returns a future that sends the rest of the request, as described at `RecvBody::uploading`.
     fn uploading(self: Arc<Self>) -> Option<Uploading> {
         None
     }
 }
 
-/// Sends the rest of a request.
+/// A future that sends the rest of a request.
 pub type Uploading = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// What becomes of a body, for who gives the body itself away.
+/// A handle for checking a body's outcome after the body itself has been handed off.
 pub struct Fate {
     source: Option<Arc<dyn Source>>,
     turn: u64,
 }
 
 impl Fate {
-    /// What is wrong with it, as far as it was read.
+    /// Returns the framing error in the part read so far, if any.
     pub fn malformed(&self) -> Option<&'static str> {
         self.source.as_ref()?.malformed(self.turn)
     }
 }
 
-/// Why a body ended before its end.
+/// Why a body ended prematurely.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BodyError {
-    /// The connection ended within it, or went on without it.
+    /// The connection closed within the body, or moved on to the next message.
     #[error("connection ended within a body")]
     Incomplete,
-    /// Its framing is broken.
+    /// The body's framing is invalid.
     #[error("body is malformed: {0}")]
     Malformed(&'static str),
 }
 
 impl RecvBody {
-    /// No body.
+    /// Creates an empty body.
     pub fn empty() -> Self {
         Self { source: None, whole: Bytes::new(), turn: 0, left: Some(0) }
     }
 
-    /// What will have become of it. Drop it before the request is answered: until then somebody may
-    /// still read the body, and the connection stays as it is for that.
+    /// Returns a handle to this body's outcome. Drop it before responding to the request: while it
+    /// exists, the body counts as readable and the connection cannot move on.
     pub fn fate(&self) -> Fate {
         Fate { source: self.source.clone(), turn: self.turn }
     }
 
-    /// What sends the rest of the request that this answers, if it was answered before its end.
+    /// Returns a future that sends the rest of the request, if this response arrived before the
+    /// request was complete.
     ///
-    /// Left alone, the rest goes out as this body is read. Run it as a task of its own, or who
-    /// sends and does not read yet waits for ever. It ends when this body is dropped before its end.
-    /// After the end it goes on for an HTTP/1.1 application that still wants the request.
+    /// By default the rest is sent as this body is read. Run the future as a separate task, or a
+    /// client that sends before it reads will wait forever. The future ends if this body is dropped
+    /// early. After the body's end, it continues for an HTTP/1.1 application that still wants the
+    /// request.
     pub fn uploading(&self) -> Option<Uploading> {
         Arc::clone(self.source.as_ref()?).uploading()
     }
 
-    /// Whether the rest of it can be read without waiting for its sender.
+    /// Returns whether the rest of the body can be read without waiting for the sender.
     pub fn has_arrived(&self) -> bool {
         self.source.as_ref().is_none_or(|source| source.has_arrived(self.turn))
     }
@@ -103,7 +105,7 @@ impl RecvBody {
         Self { source: Some(source), whole: Bytes::new(), turn, left }
     }
 
-    /// A body of these bytes.
+    /// Creates a body from bytes that are already in memory.
     pub fn whole(whole: Bytes) -> Self {
         let left = Some(whole.len() as u64);
         Self { source: None, whole, turn: 0, left }

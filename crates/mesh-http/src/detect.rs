@@ -1,5 +1,5 @@
-//! Which HTTP a client speaks, told by its first bytes: HTTP/2 with prior knowledge begins with a
-//! preface that is no HTTP/1.1 request (RFC 9113 §3.3, §3.4).
+//! Detects a client's HTTP version from its first bytes. HTTP/2 with prior knowledge starts with a
+//! preface that is not a valid HTTP/1.1 request (RFC 9113 §3.3, §3.4).
 
 use std::future::poll_fn;
 use std::mem::MaybeUninit;
@@ -15,17 +15,17 @@ use crate::Transport;
 use crate::http1::{Config, Raw};
 use crate::limits::HEAD_READ_SIZE;
 
-/// What a client speaks.
+/// The HTTP version that a client uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Spoken {
-    /// HTTP/1.1, or nothing that is known; its server says what is wrong with it.
+    /// HTTP/1.1 or an unknown protocol. The HTTP/1.1 server reports any error.
     Http1,
     /// HTTP/2.
     Http2,
 }
 
-/// Reads the first bytes of `io`, which come again with what is returned. Nothing if the client
-/// left, was silent for as long as it may be, or `closing` is cancelled before it said anything.
+/// Detects the protocol from the first bytes of `io`, which the returned transport replays. Returns
+/// `None` if the client disconnects or times out, or `closing` is cancelled first.
 pub async fn sniff<IO: Transport>(
     mut io: IO, config: &Config<'_>, closing: &CancellationToken,
 ) -> Option<(Spoken, Raw<IO>)> {
@@ -47,11 +47,11 @@ pub async fn sniff<IO: Transport>(
     }
 }
 
-/// Reads once; how many bytes came.
+/// Reads once and returns the number of bytes.
 fn poll_more<IO: Transport>(
     io: &mut IO, early: &mut BytesMut, cx: &mut std::task::Context<'_>,
 ) -> Poll<std::io::Result<usize>> {
-    // on the stack, so that a silent client costs no buffer
+    // Read on the stack, so that an idle client costs no buffer.
     let mut space = [const { MaybeUninit::uninit() }; HEAD_READ_SIZE];
     let mut read = ReadBuf::uninit(&mut space);
     ready!(Pin::new(io).poll_read(cx, &mut read))?;
@@ -59,7 +59,7 @@ fn poll_more<IO: Transport>(
     Poll::Ready(Ok(read.filled().len()))
 }
 
-/// Nothing as long as the preface may still follow.
+/// Returns `None` while `first` could still be the start of the preface.
 fn told(first: &[u8]) -> Option<Spoken> {
     let len = first.len().min(PREFACE.len());
     match (first.get(..len) == PREFACE.get(..len), len == PREFACE.len()) {
@@ -69,7 +69,7 @@ fn told(first: &[u8]) -> Option<Spoken> {
     }
 }
 
-/// As much of it as no request of HTTP/1.1 begins with.
+/// The part of the preface that suffices to rule out HTTP/1.1.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n";
 
 #[cfg(test)]
@@ -86,7 +86,7 @@ mod tests {
         Config { rest: Duration::from_secs(5), head: Duration::from_secs(1), places: &PLACES };
 
     #[tokio::test]
-    async fn b_sniff_whatever_the_cuts_the_bytes_come_again() {
+    async fn detection_replays_bytes_for_any_split() {
         let cases: &[(&str, Spoken)] = &[
             ("GET / HTTP/1.1\r\n\r\n", Spoken::Http1),
             ("\r\nGET / HTTP/1.1\r\n\r\n", Spoken::Http1),
@@ -105,7 +105,7 @@ mod tests {
                         client.write_all(part).await.unwrap();
                         tokio::task::yield_now().await;
                     }
-                    // what may still be a preface is told by what follows
+                    // An ambiguous prefix is resolved by the next byte.
                     client.write_all(b"X").await.unwrap();
                     drop(client);
                 };
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn b_sniff_silence_ends() {
+    async fn detection_ends_on_timeout_disconnect_or_shutdown() {
         let closing = CancellationToken::new();
         for sent in ["", "P", "PRI * HTTP/2.0\r"] {
             let (mut client, server) = tokio::io::duplex(64);

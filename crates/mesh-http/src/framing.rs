@@ -1,4 +1,5 @@
-//! How the body of an HTTP/1.1 message ends (RFC 9112 §6): by one reading, or not at all.
+//! Determines where the body of an HTTP/1.1 message ends (RFC 9112 §6). Ambiguous framing is
+//! rejected to prevent request smuggling.
 
 use http::{StatusCode, Version};
 
@@ -8,19 +9,19 @@ use crate::message::{Fields, name};
 /// Where a request's body ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Framing {
-    /// There is none.
+    /// The request has no body.
     None,
-    /// After so many bytes.
+    /// The body has this many bytes.
     Length(u64),
-    /// Where its chunks say.
+    /// The body uses chunked encoding.
     Chunked,
 }
 
-/// The framing of a request.
+/// Returns the framing of a request.
 ///
 /// # Errors
-/// Every way of saying it but one: two lengths, a length beside a coding, a coding other than
-/// exactly `chunked`, any coding of HTTP/1.0.
+/// Rejects anything ambiguous: two lengths, a length together with a transfer coding, a coding
+/// other than exactly `chunked`, or any coding in HTTP/1.0.
 pub fn of_request(version: Version, fields: &Fields) -> Result<Framing, Reject> {
     let mut lengths = fields.get_all(name::CONTENT_LENGTH);
     let mut codings = fields.get_all(name::TRANSFER_ENCODING);
@@ -51,12 +52,12 @@ pub fn of_request(version: Version, fields: &Fields) -> Result<Framing, Reject> 
     }
 }
 
-/// How long a head with `fields` says that its body is, if it says so in one way.
+/// Returns the body length that `fields` declare, if it is a valid number.
 pub fn declared_length(fields: &Fields) -> Option<u64> {
     length_of(fields.get(name::CONTENT_LENGTH)?)
 }
 
-/// Digits only: no sign, no space, no list (RFC 9110 §8.6).
+/// Parses a length. Only digits are allowed: no sign, space or list (RFC 9110 §8.6).
 pub(crate) fn length_of(text: &[u8]) -> Option<u64> {
     if text.is_empty() {
         return None;
@@ -67,13 +68,13 @@ pub(crate) fn length_of(text: &[u8]) -> Option<u64> {
     })
 }
 
-/// Whether digits are a number in its one spelling, without leading zeros.
+/// Returns whether `digits` is in canonical form, without leading zeros.
 pub(crate) fn is_plain_number(digits: &[u8]) -> bool {
     digits.len() == 1 || digits.first() != Some(&b'0')
 }
 
-/// The length that a request declares, which its head says from now on once and in one spelling, or
-/// not at all if it is no number.
+/// Rewrites Content-Length so that it appears once and in canonical form, or removes it if it is
+/// not a number. Returns the length.
 pub(crate) fn settle_length(fields: &mut Fields) -> Option<u64> {
     let mut declared = fields.get_all(name::CONTENT_LENGTH);
     let (first, again) = (declared.next(), declared.next().is_some());
@@ -88,15 +89,15 @@ pub(crate) fn settle_length(fields: &mut Fields) -> Option<u64> {
     length
 }
 
-/// Whether the client waits for `100 Continue` before it sends the body (RFC 9110 §10.1.1).
+/// Returns whether the client waits for `100 Continue` before sending the body (RFC 9110 §10.1.1).
 ///
 /// # Errors
-/// Every other expectation.
+/// Rejects any other expectation.
 pub(crate) fn expects_continue(version: Version, fields: &Fields) -> Result<bool, Reject> {
     let mut values = fields.get_all(name::EXPECT);
     match (values.next(), values.next()) {
         (None, _) => Ok(false),
-        // of no meaning in HTTP/1.0
+        // Expect has no meaning in HTTP/1.0.
         (Some(_), _) if version == Version::HTTP_10 => Ok(false),
         (Some(only), None) if only.eq_ignore_ascii_case(b"100-continue") => Ok(true),
         (Some(_), _) => Err(Reject {
@@ -115,7 +116,7 @@ mod tests {
     const CODING: &str = "transfer-encoding";
 
     #[test]
-    fn b_smug_framing_has_one_reading() {
+    fn smuggling_ambiguous_framing_is_rejected() {
         type Case<'a> = (&'a [(&'a str, &'a str)], Result<Framing, u16>);
         let cases: &[Case<'_>] = &[
             (&[], Ok(Framing::None)),
@@ -156,8 +157,8 @@ mod tests {
     }
 
     #[test]
-    fn a_length_that_is_sent_has_one_spelling() {
-        // said → sent
+    fn content_length_is_normalized() {
+        // Declared values, and the value that is sent.
         let cases: &[(&[&str], Option<&str>)] = &[
             (&[], None),
             (&["0"], Some("0")),

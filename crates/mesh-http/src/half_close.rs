@@ -1,7 +1,7 @@
-//! Tells a client that half-closed its connection from one that left.
+//! Distinguishes a client that half-closed its connection from one that disconnected.
 //!
-//! Both send the same FIN. For a client on this host the kernel knows the difference: after `close`,
-//! no process holds its socket.
+//! Both send the same FIN. For a client on this host the kernel knows the difference: after
+//! `close`, no process holds its socket.
 
 use mesh_sys::original_dst::original_dst;
 use mesh_sys::sock_diag::Diag;

@@ -1,8 +1,8 @@
-//! HTTP/1.1 (RFC 9112) with local callers and applications: a strict server and a strict client.
+//! A strict HTTP/1.1 (RFC 9112) server and client, for local callers and applications.
 //!
-//! [`head`], [`answer`], [`chunked`] and [`writer`] are pure; [`conn`] holds a transport with what
-//! was read and not yet taken; [`serve`] runs one connection of a caller, [`Client`] keeps the
-//! connections to applications. [`upgrade`] says which of them may leave HTTP, [`Raw`] is one that did.
+//! The head, response, chunk and body codecs are pure. `conn` wraps a transport with its read
+//! buffer. `serve` runs one caller's connection, and `Client` pools connections to applications.
+//! `upgrade` decides which connections may switch protocols, and `Raw` is one that has.
 
 mod chunked;
 mod client;

@@ -1,8 +1,8 @@
-//! HTTP/2 (RFC 9113) with local callers and applications: a strict server and a strict client.
+//! A strict HTTP/2 (RFC 9113) server and client, for local callers and applications.
 //!
-//! [`frame`], [`hpack`], [`head`] and [`budget`] are pure; [`conn`] holds all that is known of a
-//! connection, [`pump`] moves its bytes; [`serve`] runs one connection of a caller in one task,
-//! however many requests are on it.
+//! `frame`, `hpack`, `head` and `flood_guard` are pure. `conn` holds a connection's state and
+//! `driver` performs its I/O. `serve` runs one caller's connection in a single task, regardless of
+//! the number of requests.
 
 mod body;
 mod client;

@@ -1,7 +1,8 @@
-//! The interoperable edge: what speaks HTTP with applications on this host.
+//! HTTP/1.1 and HTTP/2 clients and servers, for talking to applications on this host.
 //!
-//! [`framing`] says how a message's body ends, and takes one reading only; [`http1`] and
-//! [`http2`] put messages on and off a transport. None of them knows policy, routes or the link.
+//! `framing` determines where a message body ends and rejects anything ambiguous. `http1` and
+//! `http2` read and write messages on a transport. None of them knows about policy, routes or
+//! links.
 
 pub mod framing;
 pub mod http1;
@@ -32,29 +33,30 @@ pub use upstream::{PoolKey, Upstream};
 
 use crate::message::{Body, Fields, Request, Response};
 
-/// What answers the requests of one connection.
+/// Handles the requests of one connection.
 pub trait Service: Send + Sync {
-    /// The bodies of its answers.
+    /// The response body type.
     type Body: Body + Send;
 
-    /// Answers a request whose head and framing have one reading. Dropped when the client is gone.
+    /// Handles a request whose headers and framing are unambiguous. The future is dropped if the
+    /// client disconnects.
     fn call(&self, request: Request<RecvBody>)
     -> impl Future<Output = Response<Self::Body>> + Send;
 
-    /// Like [`Self::call`], with a way to send interim responses to the client. This is what the
-    /// servers call.
+    /// Like `call`, with a way to send interim responses to the client. The servers call this
+    /// method.
     fn call_with(
         &self, request: Request<RecvBody>, _interim: &dyn Interim,
     ) -> impl Future<Output = Response<Self::Body>> + Send {
         self.call(request)
     }
 
-    /// The largest header section of a request, in bytes.
+    /// Returns the maximum size of a request's header section, in bytes.
     fn max_header_bytes(&self) -> usize {
         HEAD_BYTES_MAX
     }
 
-    /// The most concurrent streams of an HTTP/2 connection.
+    /// Returns the maximum number of concurrent streams on an HTTP/2 connection.
     fn max_streams(&self) -> usize {
         limits::STREAMS_MAX
     }
@@ -64,17 +66,17 @@ pub trait Service: Send + Sync {
         false
     }
 
-    /// The answer to what is no such request; the connection ends with it.
+    /// Returns the response to an invalid request. The connection is closed after it.
     fn refuse(&self, reject: &Reject) -> Response<Self::Body>;
 
-    /// [`Self::refuse`] for a request that was called, and then its body turned out to be malformed.
+    /// Like `refuse`, for a request whose body turned out to be malformed after `call` had started.
     fn refuse_called(&self, reject: &Reject) -> Response<Self::Body> {
         self.refuse(reject)
     }
 }
 
-/// Takes the interim responses (1xx) to one request. They are hints: one that cannot be sent now, or
-/// that the client cannot take, is dropped.
+/// Receives the interim (1xx) responses to one request. They are only hints, and are dropped if
+/// they cannot be sent immediately or the client does not support them.
 pub trait Interim: Sync {
     /// Sends an interim response.
     fn send(&self, status: StatusCode, fields: Fields);
@@ -91,13 +93,13 @@ impl Interim for NoInterim {
     fn send(&self, _status: StatusCode, _fields: Fields) {}
 }
 
-/// Why a message is not taken.
+/// Why a message was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{why}")]
 pub struct Reject {
     /// 400, 408, 413, 414, 417, 431, 501 or 505.
     pub status: StatusCode,
-    /// What was found, in a few words.
+    /// A short description of the problem.
     pub why: &'static str,
 }
 
@@ -118,20 +120,21 @@ impl Reject {
         Self { status: StatusCode::URI_TOO_LONG, why: "target has more than 65535 bytes" };
 }
 
-/// A transport that an edge speaks over.
+/// A byte stream that carries HTTP.
 pub trait Transport: AsyncRead + AsyncWrite + Send + Unpin + 'static {
-    /// Makes the close that follows a reset: an orderly one would tell the other side that it has
-    /// seen all there is.
+    /// Makes the subsequent close a reset. An orderly close would suggest to the peer that it has
+    /// received everything.
     fn abort(&self) {}
 
-    /// After the peer's end of input: whether it only shut down its sending side and still reads.
-    /// `None` if that cannot be told.
+    /// After EOF, returns whether the peer only shut down its sending side and is still reading.
+    /// Returns `None` if that cannot be determined.
     fn is_half_closed(&self) -> Option<bool> {
         None
     }
 }
 
-/// Writes of `slices`. One alone leaves by send(2), which spares what writev(2) does for any file.
+/// Writes `slices`. A single slice uses send(2), which avoids the generic file overhead of
+/// writev(2).
 pub fn poll_write_slices<W: AsyncWrite + Unpin + ?Sized>(
     to: &mut W, cx: &mut Context<'_>, slices: &[IoSlice<'_>],
 ) -> Poll<io::Result<usize>> {

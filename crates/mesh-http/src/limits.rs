@@ -1,80 +1,81 @@
-//! Every bound of the edge, in one place.
+//! Limits and timeouts of the HTTP clients and servers.
 
 use std::time::Duration;
 
 use mesh_core::resource::ProxyOptions;
 
-/// Bytes of a header section or of trailers, unless the service sets `max_header_size`.
+/// Maximum size of a header or trailer section in bytes, unless the service sets `max_header_size`.
 pub const HEAD_BYTES_MAX: usize = (ProxyOptions::HEADER_KIB as usize) << 10;
 
 /// A header section of this size is within every `max_header_size`.
 pub const HEAD_BYTES_MIN: usize = (ProxyOptions::HEADER_KIB_MIN as usize) << 10;
 
-/// Bytes of a request target: what a link can carry.
+/// Maximum length of a request target in bytes, which is the most that a link can carry.
 pub(crate) const TARGET_BYTES_MAX: usize = u16::MAX as usize;
 
-/// Fields of a header section or of trailers. A link takes 1,000, which leaves room for those that
-/// routes and agents add.
+/// Maximum number of fields in a header or trailer section. A link allows 1,000, which leaves a
+/// margin for those that routes and agents add.
 pub(crate) const HEADERS_MAX: usize = 900;
 
-/// Fields that are parsed without an allocation.
+/// The number of fields that can be parsed without allocating.
 pub(crate) const HEADERS_USUAL: usize = 100;
 
-/// Bytes of one chunk's size line, with its extensions.
+/// Maximum length of a chunk's size line in bytes, including extensions.
 pub(crate) const CHUNK_LINE_MAX: usize = 4 << 10;
 
-/// Bytes of a size line that each chunk may have, besides two for each byte of its data ...
+/// Size line bytes allowed per chunk, in addition to two for each byte of its data.
 pub(crate) const CHUNK_LINE_FREE: u64 = 128;
 
-/// ... and bytes beyond that in a whole body (CVE-2023-39326).
+/// Maximum size line bytes beyond that allowance in a whole body (CVE-2023-39326).
 pub(crate) const CHUNK_LINES_EXCESS_MAX: u64 = 16 << 10;
 
-/// Bytes of the body of a request that asks for an upgrade.
+/// Maximum body size of an upgrade request, in bytes.
 pub const UPGRADE_BODY_MAX: u64 = 64 << 10;
 
-/// Bytes of further requests taken while one is answered.
+/// Maximum bytes of pipelined requests that are buffered while a request is being served.
 pub(crate) const PIPELINED_MAX: usize = 16 << 10;
 
-/// Bytes of one read of a body.
+/// The buffer size for reading a body.
 pub(crate) const READ_SIZE: usize = 32 << 10;
 
-/// Room that is left for one read of a body at least.
+/// The minimum free buffer space for one read of a body.
 pub(crate) const READ_LEAST: usize = 8 << 10;
 
-/// Bytes of one read of a head: on the stack, so that a resting connection holds no buffer.
+/// The buffer size for reading a head. It is on the stack, so that an idle connection holds no
+/// buffer.
 pub(crate) const HEAD_READ_SIZE: usize = 4 << 10;
 
-/// Bytes of an answer gathered before they are written.
+/// Maximum bytes of a message that are coalesced before writing.
 pub(crate) const GATHERED_MAX: usize = 16 << 10;
 
-/// From a chunk of this size on, data is written where it lies rather than copied.
+/// Chunks of at least this size are written without copying.
 pub(crate) const COPIED_MAX: usize = 8 << 10;
 
-/// Interim responses (1xx) of one HTTP/2 stream that wait to be forwarded. Further ones are dropped,
-/// also once those that wait hold [`HEAD_BYTES_MAX`].
+/// Maximum number of interim (1xx) responses waiting to be forwarded on one HTTP/2 stream. Further
+/// ones are dropped, as they are once the waiting ones exceed `HEAD_BYTES_MAX`.
 pub(crate) const INTERIM_WAITING_MAX: usize = 64;
 
-/// For a connection to an application: it is on this host.
+/// The connect timeout for an application, which is short because it is on this host.
 pub(crate) const APP_CONNECT: Duration = Duration::from_secs(1);
 
 /// How long an idle connection is reused, unless the application announces less in `Keep-Alive`.
 pub(crate) const APP_IDLE: Duration = Duration::from_secs(4);
 
-/// The same for a request that cannot be retried if the application closes the connection just as it
-/// is sent. gunicorn closes after 2 s without announcing it.
+/// The idle limit for a request that cannot be retried if the application closes the connection
+/// just as it is sent. gunicorn closes after 2 s without announcing it.
 pub(crate) const APP_IDLE_NO_RETRY: Duration = Duration::from_secs(1);
 
 /// How long before the end of an announced `Keep-Alive` timeout a connection is no longer reused.
 pub(crate) const KEEP_ALIVE_MARGIN: Duration = Duration::from_secs(1);
 
-/// How long a connection that belongs to one client connection may be idle. The client's agent closes
-/// its own after 75 s and reports that, so this only ends those whose report was lost.
+/// The idle timeout of a connection that belongs to one client connection. The client's agent
+/// closes its own after 75 s and reports that, so this only applies if the report was lost.
 pub(crate) const APP_IDLE_BOUND: Duration = Duration::from_secs(90);
 
-/// Client connections for which one pool holds idle connections of their own.
+/// Maximum number of client connections for which one pool holds dedicated idle connections.
 pub(crate) const APP_BOUND_MAX: usize = 8_192;
 
-/// How often a client that has shut down its sending side is checked for having closed altogether.
+/// How often a half-closed client is checked for having closed completely.
 pub(crate) const HALF_CLOSED_CHECK: Duration = Duration::from_secs(1);
 
 /// The first check comes this soon, because `close` sends its FIN before it releases the socket.
@@ -85,144 +86,152 @@ pub(crate) const HALF_CLOSED_FIRST_CHECK: Duration = Duration::from_millis(5);
 pub(crate) const DISCARD_TIME: Duration = Duration::from_secs(30);
 pub(crate) const DISCARD_PAUSE: Duration = Duration::from_secs(5);
 
-/// How long an upload may stand still after its response has ended. It is cut off within twice this time.
+/// How long an upload may stall after its response has ended. It is cut off within twice this time.
 pub(crate) const LATE_UPLOAD_PAUSE: Duration = Duration::from_secs(15);
 
-/// Idle connections kept for one application: as many as it answered at once shortly before, or the
-/// next burst would pay for connecting anew.
+/// Maximum idle connections per application. It should cover the application's recent concurrency,
+/// or the next burst would have to reconnect.
 pub(crate) const APP_IDLE_MAX: usize = 512;
 
-/// A connection on which nothing came for so long gives the memory back that it kept for the next
+/// After being idle this long, a connection releases the memory that it retained for the next
 /// request.
 pub(crate) const PAUSE: Duration = Duration::from_secs(1);
 
-/// Connections of a worker that keep memory for the next request.
+/// Maximum number of request allocations that a worker retains for reuse.
 pub(crate) const PLACES_MAX: usize = 128;
 
-/// A connection closed before its request was read lingers so long, lest the answer be lost; one of
-/// HTTP/2 lingers as long after the last that its client sent.
+/// How long a connection that closes with unread input lingers, so that the response is not lost.
+/// For HTTP/2 this is measured from the client's last input.
 pub(crate) const LINGER: Duration = Duration::from_secs(1);
 
-/// Bytes thrown away while it lingers ...
+/// Maximum bytes discarded while lingering.
 pub(crate) const LINGER_BYTES_MAX: usize = 1 << 20;
 
-/// ... where each read counts as so many at least, or a client could go on for days.
+/// Each read while lingering counts as at least this many bytes, or a slow client could continue
+/// for days.
 pub(crate) const LINGER_READ_LEAST: usize = 1 << 10;
 
-/// HTTP/2: bytes of a frame's payload, as agreed by saying nothing (RFC 9113 §6.5.2).
+/// Maximum HTTP/2 frame payload in bytes, which is the protocol default (RFC 9113 §6.5.2).
 pub(crate) const FRAME_MAX: usize = 16 << 10;
 
-/// Bytes of one decoded string: more than any header section may have.
+/// Maximum size of one decoded HPACK string. It exceeds every allowed header section size.
 pub(crate) const STRING_BYTES_MAX: usize = 2 * ((ProxyOptions::HEADER_KIB_MAX as usize) << 10);
 
 /// The average size below which the frames of one header block are a flood (CVE-2024-30255).
 pub(crate) const BLOCK_FRAME_LEAST: usize = 4 << 10;
 
-/// Bytes of the table that fields are decoded with, as agreed by saying nothing.
+/// The size of the HPACK decoder's dynamic table, which is the protocol default.
 pub(crate) const TABLE_BYTES_MAX: usize = 4 << 10;
 
-/// Streams that a client may have open at once, unless the service sets `max_concurrent_streams`.
+/// Maximum concurrent streams per client, unless the service sets `max_concurrent_streams`.
 pub(crate) const STREAMS_MAX: usize = ProxyOptions::STREAMS as usize;
 
-/// Bytes that may come on a stream before somebody takes them, as agreed by saying nothing. This
-/// and the number of streams bound what a connection holds of bodies: 63 MiB of a client's, 16 MiB
-/// of an application's.
+/// A stream's receive window, which is the protocol default. Together with the stream limit, it
+/// caps the body data buffered per connection: 63 MiB from a client, 16 MiB from an application.
 pub(crate) const STREAM_WINDOW: u32 = 65_535;
 
-/// Bytes that may be on their way on all streams of a connection. They are allowed anew as they
-/// come, whoever takes them: bodies that nobody reads hold up no other.
+/// The connection's receive window. It is replenished as data arrives, whether or not it is read,
+/// so unread bodies do not block other streams.
 pub(crate) const CONNECTION_WINDOW: u32 = 1 << 20;
 
-/// Streams that ended and are remembered, for frames may still be on their way.
+/// The number of closed streams that are remembered, because their frames may still be in transit.
 pub(crate) const ENDED_MAX: usize = 128;
 
-/// Bytes of frames gathered before they are written; control frames and heads may exceed it.
+/// Maximum bytes of frames that are coalesced before writing. Control frames and headers may exceed
+/// it.
 pub(crate) const WINDOW_GATHERED_MAX: usize = 64 << 10;
 
-/// Bytes that wait for a client that does not read: nothing more is read from it then.
+/// Maximum output pending for a client that does not read. Beyond it, nothing more is read from
+/// that client.
 pub(crate) const OWED_MAX: usize = 256 << 10;
 
-/// Bytes that one stream is let to gather at a time while others wait.
+/// Bytes that one stream may queue at a time while others are waiting.
 pub(crate) const SHARE: usize = 32 << 10;
 
-/// From a part of this size on, data is neither copied out of what was read nor into what is
-/// written.
+/// Data of at least this size is not copied, either out of the read buffer or into the write
+/// buffer.
 pub(crate) const SLICED_LEAST: usize = 4 << 10;
 
-/// Parts written at once.
+/// Maximum number of slices in one write.
 pub(crate) const SLICES_MAX: usize = 32;
 
-/// Bytes of one read while no frame is cut: on the stack, so that a waiting connection holds none.
+/// The buffer size for reading when no frame is incomplete. It is on the stack, so that a waiting
+/// connection holds no buffer.
 pub(crate) const FRAMES_READ_SIZE: usize = 16 << 10;
 
-/// Reads, and rounds of reading, answering and writing, before other tasks have their turn.
+/// Maximum rounds of reading, processing and writing before yielding to other tasks.
 pub(crate) const ROUNDS_MAX: usize = 8;
 
-/// Frames beyond need (pings, settings, priorities, windows, empty data, unknown ones) that are
-/// taken at once.
+/// The burst limit for frames that carry no message: PING, SETTINGS, PRIORITY, WINDOW_UPDATE, empty
+/// DATA and unknown types.
 pub(crate) const IDLE_FRAMES_MAX: u32 = 1_000;
 
-/// How many of them become allowed again every second, and by every frame that carries a message.
+/// The refill of that limit per second, and below per frame that carries a message.
 pub(crate) const IDLE_FRAMES_A_SECOND: u32 = 100;
 pub(crate) const IDLE_FRAMES_A_FRAME: u32 = 8;
 
-/// Data from this size on may still come on a stream that this side ended; less counts as a frame
-/// beyond need.
+/// On a stream that this side closed, late DATA of at least this size is tolerated. Smaller frames
+/// count against the control frame limit.
 pub(crate) const LATE_DATA_LEAST: u32 = 256;
 
-/// A stream that its client gives up before its answer, and sooner after it was opened, is one of
-/// those that follow. Later it was one of the few that may be open at once, like any call whose
-/// caller waits no longer.
+/// A stream that its client resets within this time of opening, before the response, counts as a
+/// rapid reset. A later reset is an ordinary cancellation, which the concurrent stream limit
+/// already constrains.
 pub(crate) const RAPID_RESET: Duration = Duration::from_millis(100);
 
-/// Such streams that are taken at once (CVE-2023-44487), and how many become allowed again every
-/// second; an answer allows one. A hundred callers that wait 50 ms for an application that hangs
-/// give up 2,000 a second. It is half of what a link takes, which the callers of a host share.
+/// The burst limit for rapid resets (CVE-2023-44487), and below its refill per second. Each
+/// response refills one more.
+///
+/// A hundred callers that each wait 50 ms for a hung application cancel 2,000 requests per second.
+/// The limit is half that of a link, which all callers of a host share.
 pub(crate) const RESETS_MAX: u32 = 2_500;
 pub(crate) const RESETS_A_SECOND: u32 = 2_500;
 
-/// A stream that ended by what its client did wrong counts as so many: 208 are taken at once.
+/// The number of resets charged for a stream that ended through its client's error, which allows a
+/// burst of 208.
 pub(crate) const FAULT_RESETS: u32 = 12;
 
-/// How long the other side may let a stream wait for room that it has hardly given any ...
+/// How long a stream that was granted almost no window may stay blocked by flow control.
 pub(crate) const WINDOW_STALL: Duration = Duration::from_secs(30);
 
-/// ... which is less than this ...
+/// A stream that has sent fewer bytes than this counts as having been granted almost no window.
 pub(crate) const WINDOW_GIVEN_LEAST: usize = 16 << 10;
 
-/// ... and how long one that took as much may pause: a consumer that is busy is no attack.
+/// How long any other stream may stay blocked. A busy consumer is not an attack.
 pub(crate) const PAUSED_MAX: Duration = Duration::from_secs(3600);
 
-/// How long a transport may take no byte of what waits.
+/// How long a transport may accept no pending output.
 pub(crate) const WRITE_STALL: Duration = Duration::from_secs(30);
 
-/// How long requests on their way are waited for once the connection is to end.
+/// How long a draining connection waits for requests that are already in transit.
 pub(crate) const DRAIN: Duration = Duration::from_secs(1);
 
-/// HTTP/2 connections of one caller to one application that take streams: enough for the highest
-/// `max_concurrent_streams` if the application allows the usual 100 on each.
+/// Maximum active HTTP/2 connections from one caller to one application. It is enough for the
+/// highest `max_concurrent_streams` if the application allows the usual 100 on each.
 pub(crate) const APP_CONNECTIONS_MAX: usize = 128;
 
-/// All of them. One that the application drains lasts as long as its longest stream, which may be
-/// days, while it drains the next ones every few minutes.
+/// The same limit including draining connections. One of those lasts as long as its longest stream,
+/// possibly days, while the application may drain another every few minutes.
 pub(crate) const APP_CONNECTIONS_ALL_MAX: usize = 384;
 
-/// For an application to greet by HTTP/2: it may pause, though the kernel has accepted. Less than a
-/// request waits, so that who connected hears of it. Calls that have less time share one connection
-/// meanwhile.
+/// The timeout for an application's initial SETTINGS. The application may be paused although the
+/// kernel has accepted the connection.
+///
+/// It is shorter than a request's wait, so that the connecting request sees the error. Requests
+/// with shorter deadlines share the pending connection.
 pub(crate) const APP_GREETING: Duration = Duration::from_secs(4);
 
-/// Streams that are opened on one of them, whatever more the application takes.
+/// Maximum streams per connection to an application, even if the application allows more.
 pub(crate) const APP_STREAMS_MAX: usize = 256;
 
 /// How long a request waits for a stream to become free.
 pub(crate) const APP_STREAM_WAIT: Duration = Duration::from_secs(5);
 
-/// After this an idle connection of HTTP/2 to an application is closed.
+/// The idle timeout of an HTTP/2 connection to an application.
 pub(crate) const APP_REST: Duration = Duration::from_secs(60);
 
-/// How long the rest of a head from an application may take.
+/// The timeout for an application to complete a header block.
 pub(crate) const APP_HEAD: Duration = Duration::from_secs(10);
 
-/// How often a request is sent that the application surely has not looked at.
+/// Maximum attempts for a request that the application definitely did not process.
 pub(crate) const APP_TRIES_MAX: usize = 3;

@@ -1,5 +1,5 @@
-//! Messages of HTTP as the proxy holds them, whatever they came by and go on with: HTTP/1.1,
-//! HTTP/2 or a link.
+//! Protocol-independent HTTP messages. The proxy uses the same types whether a message arrives or
+//! leaves over HTTP/1.1, HTTP/2 or a link.
 
 mod fifo;
 mod header_case;
@@ -21,20 +21,20 @@ use http::{Method, StatusCode, Version};
 
 use crate::http1::Upgrade;
 
-/// A request.
+/// An HTTP request.
 #[derive(Clone, Debug)]
 pub struct Request<B> {
-    /// As it came.
+    /// The request method, as received.
     pub method: Method,
-    /// What it is for.
+    /// The request target.
     pub target: Target,
-    /// By which version it came.
+    /// The HTTP version that the request arrived with.
     pub version: Version,
-    /// Its header.
+    /// The request headers.
     pub fields: Fields,
-    /// The protocol that the connection is to leave HTTP for.
+    /// The protocol that the client wants to upgrade the connection to.
     pub upgrade: Option<Upgrade>,
-    /// Its body.
+    /// The request body.
     pub body: B,
 }
 
@@ -42,30 +42,30 @@ pub struct Request<B> {
 /// same number (ISO 8859-1), so that a target in any encoding is forwarded unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Target {
-    /// The host, with its port, if it stands in the target.
+    /// The host and optional port, if the target includes them.
     pub authority: Option<String>,
-    /// The path and the query behind a `?`; `*` for all of a server.
+    /// The path and optional `?query`, or `*` for a server-wide request.
     pub path_and_query: String,
 }
 
-/// An answer.
+/// An HTTP response.
 #[derive(Clone, Debug)]
 pub struct Response<B> {
-    /// From 100 to 999.
+    /// The status code, from 100 to 999.
     pub status: StatusCode,
-    /// Its header.
+    /// The response headers.
     pub fields: Fields,
-    /// Its body.
+    /// The response body.
     pub body: B,
 }
 
 impl Target {
-    /// A path, and a query if there is one.
+    /// Creates a target from a path and optional query.
     pub fn path(path_and_query: impl Into<String>) -> Self {
         Self { authority: None, path_and_query: path_and_query.into() }
     }
 
-    /// The bytes of a target as [`Self::path_and_query`] holds them.
+    /// Decodes the bytes of a target into the representation used by `path_and_query`.
     pub(crate) fn text_of(bytes: &[u8]) -> String {
         match str::from_utf8(bytes) {
             Ok(text) if text.is_ascii() => text.to_owned(),
@@ -73,7 +73,7 @@ impl Target {
         }
     }
 
-    /// The inverse of [`Self::text_of`].
+    /// The inverse of `decode_latin1`.
     pub fn bytes_of(text: &str) -> Cow<'_, [u8]> {
         if text.is_ascii() {
             return Cow::Borrowed(text.as_bytes());
@@ -82,7 +82,7 @@ impl Target {
         latin1.map_or(Cow::Borrowed(text.as_bytes()), Cow::Owned)
     }
 
-    /// The path, and the query.
+    /// Splits the target into its path and query.
     pub fn parts(&self) -> (&str, Option<&str>) {
         match self.path_and_query.split_once('?') {
             Some((path, query)) => (path, Some(query)),
@@ -92,13 +92,13 @@ impl Target {
 }
 
 impl<B> Request<B> {
-    /// A request of HTTP/1.1 without fields.
+    /// Creates an HTTP/1.1 request without headers.
     pub fn new(method: Method, target: Target, body: B) -> Self {
         let (version, fields) = (Version::HTTP_11, Fields::new());
         Self { method, target, version, fields, upgrade: None, body }
     }
 
-    /// The same with another body.
+    /// Transforms the body, keeping the rest of the request.
     pub fn map<T>(self, change: impl FnOnce(B) -> T) -> Request<T> {
         let Self { method, target, version, fields, upgrade, body } = self;
         Request { method, target, version, fields, upgrade, body: change(body) }
@@ -106,42 +106,43 @@ impl<B> Request<B> {
 }
 
 impl<B> Response<B> {
-    /// An answer without fields.
+    /// Creates a response without headers.
     pub const fn new(status: StatusCode, body: B) -> Self {
         Self { status, fields: Fields::new(), body }
     }
 
-    /// The same with another body.
+    /// Transforms the body, keeping the rest of the response.
     pub fn map<T>(self, change: impl FnOnce(B) -> T) -> Response<T> {
         let Self { status, fields, body } = self;
         Response { status, fields, body: change(body) }
     }
 }
 
-/// A part of a body.
+/// One piece of a body: a chunk of data or the trailers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// Some of its bytes.
+    /// A chunk of body data.
     Data(Bytes),
-    /// The fields behind it: nothing follows.
+    /// The trailers, which are always the last part.
     Trailers(Fields),
 }
 
-/// A body, read part by part as it is asked for.
+/// A streaming body that is read part by part, on demand.
 pub trait Body {
-    /// Why one ends before its end.
+    /// The error returned when the body ends prematurely.
     type Error: fmt::Display;
 
-    /// The next part; none after the last.
+    /// Polls for the next part. Returns `None` after the last one.
     fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Part, Self::Error>>>;
 
-    /// Whether there surely is no further part.
+    /// Returns `true` if the body is known to have no more parts.
     fn is_end(&self) -> bool;
 
-    /// How many bytes are still to come, if that is known.
+    /// Returns the number of remaining bytes, if known.
     fn length(&self) -> Option<u64>;
 
-    /// Whether it ended because the call may not go on, which is no fault of who sent it.
+    /// Returns whether `error` means that the request lost its authorization, which is not the
+    /// sender's fault.
     fn is_withdrawn(_error: &Self::Error) -> bool {
         false
     }

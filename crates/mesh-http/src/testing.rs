@@ -11,11 +11,11 @@ use tokio::sync::oneshot;
 use crate::RecvBody;
 use crate::message::{Body, Fields, Part};
 
-/// A body of these parts, at once; or one that never ends.
+/// A body that yields the given parts immediately, and optionally never ends.
 #[derive(Debug, Default)]
 pub struct Parts {
     parts: VecDeque<Result<Part, &'static str>>,
-    /// Whether its length, and so its end, is known beforehand.
+    /// Whether the length is known in advance.
     sized: bool,
     open: bool,
 }
@@ -31,23 +31,23 @@ impl Parts {
         Self { parts, sized: true, open: false }
     }
 
-    /// A body whose length nobody knows beforehand.
+    /// Creates a body of unknown length.
     pub fn stream(parts: impl IntoIterator<Item = Part>) -> Self {
         let parts = parts.into_iter().map(Ok).collect();
         Self { parts, sized: false, open: false }
     }
 
-    /// One that gives nothing and does not end.
+    /// Creates a body that yields nothing and never ends.
     pub fn open() -> Self {
         Self { open: true, ..Self::default() }
     }
 
-    /// The same that does not end behind its parts.
+    /// Makes the body stay open after its parts.
     pub(crate) fn unended(self) -> Self {
         Self { open: true, ..self }
     }
 
-    /// The same that breaks off behind its parts.
+    /// Makes the body fail after its parts.
     pub fn broken(mut self, why: &'static str) -> Self {
         self.parts.push_back(Err(why));
         self
@@ -78,7 +78,7 @@ impl Body for Parts {
     }
 }
 
-/// A body of one part that is there when it is given, and not before.
+/// A body with one part, which becomes available when it is sent on a channel.
 pub(crate) struct Late(Option<oneshot::Receiver<Bytes>>);
 
 impl Late {
@@ -106,7 +106,7 @@ impl Body for Late {
     }
 }
 
-/// The body of an application's answer: what came to it, or what it made.
+/// A test application's response body: either the echoed request body or its own.
 pub(crate) enum AppBody {
     Came(RecvBody),
     Made(Parts),
@@ -149,7 +149,7 @@ impl Body for AppBody {
     }
 }
 
-/// All of a body.
+/// A fully collected body.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Whole {
     pub data: Vec<u8>,
@@ -169,7 +169,7 @@ pub async fn collect<B: Body>(mut body: B) -> Result<Whole, B::Error> {
     Ok(whole)
 }
 
-/// For connections in tests.
+/// The allocation budget for connections in tests.
 pub(crate) static PLACES: crate::http1::Places = crate::http1::Places::new();
 
 impl<'a> FromIterator<(&'a str, &'a str)> for crate::message::Fields {

@@ -1,20 +1,20 @@
-//! Which trailer fields are forwarded.
+//! Decides which trailer fields are forwarded.
 //!
-//! Some recipients merge trailers into the headers, so a trailer must not say what only a header that
-//! the proxy has checked may say (RFC 9110 §6.5.1).
+//! Some recipients merge trailers into the headers, so a trailer must not carry anything that is
+//! only allowed in a header that the proxy has checked (RFC 9110 §6.5.1).
 
 use mesh_core::resource::is_forwarding_header;
 
 use crate::message::{Fields, alias_of, is_hop_by_hop};
 
-/// The trailers that may be forwarded in either direction, if any: none that frames or routes a message
-/// or that only the mesh may set, in any spelling.
+/// Returns the trailers that may be forwarded in either direction, if any. Fields that frame or
+/// route a message, or that only the mesh may set, are dropped in any spelling.
 pub(crate) fn forwarded(trailers: Fields) -> Option<Fields> {
     without(trailers, is_reserved)
 }
 
-/// The trailers that may reach an application, if any: also none that authenticates a request or says
-/// how to process it.
+/// Returns the trailers that may reach an application, if any. This also drops fields that
+/// authenticate a request or control its processing.
 pub(crate) fn of_request(trailers: Fields) -> Option<Fields> {
     without(trailers, |name| is_reserved(name) || controls_request(name))
 }
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn b_smug_trailers_frame_route_and_claim_nothing() {
+    fn smuggling_reserved_trailers_are_dropped() {
         let dropped = [
             "content-length",
             "transfer-encoding",

@@ -1,4 +1,4 @@
-//! [`Upstream`]: where a client sends a request, and which connections it may use.
+//! Specifies where a client sends a request, and which connections it may use.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,12 +15,12 @@ pub struct PoolKey {
     pub owner: Option<u128>,
 }
 
-/// How one request is sent to an application.
+/// Options for sending one request to an application.
 pub struct Upstream<'a> {
     pub key: PoolKey,
     /// Whether the connection is closed after the response.
     pub single_use: bool,
-    /// The largest header section of the response.
+    /// The maximum size of the response's header section.
     pub max_header_bytes: usize,
     /// Whether to record how an HTTP/1.1 application spells its field names.
     pub preserve_case: bool,
@@ -28,7 +28,7 @@ pub struct Upstream<'a> {
 }
 
 impl Upstream<'_> {
-    /// The application on `address`, with defaults and no particular caller.
+    /// Returns default options for the application on `address`, with no particular caller.
     pub fn at(address: SocketAddr) -> Self {
         Self {
             key: PoolKey { address, caller: None, owner: None },

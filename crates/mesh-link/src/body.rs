@@ -1,4 +1,4 @@
-//! Bodies in both directions.
+//! Receives and sends bodies over a link.
 
 use std::future::poll_fn;
 use std::task::{Context, Poll};
@@ -11,9 +11,9 @@ use crate::connection::Chunk;
 use crate::error::{Code, LinkError};
 use crate::handle::{RecvHalf, SendHalf};
 
-/// A body that arrives over the link. What is not read holds back its own sender only.
+/// A body that arrives over the link. Unread data applies backpressure only to its own sender.
 ///
-/// Dropped early it cancels the exchange at the client; at the server what still comes is dropped.
+/// Dropping it early cancels the exchange on a client. On a server, further data is discarded.
 #[derive(Debug)]
 pub struct LinkBody {
     half: RecvHalf,
@@ -24,15 +24,15 @@ impl LinkBody {
         Self { half }
     }
 
-    /// The next part; none after the last. Cancel safe.
+    /// Returns the next part, or `None` after the last. Cancel safe.
     ///
     /// # Errors
-    /// Why the stream ended before its end.
+    /// Fails if the stream ended prematurely.
     pub async fn chunk(&mut self) -> Option<Result<Chunk, LinkError>> {
         poll_fn(|cx| self.poll_chunk(cx)).await
     }
 
-    /// Whether all of it is here, read or not.
+    /// Returns whether the whole body has arrived, read or not.
     pub fn has_come(&self) -> bool {
         self.half.shared.with(|connection| connection.arrived(self.half.id))
     }
@@ -41,7 +41,7 @@ impl LinkBody {
         self.half.shared.with(|connection| connection.poll_chunk(self.half.id, cx))
     }
 
-    /// The next head, on a TCP stream of the client.
+    /// Waits for the response head of a client's TCP stream.
     pub async fn connected(&self) -> Result<(), LinkError> {
         let Self { half } = self;
         poll_fn(|cx| half.shared.with(|connection| connection.poll_head(half.id, cx)))
@@ -69,13 +69,13 @@ impl Body for LinkBody {
     }
 }
 
-/// Sends a body. Dropped before it is finished it resets the stream.
+/// Sends a body. Dropping it before it is finished resets the stream.
 #[derive(Debug)]
 pub struct BodySink {
     half: SendHalf,
 }
 
-/// Why a body was not sent to its end. The stream was reset.
+/// Why a body was not sent completely. The stream was reset.
 #[derive(Debug, thiserror::Error)]
 pub enum SendBodyError<E> {
     /// The link or its peer ended the stream.
@@ -91,11 +91,12 @@ impl BodySink {
         Self { half }
     }
 
-    /// Sends `data`, waiting while the stream's queue is full: put a deadline around it, or use
-    /// [`Self::send_by`]. Not cancel safe: a part may be queued.
+    /// Sends `data`, waiting while the stream's queue is full. Apply a deadline, or use `send_by`.
+    ///
+    /// Not cancel safe: part of the data may be queued.
     ///
     /// # Errors
-    /// Why the stream ended.
+    /// Fails if the stream has ended.
     pub async fn send(&mut self, mut data: Bytes) -> Result<(), LinkError> {
         while !data.is_empty() {
             let room = poll_fn(|cx| self.poll_room(cx)).await?;
@@ -105,10 +106,11 @@ impl BodySink {
         Ok(())
     }
 
-    /// [`Self::send`] until `deadline`.
+    /// Like `send`, with a deadline.
     ///
     /// # Errors
-    /// [`LinkError::Deadline`], after which only a reset makes sense; or why the stream ended.
+    /// Returns `LinkError::Deadline`, after which the stream should be reset, or the reason why the
+    /// stream ended.
     pub async fn send_by(&mut self, data: Bytes, deadline: Instant) -> Result<(), LinkError> {
         match tokio::time::timeout_at(deadline, self.send(data)).await {
             Ok(sent) => sent,
@@ -119,7 +121,7 @@ impl BodySink {
     /// Ends the body.
     ///
     /// # Errors
-    /// Why the stream ended before.
+    /// Fails if the stream has already ended.
     pub fn finish(self) -> Result<(), LinkError> {
         self.end()
     }
@@ -127,13 +129,13 @@ impl BodySink {
     /// Ends the body with trailers.
     ///
     /// # Errors
-    /// Why the stream ended before, or the peer would refuse the trailers.
+    /// Fails if the stream has already ended, or the peer would reject the trailers.
     pub fn finish_with(self, trailers: &Fields) -> Result<(), LinkError> {
         let SendHalf { shared, id } = &self.half;
         shared.with(|connection| connection.send_trailers(*id, trailers))
     }
 
-    /// Ends the stream, both ways.
+    /// Resets the stream in both directions.
     pub fn reset(self, code: Code) {
         self.half.reset(code);
     }
@@ -143,11 +145,11 @@ impl BodySink {
         poll_fn(|cx| self.half.poll_failed(cx)).await
     }
 
-    /// Sends all of `body` and ends the stream's half; stops early if the peer ends the stream.
-    /// A peer that has answered and wants no more of it is no error.
+    /// Sends all of `body` and ends this half of the stream. Stops early if the peer ends the
+    /// stream. It is not an error if the peer has responded and wants no more of the body.
     ///
     /// # Errors
-    /// [`SendBodyError`]; the stream is reset then.
+    /// Returns `SendBodyError` after resetting the stream.
     pub async fn send_body<B>(self, body: B) -> Result<(), SendBodyError<B::Error>>
     where
         B: Body,
@@ -155,7 +157,7 @@ impl BodySink {
         self.send_rest(Poll::Pending, body).await
     }
 
-    /// [`Self::send_body`] of a body that was asked for its `first` part already.
+    /// Like `send_body`, for a body that was already polled once with the result `first`.
     pub(crate) async fn send_rest<B>(
         mut self, first: Poll<Option<Result<Part, B::Error>>>, body: B,
     ) -> Result<(), SendBodyError<B::Error>>

@@ -1,7 +1,9 @@
-//! The state machine of one link, client or server: bytes in, bytes out, no I/O and no clock.
+//! The state machine of one link, client or server. It consumes and produces bytes, without I/O or
+//! a clock.
 //!
-//! Ephemeral state. Whoever waits parks a waker here; everything else is plain data. Frames are
-//! taken in by `incoming`, put out by `outgoing`; this file holds the link as a whole.
+//! The state is ephemeral. Waiting tasks store their wakers here, and everything else is plain
+//! data. `incoming` handles received frames, `outgoing` produces frames, and this module covers the
+//! link as a whole.
 
 mod flood_guard;
 mod incoming;
@@ -24,7 +26,7 @@ use crate::limits::{BUSY_STREAMS_MAX, HEADS_MAX, Limits, OWED_MAX, PINGS_MAX};
 use crate::settings::Settings;
 use crate::stream::{Stream, Tail};
 
-/// Which end of the link this is. Only clients open streams.
+/// The local side of a link. Only clients open streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// The caller's agent.
@@ -38,20 +40,21 @@ pub enum Role {
 pub enum Chunk {
     /// One or more bytes.
     Data(Bytes),
-    /// The last part, if there is one.
+    /// The trailers, which are the last part if present.
     Trailers(Fields),
 }
 
-/// How busy a link is, for whoever chooses among several.
+/// A link's load, for choosing among several links.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Load {
-    /// Whether it takes new streams; a full one may later.
+    /// Whether the link is not draining. A full link may still accept streams later.
     pub open: bool,
-    /// Streams open now, or more if their heads fill the link sooner than their number.
+    /// The number of open streams, scaled up if their heads will fill the link before their count
+    /// does.
     pub streams: u32,
-    /// Streams its peer takes at once.
+    /// The peer's concurrent stream limit.
     pub streams_max: u32,
-    /// Of those that are open, how many move so much that others wait behind them.
+    /// The number of open bulk streams, which move enough data to delay others.
     pub bulk: u32,
 }
 
@@ -61,25 +64,27 @@ pub struct Connection {
     role: Role,
     limits: Limits,
     ours: Settings,
-    /// The peer's, or the floor until they arrive.
+    /// The peer's settings, or the minimum values until they arrive.
     theirs: Settings,
     greeted: bool,
-    /// Wait for the peer's SETTINGS.
+    /// Tasks waiting for the peer's SETTINGS.
     greeting: Vec<Waker>,
     decoder: Decoder,
-    /// Boxed: the table of a busy link keeps its room between bursts, which so is little.
+    /// The streams are boxed, so that the capacity that a busy link's table retains between bursts
+    /// is small.
     streams: HashMap<u32, Box<Stream>>,
-    /// Streams with a frame to send, in turn.
+    /// Streams with a frame to send, in round-robin order.
     ready: VecDeque<u32>,
-    /// Streams that wait for credit of the connection.
+    /// Streams that are waiting for connection credit.
     stalled: Vec<u32>,
-    /// Encoded frames that go before any body's.
+    /// Encoded frames that are sent before any body data.
     control: BytesMut,
-    /// The OPENs among them, in order: what is cancelled before it left is taken back.
+    /// The positions of the OPEN frames in `control`, in order, so that a stream cancelled before
+    /// sending can be removed.
     opens: Vec<(u32, Range<usize>)>,
-    /// Highest id given (client) or seen (server).
+    /// The highest id assigned (client) or seen (server).
     last: u32,
-    /// Highest id whose OPEN left or arrived.
+    /// The highest id whose OPEN was sent or received.
     opened: u32,
     active: u32,
     send_window: u32,
@@ -87,37 +92,37 @@ pub struct Connection {
     unread: u32,
     backlog: VecDeque<(u32, Open)>,
     acceptor: Option<Waker>,
-    /// Waits until no new streams are taken.
+    /// The task waiting for the link to start draining.
     retiring: Option<Waker>,
-    /// Open streams that move much.
+    /// The number of open bulk streams.
     bulk: u32,
-    /// When they were last looked at.
+    /// When the bulk streams were last rechecked.
     calmed: Option<Instant>,
-    /// Bytes of the heads with which the open streams began.
+    /// The total size of the open streams' request heads.
     heads: usize,
     quiet: Quiet,
-    /// Streams that the peer cancelled as soon as they were opened.
+    /// Counts streams that the peer cancelled right after opening them.
     rapid: Quiet,
     pings: VecDeque<u64>,
     next_ping: u64,
     drain: Drain,
-    /// The peer's GOAWAY: streams above are not looked at.
+    /// The id in the peer's GOAWAY. The peer does not process streams above it.
     peer_last: Option<u32>,
     over: Option<LinkError>,
 }
 
-/// How far this side is with its own retirement.
+/// The progress of this side's graceful shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Drain {
     No,
-    /// Told the client to open no more; the answer to this ping proves that it knows.
+    /// The client was asked to open no more streams. The reply to this PING proves that it knows.
     Noticed(u64),
-    /// Streams above are dropped.
+    /// Streams above this id are dropped.
     Final(u32),
 }
 
 impl Connection {
-    /// A fresh link whose SETTINGS wait to be sent.
+    /// Creates a link with its SETTINGS queued.
     pub fn new(role: Role, limits: Limits) -> Self {
         let ours = limits.settings();
         let mut connection = Self {
@@ -157,11 +162,11 @@ impl Connection {
         connection
     }
 
-    /// Takes bytes from the peer, cut anywhere. `now` must not go back.
+    /// Processes bytes from the peer, which may be split anywhere. `now` must be monotonic.
     ///
     /// # Errors
-    /// The peer's violation, or its error GOAWAY. The link is over then: send what
-    /// [`Self::output`] still gives and close.
+    /// Fails on a protocol violation or an error GOAWAY. The link is then over: send whatever
+    /// `output` still produces, and close it.
     pub fn input(&mut self, now: Instant, mut bytes: &[u8]) -> Result<(), LinkError> {
         if let Some(error) = &self.over {
             return Err(error.clone());
@@ -180,14 +185,16 @@ impl Connection {
         }
     }
 
-    /// Ends the link: every open stream gets `error` (or, if its OPEN never left,
-    /// [`LinkError::Draining`], after which it may be opened elsewhere), the peer a GOAWAY with its code unless it
-    /// sent one itself. Does nothing if the link is over already.
+    /// Ends the link. Does nothing if it has already ended.
+    ///
+    /// Every open stream gets `error`, or `LinkError::Draining` if its OPEN was never sent, in
+    /// which case it can be retried elsewhere. The peer gets a GOAWAY with the error's code, unless
+    /// it sent one itself.
     pub fn end(&mut self, error: LinkError) {
         if self.over.is_some() {
             return;
         }
-        // they may be opened elsewhere: the peer must not see them any more
+        // These streams may be retried elsewhere, so the peer must never see them.
         while let Some((_, place)) = self.opens.pop() {
             self.take_back(place);
         }
@@ -209,7 +216,7 @@ impl Connection {
         self.wake_retiring();
     }
 
-    /// Retires the link: no new streams, those that are open finish.
+    /// Starts a graceful shutdown: no new streams are accepted, and open ones finish.
     pub fn shutdown(&mut self) {
         if self.drain != Drain::No || self.over.is_some() {
             return;
@@ -227,34 +234,34 @@ impl Connection {
         self.wake_retiring();
     }
 
-    /// Asks the peer for a sign of life, unless it owes too many already.
+    /// Sends a PING, unless too many are already unacknowledged.
     pub fn ping(&mut self) {
         if self.over.is_none() && self.pings.len() < PINGS_MAX {
             self.push_ping();
         }
     }
 
-    /// Whether the peer owes an answer to a PING.
+    /// Returns whether a PING is unacknowledged.
     pub fn awaits_pong(&self) -> bool {
         !self.pings.is_empty()
     }
 
-    /// Streams open between both sides.
+    /// Returns the number of open streams.
     pub fn active(&self) -> u32 {
         self.active
     }
 
-    /// Whether the peer's SETTINGS arrived.
+    /// Returns whether the peer's SETTINGS have arrived.
     pub fn greeted(&self) -> bool {
         self.greeted
     }
 
-    /// Whether the peer has announced minor version 1 or later.
+    /// Returns whether the peer has announced minor version 1 or later.
     pub fn is_extended(&self) -> bool {
         self.theirs.is_extended()
     }
 
-    /// Waits until the peer's SETTINGS arrived, or the link is over.
+    /// Ready once the peer's SETTINGS have arrived or the link has ended.
     pub(crate) fn poll_greeted(&mut self, cx: &Context<'_>) -> Poll<()> {
         if self.greeted || self.over.is_some() {
             return Poll::Ready(());
@@ -269,12 +276,13 @@ impl Connection {
         std::mem::take(&mut self.greeting).into_iter().for_each(Waker::wake);
     }
 
-    /// Whether the link takes no new streams.
+    /// Returns whether the link accepts no new streams.
     pub fn draining(&self) -> bool {
         self.drain != Drain::No || self.peer_last.is_some() || self.over.is_some()
     }
 
-    /// Waits until the link takes no new streams, by whoever's will. One task at a time may wait.
+    /// Ready once the link accepts no new streams, whichever side decided that. Only one task may
+    /// wait at a time.
     pub fn poll_draining(&mut self, cx: &Context<'_>) -> Poll<()> {
         if self.draining() {
             return Poll::Ready(());
@@ -283,7 +291,7 @@ impl Connection {
         Poll::Pending
     }
 
-    /// How busy it is.
+    /// Returns the link's load.
     pub fn load(&self) -> Load {
         let max = self.theirs.streams_max;
         let by_heads = self.heads as u64 * u64::from(max) / HEADS_MAX as u64;
@@ -295,7 +303,7 @@ impl Connection {
         }
     }
 
-    /// Whether nothing is left to do but to close: retired and empty, or broken.
+    /// Returns whether only closing is left to do, because the link has drained or failed.
     pub fn finished(&self) -> bool {
         let retired = match self.drain {
             Drain::Final(_) => true,
@@ -304,19 +312,19 @@ impl Connection {
         self.over.is_some() || (retired && self.active == 0)
     }
 
-    /// Why the link is over, if it is and was not simply retired.
+    /// Returns the link's error, if it failed.
     pub fn error(&self) -> Option<&LinkError> {
         self.over.as_ref()
     }
 
-    /// The next stream the peer opened; none once the link is over.
+    /// Polls for the next stream that the peer opened. Yields `None` once the link has ended.
     pub fn poll_accept(&mut self, cx: &Context<'_>) -> Poll<Option<(u32, Open)>> {
         while let Some((id, open)) = self.backlog.pop_front() {
             let Some(stream) = self.streams.get_mut(&id) else { continue };
             if stream.failed.is_none() {
                 return Poll::Ready(Some((id, open)));
             }
-            self.forget(id); // cancelled before anyone saw it
+            self.forget(id); // The stream was cancelled before it was accepted.
         }
         if self.finished() {
             return Poll::Ready(None);
@@ -325,7 +333,7 @@ impl Connection {
         Poll::Pending
     }
 
-    /// Nobody accepts streams any more: those that wait and those to come are refused.
+    /// Refuses all queued and future streams, because the acceptor is gone.
     pub fn refuse_all(&mut self) {
         self.limits.backlog_max = 0;
         while let Some((id, _)) = self.backlog.pop_front() {
@@ -334,7 +342,8 @@ impl Connection {
         }
     }
 
-    /// Ends one stream both ways, telling the peer `code`. Nothing happens to one that is over.
+    /// Resets a stream in both directions and sends `code` to the peer. Does nothing if it has
+    /// already ended.
     pub fn reset(&mut self, id: u32, code: Code) {
         let Some(stream) = self.streams.get(&id) else { return };
         if stream.over() {
@@ -348,12 +357,12 @@ impl Connection {
             self.take_back(place);
         } else if id <= self.opened && self.over.is_none() {
             self.control(&Frame::Reset { stream: id, code });
-            self.quiet.earn(4); // frames under way to a stream that is no more
+            self.quiet.earn(4); // Allow for frames in transit to the closed stream.
         }
         self.close_stream(id, &LinkError::Ended(code));
     }
 
-    /// Nobody here sends on the stream any more. One that is not ended breaks off.
+    /// Releases the sending half of a stream. If that half is not ended, the stream is aborted.
     pub fn release_send(&mut self, id: u32) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.send.released = true;
@@ -368,8 +377,8 @@ impl Connection {
         self.settle(id);
     }
 
-    /// Nobody here reads the stream any more. At the client that cancels it unless it is ended;
-    /// at the server what still comes is dropped, and the end of the answer ends the stream.
+    /// Releases the receiving half of a stream. On a client, this cancels a stream that has not
+    /// ended. On a server, further data is discarded, and the end of the response ends the stream.
     pub fn release_recv(&mut self, id: u32) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.recv.released = true;
@@ -384,8 +393,8 @@ impl Connection {
         self.settle(id);
     }
 
-    /// Draws the consequences of a stream's new state: DONE to a peer that sends on in vain,
-    /// one stream less, nothing remembered of what nobody holds.
+    /// Updates the link after a stream's state changed: sends DONE to a peer whose data is no
+    /// longer wanted, adjusts the counts, and removes a stream that has no handles.
     fn settle(&mut self, id: u32) {
         let Some(stream) = self.streams.get(&id) else { return };
         let answered = stream.send.tail == Tail::Sent && stream.failed.is_none();
@@ -410,7 +419,7 @@ impl Connection {
         }
     }
 
-    /// Drops a stream that was never handed out, with what it holds.
+    /// Removes a stream that was never accepted, along with its data.
     fn forget(&mut self, id: u32) {
         if let Some(mut stream) = self.streams.remove(&id) {
             debug_assert!(!stream.active, "only a stream that is over is forgotten");
@@ -419,7 +428,7 @@ impl Connection {
         }
     }
 
-    /// The link rests: its tables are given back if they hold nothing.
+    /// Releases the memory of empty tables, for a link that is idle.
     pub fn rest(&mut self) {
         self.give_back(0);
         if self.control.is_empty() {
@@ -427,15 +436,15 @@ impl Connection {
         }
     }
 
-    /// Gives tables that hold nothing back, but for those with room for no more than `keep`:
-    /// on a busy link the next streams come soon.
+    /// Frees empty tables whose capacity exceeds `keep`. Smaller ones are retained, because a busy
+    /// link will soon have new streams.
     fn give_back(&mut self, keep: usize) {
         if !self.streams.is_empty() {
             return;
         }
         let tables = [self.streams.capacity(), self.ready.capacity(), self.stalled.capacity()];
         if tables.iter().any(|room| *room > keep) {
-            // the streams that they name are gone
+            // The streams that these ids refer to are gone.
             self.streams = HashMap::new();
             self.ready = VecDeque::new();
             self.stalled = Vec::new();
@@ -445,9 +454,11 @@ impl Connection {
         }
     }
 
-    /// Marks a stream as failed. Bytes that came before the peer's END stay readable, and so does what
-    /// came of a body before the application behind it broke off, once its head was taken; of a
-    /// connection all that came before the peer, or the link, broke off: a kernel does the same.
+    /// Marks a stream as failed.
+    ///
+    /// Some received data stays readable: everything before the peer's END, a partial body that the
+    /// application aborted after its head was taken, and on a raw stream everything before the peer
+    /// or the link failed, as with a kernel socket.
     fn close_stream(&mut self, id: u32, error: &LinkError) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         if stream.over() {
@@ -470,26 +481,27 @@ impl Connection {
         self.settle(id);
     }
 
-    /// Encodes a frame that goes before any stream's. Such frames are always within bounds.
+    /// Queues a control frame, which is sent before any stream data. Control frames always fit the
+    /// peer's limits.
     fn control(&mut self, frame: &Frame) {
         let encoded = frame.encode(&mut self.control, &self.theirs);
         debug_assert!(encoded.is_ok(), "control frames fit every peer");
     }
 
-    /// Takes bytes out of `control`.
+    /// Removes a byte range from `control`.
     fn take_back(&mut self, place: Range<usize>) {
         let rest = self.control.len() - place.len();
         self.control.copy_within(place.end.., place.start);
         self.control.truncate(rest);
     }
 
-    /// Whether so much is to be sent before any body that no more of it may be caused.
+    /// Returns whether so much control output is pending that no more may be generated.
     fn owes(&self) -> bool {
         self.control.len() >= OWED_MAX
     }
 
-    /// Whether nothing is to be taken from the peer until it takes what it is owed. Only servers
-    /// are so strict: two sides that are would wait for each other.
+    /// Returns whether reading must pause until the peer reads the pending output. Only servers do
+    /// this, because two sides that both did could deadlock.
     pub fn is_choked(&self) -> bool {
         self.role == Role::Server && self.owes()
     }

@@ -1,8 +1,8 @@
-//! Puts a [`Connection`] on a transport: one future per link, owned by the caller.
+//! Runs a `Connection` on a transport, as one future per link that the caller owns.
 //!
-//! Handles change the connection under a short lock and wake the driver, which moves bytes.
-//! It yields once before it writes, so that everything made ready in one turn of the event loop
-//! leaves in one write.
+//! Handles modify the connection under a short lock and wake the driver, which performs the I/O.
+//! The driver yields once before writing, so that everything queued in one turn of the event loop
+//! goes out in one write.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -22,19 +22,19 @@ use crate::limits::{
 };
 use crate::output::Slices;
 
-/// How a link is run.
+/// The configuration of a link.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
-    /// What it takes at most.
+    /// The link's limits.
     pub limits: Limits,
-    /// Silence after which the peer is asked for a sign of life; none to never ask.
+    /// The idle time after which a PING is sent. `None` disables keepalive.
     pub keepalive: Option<Duration>,
-    /// How long the peer may stay silent after being asked, unless the transport was full within
-    /// `write_timeout`.
+    /// How long the peer may stay silent after a PING. It is extended if the transport was full
+    /// within the last `write_timeout`.
     pub pong_timeout: Duration,
-    /// How long the peer may take to say hello.
+    /// The timeout for the peer's SETTINGS.
     pub hello_timeout: Duration,
-    /// How long the transport may take no byte of what waits, and to close at the end.
+    /// How long the transport may accept no pending output, and how long closing may take.
     pub write_timeout: Duration,
 }
 
@@ -50,13 +50,13 @@ impl Default for Config {
     }
 }
 
-/// Starts a link on `io` as the caller's side. Spawn the driver; it ends when the link does.
+/// Starts the client side of a link on `io`. Spawn the driver, which ends when the link does.
 pub fn client<IO>(io: IO, config: Config) -> (LinkClient, Driver<IO>) {
     let (shared, driver) = start(io, Role::Client, config);
     (LinkClient::new(shared), driver)
 }
 
-/// Starts a link on `io` as the callee's side. Spawn the driver; it ends when the link does.
+/// Starts the server side of a link on `io`. Spawn the driver, which ends when the link does.
 pub fn server<IO>(io: IO, config: Config) -> (LinkServer, Driver<IO>) {
     let (shared, driver) = start(io, Role::Server, config);
     (LinkServer::new(shared), driver)
@@ -83,7 +83,7 @@ fn start<IO>(io: IO, role: Role, config: Config) -> (Arc<Shared>, Driver<IO>) {
     (shared, driver)
 }
 
-/// What handles and driver share.
+/// The state shared by the handles and the driver.
 #[derive(Debug)]
 pub struct Shared {
     state: Mutex<State>,
@@ -96,7 +96,7 @@ struct State {
 }
 
 impl Shared {
-    /// Works on the connection and lets the driver know if something is to be sent.
+    /// Runs `work` on the connection and wakes the driver if there is output.
     pub(crate) fn with<T>(&self, work: impl FnOnce(&mut Connection) -> T) -> T {
         let mut state = self.lock();
         let result = work(&mut state.connection);
@@ -107,16 +107,17 @@ impl Shared {
         result
     }
 
-    /// A panic elsewhere leaves plain data; each step of the connection stands for itself.
+    /// Ignores poisoning, because the state is plain data and each step of the connection is
+    /// self-contained.
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Moves the bytes of one link. Resolves once the link is over: `Ok` when it was retired or the
+/// Performs the I/O of one link. Resolves once the link has ended, with `Ok` if it drained or the
 /// peer closed it with no stream open.
 ///
-/// Dropping it ends the link, and its streams with [`LinkError::Dropped`].
+/// Dropping it ends the link and fails its streams with `LinkError::Dropped`.
 #[derive(Debug)]
 #[must_use = "a link does nothing until its driver is spawned"]
 pub struct Driver<IO> {
@@ -125,29 +126,30 @@ pub struct Driver<IO> {
     config: Config,
     out: Slices,
     yielded: bool,
-    /// Nothing was read, for the peer is owed too much.
+    /// Reading is paused because too much output is pending.
     choked: bool,
     unflushed: bool,
     closing: bool,
-    /// It ended by the rules, with nothing under way.
+    /// The link drained gracefully, with no streams in flight.
     retired: bool,
-    /// Nothing is written any more: bytes that were thrown away since.
+    /// Set once the sending side is shut down: the number of input bytes discarded since.
     thrown: Option<usize>,
     outcome: Result<(), LinkError>,
     clock: Option<Clock>,
 }
 
-/// The deadlines of a link, on one timer.
+/// The deadlines of a link, driven by a single timer.
 #[derive(Debug)]
 struct Clock {
     started: Instant,
-    /// When the peer last gave a byte.
+    /// When the last byte was received.
     heard: Instant,
-    /// When it was asked for one.
+    /// When the outstanding PING was first noticed.
     asked: Option<Instant>,
-    /// Since when bytes wait that the transport does not take.
+    /// When the transport stopped accepting pending output.
     stuck: Option<Instant>,
-    /// When it last took bytes that had waited: the peer's end made room for them.
+    /// When the transport last accepted output after being full, which shows that the peer is
+    /// reading.
     freed: Option<Instant>,
     closing: Option<Instant>,
     /// A PING was queued that the driver has not seen.
@@ -188,7 +190,7 @@ impl<IO: AsyncBufRead + AsyncWrite + Unpin> Future for Driver<IO> {
 }
 
 impl<IO: AsyncBufRead + AsyncWrite + Unpin> Driver<IO> {
-    /// Feeds what the transport has to the connection, a bounded part a turn.
+    /// Feeds available input to the connection, up to a limit per poll.
     fn poll_read(&mut self, cx: &mut Context<'_>) {
         let mut taken = 0;
         while taken < READ_PER_TURN {
@@ -237,7 +239,7 @@ impl<IO: AsyncBufRead + AsyncWrite + Unpin> Driver<IO> {
         self.closing = true;
     }
 
-    /// Lets the other tasks of this turn add their frames before a write.
+    /// Yields once, so that other tasks can add their frames before the write.
     fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut state = self.shared.lock();
         match &state.driver {
@@ -253,7 +255,7 @@ impl<IO: AsyncBufRead + AsyncWrite + Unpin> Driver<IO> {
         Poll::Ready(())
     }
 
-    /// Writes until nothing waits and the transport has all.
+    /// Writes and flushes all pending output.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         for _ in 0..WRITES_PER_TURN {
             if self.out.is_empty() {
@@ -290,7 +292,7 @@ impl<IO: AsyncBufRead + AsyncWrite + Unpin> Driver<IO> {
         Poll::Ready(())
     }
 
-    /// Nothing can be sent any more; what waits is dropped.
+    /// Handles a write error by discarding the pending output.
     fn write_failed(&mut self, kind: std::io::ErrorKind) -> Poll<()> {
         if !self.closing {
             self.fail(LinkError::Io(kind));
@@ -308,7 +310,7 @@ impl<IO: AsyncBufRead + AsyncWrite + Unpin> Driver<IO> {
         Poll::Pending
     }
 
-    /// The transport took something.
+    /// Records that the transport accepted output.
     fn took(&mut self) {
         if let Some(clock) = &mut self.clock
             && clock.stuck.take().is_some()
@@ -321,9 +323,9 @@ impl<IO: AsyncBufRead + AsyncWrite + Unpin> Driver<IO> {
         self.closing || self.shared.lock().connection.finished()
     }
 
-    /// Throws away what the peer still says, until it is done too: credit, mostly, for what it
-    /// reads. To a socket that is closed the kernel would answer with a reset, and drop what it has
-    /// not sent yet of the last bodies.
+    /// Discards further input, mostly credit for what the peer is reading, until the peer closes
+    /// too. On a closed socket the kernel would respond with a reset and drop the unsent end of the
+    /// last bodies.
     fn poll_linger(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), LinkError>> {
         let thrown = self.thrown.get_or_insert(0);
         while *thrown < LINGER_BYTES_MAX {
@@ -358,7 +360,7 @@ impl<IO: AsyncBufRead + AsyncWrite + Unpin> Driver<IO> {
                     }
                     if std::mem::take(&mut clock.pinged) {
                         if self.out.is_empty() {
-                            self.out = Slices::default(); // a link at rest holds no buffer
+                            self.out = Slices::default(); // An idle link holds no buffer.
                         }
                         cx.waker().wake_by_ref();
                     }
@@ -367,7 +369,7 @@ impl<IO: AsyncBufRead + AsyncWrite + Unpin> Driver<IO> {
                 Err(_) if closing => return Poll::Ready(self.outcome.clone()),
                 Err(error) => {
                     self.fail(error);
-                    cx.waker().wake_by_ref(); // to send the news and close
+                    cx.waker().wake_by_ref(); // Poll again to send the GOAWAY and close.
                     return Poll::Pending;
                 }
             }
@@ -391,7 +393,7 @@ impl Clock {
         }
     }
 
-    /// Asks for a sign of life when it is time, and says when to look again.
+    /// Checks the deadlines, sends a PING if one is due, and returns the time of the next check.
     fn check(
         &mut self, now: Instant, config: &Config, connection: &mut Connection, closing: bool,
     ) -> Result<Instant, LinkError> {
@@ -418,7 +420,7 @@ impl Clock {
             let asked = *self.asked.get_or_insert(now);
             let mut pong = asked.max(self.heard) + config.pong_timeout;
             if let Some(freed) = self.freed {
-                // on a slow path the PING is long under way, behind all that was taken before it
+                // On a slow path the PING takes long, because it is queued behind all earlier data.
                 pong = pong.max(freed + config.write_timeout);
             }
             next = next.min(due(now, pong, "pong")?);
@@ -435,7 +437,7 @@ fn due(now: Instant, at: Instant, what: &'static str) -> Result<Instant, LinkErr
 
 #[cfg(test)]
 impl<IO> Driver<IO> {
-    /// What it and its connection have memory for.
+    /// Returns the total capacity of the driver's and the connection's buffers.
     pub fn held(&self) -> usize {
         self.out.held() + self.shared.lock().connection.held()
     }

@@ -1,39 +1,40 @@
-//! What can end a stream or a link, and the code that tells the peer.
+//! Stream and link errors, and the codes that report them to the peer.
 
 use std::{fmt, io};
 
-/// A reason as carried by RESET and GOAWAY; codes this version does not name are kept as they came.
+/// An error code in RESET and GOAWAY frames. Unknown codes are preserved.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Code(pub u32);
 
 impl Code {
-    /// Nothing is wrong: the exchange is complete, or the link is only retired.
+    /// No error: the exchange is complete, or the link is draining.
     pub const DONE: Self = Self(0);
-    /// A frame was malformed, or came where it may not.
+    /// A frame was malformed or out of order.
     pub const PROTOCOL: Self = Self(1);
-    /// More bytes than the window allowed, or a window beyond its bound.
+    /// A flow-control window was exceeded or overflowed.
     pub const FLOW: Self = Self(2);
-    /// A frame or head over the receiver's bound.
+    /// A frame or head exceeded the receiver's limit.
     pub const TOO_LARGE: Self = Self(3);
-    /// Too many frames that move nothing forward.
+    /// Too many frames made no progress.
     pub const FLOOD: Self = Self(4);
-    /// The sender's own fault.
+    /// An internal error at the sender.
     pub const INTERNAL: Self = Self(5);
-    /// The stream was not looked at; opening it elsewhere is safe.
+    /// The stream was not processed, so it is safe to retry elsewhere.
     pub const REFUSED: Self = Self(6);
-    /// Whoever wanted the answer no longer does.
+    /// The response is no longer wanted.
     pub const CANCELLED: Self = Self(7);
-    /// The instance could not be reached; it saw no byte of the stream.
+    /// The instance could not be reached, and saw nothing of the stream.
     pub const UNAVAILABLE: Self = Self(8);
-    /// The caller may not do this.
+    /// The caller is not authorized.
     pub const DENIED: Self = Self(9);
     /// A deadline passed at the sender.
     pub const TIMEOUT: Self = Self(10);
-    /// The application behind the sender broke off in the middle.
+    /// The application behind the sender aborted mid-stream.
     pub const BROKEN: Self = Self(11);
-    /// The service was called too often; elsewhere it would be no different.
+    /// The service's rate limit was exceeded. Retrying elsewhere would not help.
     pub const LIMITED: Self = Self(12);
-    /// Not looked at, for the host has no room; opening it elsewhere is safe, and not free.
+    /// The stream was not processed because the host is overloaded. Retrying elsewhere is safe but
+    /// not free.
     pub const OVERLOADED: Self = Self(13);
 }
 
@@ -66,84 +67,84 @@ impl fmt::Display for Code {
     }
 }
 
-/// Why a stream or a whole link ended, or an operation was not accepted.
+/// Why a stream or a link ended, or an operation was rejected.
 ///
-/// Cheap to clone: the end of a link is told to each of its streams.
+/// It is cheap to clone, because a link's error is given to each of its streams.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LinkError {
-    // The peer's bytes: each of these closes the link.
-    /// Neither known nor in the range that may be skipped.
+    // Protocol violations by the peer. Each of these closes the link.
+    /// A frame kind that is neither known nor ignorable.
     #[error("frame kind {found:#04x} is unknown")]
     UnknownKind { found: u8 },
-    /// A length the kind does not have.
+    /// A length that is invalid for the frame kind.
     #[error("frame of kind {kind:#04x} has {found} bytes, expected {expected}")]
     Length { kind: u8, found: usize, expected: &'static str },
-    /// Over the bound this side announced.
+    /// A frame that exceeds the limit that this side announced.
     #[error("frame of kind {kind:#04x} has {found} bytes, expected at most {max}")]
     Oversized { kind: u8, found: usize, max: usize },
-    /// A flag the kind does not have.
+    /// A flag that is invalid for the frame kind.
     #[error("frame of kind {kind:#04x} has flags {found:#04x}, expected none beyond its own")]
     Flags { kind: u8, found: u8 },
-    /// Stream 0 where a stream is needed, a stream where 0 is, or an id out of order.
+    /// A stream id that is 0 where it must not be, non-zero where it must be 0, or out of order.
     #[error("frame of kind {kind:#04x} names stream {found}, expected {expected}")]
     StreamId { kind: u8, found: u32, expected: &'static str },
-    /// A head, trailer or settings block that does not parse; says what is wrong with it.
+    /// A head, trailer or settings block that does not parse, with the reason.
     #[error("malformed block: {0}")]
     Malformed(&'static str),
-    /// A setting below its floor or above its ceiling.
+    /// A setting outside its allowed range.
     #[error("setting {id} is {found}, expected {min} to {max}")]
     Setting { id: u16, found: u32, min: u32, max: u32 },
-    /// A frame of a known kind where the state of link or stream has no place for it.
+    /// A frame that is not allowed in the current state of the link or stream.
     #[error("frame of kind {kind:#04x} on stream {stream}, where it may not come")]
     State { kind: u8, stream: u32 },
     /// The peer sent more than its credit.
     #[error("stream {stream} got {found} bytes, expected at most the {window} of its window")]
     WindowExceeded { stream: u32, found: usize, window: u32 },
-    /// Credit that lifts a window over 2^31 - 1, or credit of zero.
+    /// Credit that is zero or raises a window above 2^31 - 1.
     #[error("stream {stream} got credit {credit}, expected 1 or more within 2147483647")]
     BadCredit { stream: u32, credit: u32 },
-    /// Too many frames that move nothing forward.
+    /// Too many frames made no progress.
     #[error("more than {max} frames without progress in {seconds} s")]
     Flood { max: u32, seconds: u64 },
 
-    // Refused here, nothing was sent.
-    /// The peer takes no more streams at once.
+    // Local rejections. Nothing was sent.
+    /// The peer's concurrent stream limit is reached.
     #[error("link carries {max} streams, the most its peer takes")]
     TooManyStreams { max: u32 },
-    /// The link is being retired.
+    /// The link is draining.
     #[error("link takes no new streams")]
     Draining,
-    /// The head, encoded, is over the peer's bound.
+    /// The encoded head exceeds the peer's limit.
     #[error("head has {found} bytes, expected at most {max}")]
     HeadTooLarge { found: usize, max: usize },
-    /// More header fields than the peer takes.
+    /// The head has more fields than the peer accepts.
     #[error("head has {found} fields, expected at most {max}")]
     TooManyHeaders { found: usize, max: usize },
-    /// A head that may not travel as it is: hop-by-hop fields, a bad target.
+    /// A head that must not be sent, for example because of hop-by-hop fields or an invalid target.
     #[error("head cannot be sent: {0}")]
     BadHead(&'static str),
-    /// A call that the state of the stream does not allow: the caller's bug.
+    /// An operation that the stream's state does not allow. This is a bug in the caller.
     #[error("stream cannot do this now: {0}")]
     Misuse(&'static str),
 
-    // Ends.
-    /// The peer ended the stream.
+    // Terminations.
+    /// The peer reset the stream.
     #[error("stream reset by peer: {0}")]
     Reset(Code),
-    /// This side ended the stream.
+    /// This side reset the stream.
     #[error("stream ended here: {0}")]
     Ended(Code),
-    /// The peer closed the link and says why.
+    /// The peer closed the link with this code.
     #[error("link closed by peer: {0}")]
     GoneAway(Code),
-    /// The transport ended while streams were open.
+    /// The transport closed while streams were open.
     #[error("link ended without notice")]
     PeerGone,
     /// The transport failed.
     #[error("link transport failed: {0}")]
     Io(io::ErrorKind),
-    /// The peer did not say hello, answer or read within its deadline.
+    /// The peer did not send its SETTINGS, respond or read in time.
     #[error("peer was too slow: {0}")]
     TooSlow(&'static str),
     /// The link's driver was dropped.
@@ -155,7 +156,7 @@ pub enum LinkError {
 }
 
 impl LinkError {
-    /// What to tell the peer.
+    /// Returns the code to send to the peer.
     pub fn code(&self) -> Code {
         match self {
             Self::UnknownKind { .. }
@@ -178,7 +179,7 @@ impl LinkError {
         }
     }
 
-    /// Whether the destination certainly saw nothing of the stream, so that opening it
+    /// Returns whether the destination definitely saw nothing of the stream, so that retrying
     /// elsewhere cannot repeat its effect.
     pub fn unprocessed(&self) -> bool {
         match self {
@@ -190,7 +191,7 @@ impl LinkError {
         }
     }
 
-    /// Whether the destination's host has no room.
+    /// Returns whether the destination's host is overloaded.
     pub fn is_overload(&self) -> bool {
         matches!(self, Self::Reset(Code::OVERLOADED) | Self::Ended(Code::OVERLOADED))
     }

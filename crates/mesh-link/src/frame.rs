@@ -1,4 +1,4 @@
-//! Frames: the 8-byte header, the kinds, encoding, and a decoder that takes any chunking.
+//! Link frames: the 8-byte header, the frame kinds, encoding, and an incremental decoder.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use mesh_http::message::Fields;
@@ -8,35 +8,35 @@ use crate::head::{Open, Opening, ResponseHead, decode_trailers, encode_trailers}
 use crate::limits::ENTRIES_MAX;
 use crate::settings::{ENTRY, Settings};
 
-/// One frame. `end` says that its sender sends no more on the stream.
+/// A frame. `end` marks the sender's last frame on the stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
-    /// What the sender takes; the first frame of each side, once.
+    /// The sender's limits. Each side sends this once, as its first frame.
     Settings(Settings),
     /// The client starts a stream.
     Open { stream: u32, end: bool, open: Open },
-    /// The server's head of an answer; several if the first are informational.
+    /// A response head from the server. Interim ones may precede the final one.
     Head { stream: u32, end: bool, head: ResponseHead },
-    /// Bytes of a body; empty only with `end`.
+    /// Body data. It may only be empty if `end` is set.
     Data { stream: u32, end: bool, data: Bytes },
-    /// The fields after a body; always the end.
+    /// Trailers, which always end the stream.
     Trailers { stream: u32, trailers: Fields },
-    /// Both directions of the stream are over.
+    /// Ends the stream in both directions.
     Reset { stream: u32, code: Code },
-    /// The sender takes `credit` more bytes, on a stream or (0) all together.
+    /// Grants `credit` more bytes for a stream, or for the connection if the stream is 0.
     Window { stream: u32, credit: u32 },
-    /// To be answered with [`Frame::Pong`] of the same value, in order.
+    /// Requests a `Pong` with the same value. Replies are in order.
     Ping(u64),
-    /// The answer.
+    /// The reply to a `Ping`.
     Pong(u64),
-    /// No stream above `last` was or will be looked at; with a code other than
-    /// [`Code::DONE`] the link ends here.
+    /// No stream above `last` was or will be processed. Any code other than `Code::DONE` ends the
+    /// link immediately.
     GoAway { last: u32, code: Code },
-    /// A kind that may be skipped.
+    /// A frame of an ignorable kind.
     Ignored,
 }
 
-/// Bytes before each payload: length u16, kind u8, flags u8, stream u32.
+/// The size of a frame header: length u16, kind u8, flags u8, stream u32.
 pub const HEADER: usize = 8;
 
 pub(crate) const SETTINGS: u8 = 0x01;
@@ -52,13 +52,13 @@ pub(crate) const GOAWAY: u8 = 0x0a;
 /// A leading part of the block of the next OPEN, HEAD or TRAILERS frame.
 pub(crate) const PREFIX: u8 = 0x0b;
 
-/// Kinds from here on may be skipped by who does not know them.
+/// The first of the kinds that a receiver may skip if it does not know them.
 pub(crate) const IGNORABLE: u8 = 0xc0;
 
-/// The one flag: this frame is its sender's last on the stream.
+/// The only flag: this frame is its sender's last on the stream.
 pub(crate) const END: u8 = 0x01;
 
-/// Appends a frame header. The payload's length was checked by whoever made it.
+/// Appends a frame header. The caller has already checked the payload's length.
 pub(crate) fn put_header(out: &mut BytesMut, kind: u8, end: bool, stream: u32, len: usize) {
     debug_assert!(len <= usize::from(u16::MAX), "payloads are bounded by the settings");
     let [high, low] = u16::try_from(len).unwrap_or(u16::MAX).to_be_bytes();
@@ -77,7 +77,8 @@ pub(crate) fn put_block(
     put(out, kind, end, stream, block);
 }
 
-/// [`put_block`] of the block that `payload` appends, mostly in place; nothing if that fails.
+/// Like `put_block` for the block that `payload` appends, usually in place. Writes nothing on
+/// failure.
 pub(crate) fn put_with(
     out: &mut BytesMut, (kind, end, stream): (u8, bool, u32), to: &Settings,
     payload: impl FnOnce(&mut BytesMut) -> Result<(), LinkError>,
@@ -100,10 +101,10 @@ pub(crate) fn put_with(
 }
 
 impl Frame {
-    /// Appends the frame as a peer with settings `to` takes it.
+    /// Appends the frame, encoded for a peer with the settings `to`.
     ///
     /// # Errors
-    /// If such a peer would refuse it.
+    /// Fails if that peer would reject it.
     pub fn encode(&self, out: &mut BytesMut, to: &Settings) -> Result<(), LinkError> {
         match self {
             Self::Settings(settings) => {
@@ -171,7 +172,7 @@ fn put(out: &mut BytesMut, kind: u8, end: bool, stream: u32, payload: &[u8]) {
     out.put_slice(payload);
 }
 
-/// The number that is the payload; its length was checked with the header.
+/// Reads the payload as a `u32`. Its length was checked with the header.
 fn number(mut payload: &[u8]) -> u32 {
     payload.try_get_u32().unwrap_or_default()
 }
@@ -189,7 +190,7 @@ struct Header {
 }
 
 impl Header {
-    /// Reads a header and refuses what no payload could make right, before any is buffered.
+    /// Parses a header, and rejects an invalid frame before its payload is buffered.
     fn parse(bytes: [u8; HEADER], ours: &Settings) -> Result<Self, LinkError> {
         let [a, b, kind, flags, stream @ ..] = bytes;
         let len = usize::from(u16::from_be_bytes([a, b]));
@@ -244,19 +245,19 @@ impl Header {
     }
 }
 
-/// Turns bytes, however they are cut, into frames; holds at most one unfinished frame and block.
+/// An incremental frame decoder. It buffers at most one partial frame and one partial block.
 #[derive(Debug, Default)]
 pub struct Decoder {
     partial: BytesMut,
-    /// The stream of the PREFIX frames that came last, and their payload.
+    /// The stream id and payload of the preceding PREFIX frames.
     prefix: Option<Box<(u32, Vec<u8>)>>,
 }
 
 impl Decoder {
-    /// Takes the next frame off `input`; none once all of it is consumed.
+    /// Takes the next frame from `input`. Returns `None` once all input is consumed.
     ///
     /// # Errors
-    /// At the first byte that proves a frame wrong. The decoder must not be used after that.
+    /// Fails as soon as a frame is known to be invalid. The decoder must not be used after that.
     pub fn next(&mut self, input: &mut &[u8], ours: &Settings) -> Result<Option<Frame>, LinkError> {
         loop {
             match self.step(input, ours)? {
@@ -266,7 +267,7 @@ impl Decoder {
         }
     }
 
-    /// Like [`Self::next`], but also gives none after a PREFIX frame.
+    /// Like `next`, but also returns `None` after a PREFIX frame.
     fn step(&mut self, input: &mut &[u8], ours: &Settings) -> Result<Option<Frame>, LinkError> {
         if !self.partial.is_empty() {
             return self.resume(input, ours);
@@ -296,7 +297,7 @@ impl Decoder {
         Frame::decode(header, payload, ours).map(Some)
     }
 
-    /// Adds a frame to a block that comes in several.
+    /// Adds a frame to a block that spans several frames.
     #[cold]
     fn join(
         &mut self, header: Header, payload: &[u8], ours: &Settings,
@@ -318,7 +319,7 @@ impl Decoder {
         Frame::decode(header, &block, ours).map(Some)
     }
 
-    /// Bytes that it has memory for.
+    /// Returns the buffer's capacity in bytes.
     #[cfg(test)]
     pub fn held(&self) -> usize {
         self.partial.capacity()
@@ -335,7 +336,7 @@ impl Decoder {
         if !self.fill(input, HEADER + header.len) {
             return Ok(None);
         }
-        let whole = std::mem::take(&mut self.partial); // gives its memory back
+        let whole = std::mem::take(&mut self.partial); // Taking the buffer releases its memory.
         if header.kind == DATA && self.prefix.is_none() {
             let (stream, end) = (header.stream, header.flags & END != 0);
             return Ok(Some(Frame::Data { stream, end, data: whole.freeze().split_off(HEADER) }));
@@ -343,7 +344,7 @@ impl Decoder {
         self.decode(header, &whole[HEADER..], ours)
     }
 
-    /// Moves bytes until `partial` has `want` of them; says whether it has.
+    /// Moves input until `partial` has `want` bytes. Returns whether it does.
     fn fill(&mut self, input: &mut &[u8], want: usize) -> bool {
         let missing = want.saturating_sub(self.partial.len()).min(input.len());
         let (bytes, rest) = input.split_at(missing);

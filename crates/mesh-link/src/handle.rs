@@ -1,4 +1,4 @@
-//! What callers hold: the client that opens streams, the server that accepts them.
+//! The public handles of a link: the client opens streams, and the server accepts them.
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -16,8 +16,8 @@ use crate::head::{Open, Opening, RequestHead, ResponseHead, TcpOpen};
 use crate::limits::WHOLE_MAX;
 use crate::tcp::LinkStream;
 
-/// The caller's side of a link. Clones share it; when the last one is dropped the link takes
-/// no new streams and closes once those that are open have finished.
+/// The client side of a link. Clones share it. When the last one is dropped, the link accepts no
+/// new streams and closes once the open ones have finished.
 #[derive(Clone, Debug)]
 pub struct LinkClient(Arc<ClientOwner>);
 
@@ -35,12 +35,13 @@ impl LinkClient {
         Self(Arc::new(ClientOwner(shared)))
     }
 
-    /// Opens an HTTP exchange; `end` says that the request has no body. Does not wait.
+    /// Opens an HTTP exchange without waiting. `end` specifies that the request has no body.
     ///
-    /// Dropping the response cancels the exchange, and so does dropping the sink unfinished.
+    /// Dropping the response cancels the exchange, and so does dropping the sink before it is
+    /// finished.
     ///
     /// # Errors
-    /// [`LinkError::unprocessed`] tells those after which another link may be tried.
+    /// `LinkError::unprocessed` identifies the errors after which another link may be tried.
     pub fn open_http(
         &self, head: &RequestHead, end: bool,
     ) -> Result<(BodySink, ResponseFuture), LinkError> {
@@ -48,49 +49,49 @@ impl LinkClient {
         Ok((BodySink::new(send), ResponseFuture(Some(recv))))
     }
 
-    /// Opens a TCP stream, on which may be written at once. Does not wait;
-    /// [`LinkStream::connected`] does.
+    /// Opens a TCP stream, which is writable immediately. Use `LinkStream::connected` to wait for
+    /// the connection.
     ///
     /// # Errors
-    /// As [`Self::open_http`].
+    /// Same as `open_http`.
     pub fn open_tcp(&self, open: TcpOpen) -> Result<LinkStream, LinkError> {
         let (send, recv) = self.open(Opening::Tcp(&open), false)?;
         Ok(LinkStream::new(BodySink::new(send), LinkBody::new(recv)))
     }
 
-    /// Streams open now.
+    /// Returns the number of open streams.
     pub fn in_flight(&self) -> u32 {
         self.shared().with(|connection| connection.active())
     }
 
-    /// Whether it may still open streams. A full link may later.
+    /// Returns whether the link is not draining. A full link may accept streams later.
     pub fn is_open(&self) -> bool {
         self.shared().with(|connection| !connection.draining())
     }
 
-    /// Whether the peer has announced that it takes what minor version 1 adds.
+    /// Returns whether the peer has announced support for minor version 1.
     pub fn is_extended(&self) -> bool {
         self.shared().with(|connection| connection.is_extended())
     }
 
-    /// Waits until the peer has said what it takes, or the link is over. Cancel safe.
+    /// Waits until the peer's SETTINGS have arrived or the link has ended. Cancel safe.
     pub async fn greeted(&self) {
         poll_fn(|cx| self.shared().with(|connection| connection.poll_greeted(cx))).await;
     }
 
-    /// How busy it is.
+    /// Returns the link's load.
     pub fn load(&self) -> Load {
         self.shared().with(|connection| connection.load())
     }
 
-    /// Waits until it takes no new streams, by whoever's will. One task at a time may wait.
-    /// Cancel safe.
+    /// Waits until the link accepts no new streams, whichever side decided that. Only one task may
+    /// wait at a time. Cancel safe.
     pub async fn draining(&self) {
         poll_fn(|cx| self.shared().with(|connection| connection.poll_draining(cx))).await;
     }
 
-    /// Takes no new streams; the link closes when those that are open have finished. Bound the
-    /// wait by a deadline on the driver.
+    /// Stops opening streams. The link closes once the open ones have finished. To limit the wait,
+    /// put a deadline on the driver.
     pub fn close_gracefully(&self) {
         self.shared().with(|connection| connection.shutdown());
     }
@@ -105,8 +106,8 @@ impl LinkClient {
     }
 }
 
-/// The callee's side of a link. Clones share it; when the last one is dropped new streams are
-/// refused and the link closes once those that are open have finished.
+/// The server side of a link. Clones share it. When the last one is dropped, new streams are
+/// refused and the link closes once the open ones have finished.
 #[derive(Clone, Debug)]
 pub struct LinkServer(Arc<ServerOwner>);
 
@@ -127,8 +128,8 @@ impl LinkServer {
         Self(Arc::new(ServerOwner(shared)))
     }
 
-    /// The next stream; none once the link is retired and empty, or broken. One task at a time
-    /// may wait. Cancel safe.
+    /// Returns the next stream, or `None` once the link has drained or failed. Only one task may
+    /// wait at a time. Cancel safe.
     pub async fn accept(&self) -> Option<Incoming> {
         let shared = &self.0.0;
         let (id, open) = poll_fn(|cx| shared.with(|connection| connection.poll_accept(cx))).await?;
@@ -137,52 +138,53 @@ impl LinkServer {
         Some(Incoming { open, body: LinkBody::new(recv), responder })
     }
 
-    /// Streams open now.
+    /// Returns the number of open streams.
     pub fn in_flight(&self) -> u32 {
         self.0.0.with(|connection| connection.active())
     }
 
-    /// Tells the client to open no more; the link closes when what is open has finished. Keep
-    /// accepting: streams that crossed the news are served. Bound the wait by a deadline on
-    /// the driver.
+    /// Asks the client to open no more streams. The link closes once the open ones have finished.
+    ///
+    /// Keep accepting, because streams that crossed the GOAWAY in transit are still served. To
+    /// limit the wait, put a deadline on the driver.
     pub fn close_gracefully(&self) {
         self.0.0.with(|connection| connection.shutdown());
     }
 }
 
-/// A stream the peer opened. Dropping the responder unanswered resets it.
+/// A stream that the peer opened. Dropping the responder without responding resets it.
 #[derive(Debug)]
 pub struct Incoming {
-    /// What it is for.
+    /// The stream's kind and request head.
     pub open: Open,
-    /// The request's body. Dropping it drops what still comes.
+    /// The request body. Dropping it discards further data.
     pub body: LinkBody,
-    /// Where the answer goes.
+    /// Sends the response.
     pub responder: Responder,
 }
 
 impl Incoming {
-    /// Takes a TCP stream: tells the caller that the instance is connected.
+    /// Accepts a TCP stream and notifies the caller that the instance is connected.
     ///
     /// # Errors
-    /// If the stream failed meanwhile, or is not TCP and was answered.
+    /// Fails if the stream has failed or already has a response.
     pub fn accept_tcp(mut self) -> Result<LinkStream, LinkError> {
         let sink = self.responder.respond(&ResponseHead::connected(), false)?;
         Ok(LinkStream::new(sink, self.body))
     }
 }
 
-/// Answers one stream.
+/// Sends the response on one stream.
 #[derive(Debug)]
 pub struct Responder {
     half: Option<SendHalf>,
 }
 
 impl Responder {
-    /// Sends an informational head (1xx).
+    /// Sends an interim (1xx) head.
     ///
     /// # Errors
-    /// If the stream failed, or the final head was sent.
+    /// Fails if the stream has failed or the final head was sent.
     pub fn inform(&self, head: &ResponseHead) -> Result<(), LinkError> {
         if !head.informational() {
             return Err(LinkError::Misuse("not an informational head"));
@@ -191,16 +193,17 @@ impl Responder {
         half.shared.with(|connection| connection.send_head(half.id, head, false))
     }
 
-    /// Whether the peer takes what minor version 1 adds.
+    /// Returns whether the peer supports minor version 1.
     pub fn is_extended(&self) -> bool {
         let half = self.half.as_ref();
         half.is_some_and(|half| half.shared.with(|connection| connection.is_extended()))
     }
 
-    /// Sends the final head and gives the body's sink, which is finished already if `end`.
+    /// Sends the final head and returns the body's sink, which is already finished if `end` is set.
     ///
     /// # Errors
-    /// If the stream failed, or the peer would refuse the head: then another may be tried.
+    /// Fails if the stream has failed, or if the peer would reject the head, in which case another
+    /// head may be tried.
     pub fn respond(&mut self, head: &ResponseHead, end: bool) -> Result<BodySink, LinkError> {
         if head.informational() {
             return Err(LinkError::Misuse("not a final head"));
@@ -210,17 +213,18 @@ impl Responder {
         self.half.take().map(BodySink::new).ok_or(ANSWERED)
     }
 
-    /// Answers with `head` and all of `body`. A body that is one part, and here, leaves with it.
+    /// Responds with `head` and all of `body`. A single-part body that is ready is sent together
+    /// with the head.
     ///
     /// # Errors
-    /// As [`Self::respond`] and [`BodySink::send_body`].
+    /// Same as `respond` and `BodySink::send_body`.
     pub async fn send<B: Body>(
         mut self, head: &ResponseHead, body: B,
     ) -> Result<(), SendBodyError<B::Error>> {
         self.try_send(head, body).await
     }
 
-    /// Like [`Self::send`]. If the peer would refuse `head`, another one may be tried.
+    /// Like `send`, but another head may be tried if the peer would reject this one.
     pub async fn try_send<B: Body>(
         &mut self, head: &ResponseHead, mut body: B,
     ) -> Result<(), SendBodyError<B::Error>> {
@@ -247,7 +251,7 @@ impl Responder {
         })
     }
 
-    /// Ends the stream without an answer.
+    /// Resets the stream without a response.
     pub fn reset(&mut self, code: Code) {
         if let Some(half) = self.half.take() {
             half.reset(code);
@@ -259,27 +263,27 @@ impl Responder {
         poll_fn(|cx| self.poll_cancelled(cx)).await
     }
 
-    /// [`Self::cancelled`] for a responder that is shared.
+    /// Like `cancelled`, for a shared responder.
     pub fn poll_cancelled(&self, cx: &Context<'_>) -> Poll<LinkError> {
         self.half.as_ref().map_or(Poll::Ready(ANSWERED), |half| half.poll_failed(cx))
     }
 }
 
-/// The answer to come: its final head and body. Dropping it cancels the exchange.
+/// A pending response, which resolves to its final head and body. Dropping it cancels the exchange.
 #[derive(Debug)]
 pub struct ResponseFuture(Option<RecvHalf>);
 
 impl ResponseFuture {
-    /// The next head, informational ones included; the final one is followed by
-    /// [`Self::into_body`]. Cancel safe.
+    /// Returns the next head, including interim ones. Call `into_body` after the final one. Cancel
+    /// safe.
     ///
     /// # Errors
-    /// Why the stream ended, or [`LinkError::Misuse`] after the final head.
+    /// Returns the reason why the stream ended, or `LinkError::Misuse` after the final head.
     pub async fn head(&mut self) -> Result<ResponseHead, LinkError> {
         poll_fn(|cx| self.poll_head(cx)).await
     }
 
-    /// The body, once the final head was taken with [`Self::head`].
+    /// Returns the body, once the final head was taken with `head`.
     pub fn into_body(mut self) -> Option<LinkBody> {
         self.0.take().map(LinkBody::new)
     }
@@ -291,7 +295,7 @@ impl ResponseFuture {
 }
 
 impl ResponseFuture {
-    /// Like awaiting it, but hands each informational head to `inform`.
+    /// Like polling the future, but passes each interim head to `inform`.
     pub fn poll_final(
         &mut self, cx: &Context<'_>, mut inform: impl FnMut(ResponseHead),
     ) -> Poll<Result<(ResponseHead, LinkBody), LinkError>> {
@@ -315,14 +319,14 @@ impl Future for ResponseFuture {
     }
 }
 
-/// Holds the outgoing half of a stream; dropped unfinished it resets the stream.
+/// The sending half of a stream. Dropping it before it is finished resets the stream.
 #[derive(Debug)]
 pub struct SendHalf {
     pub(crate) shared: Arc<Shared>,
     pub(crate) id: u32,
 }
 
-/// Holds the incoming half of a stream.
+/// The receiving half of a stream.
 #[derive(Debug)]
 pub struct RecvHalf {
     pub(crate) shared: Arc<Shared>,

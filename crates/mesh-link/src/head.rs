@@ -1,4 +1,4 @@
-//! The heads of exchanges: what OPEN, HEAD and TRAILERS carry, encoded and strictly decoded.
+//! Encoding and strict decoding of the payloads of OPEN, HEAD and TRAILERS frames.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use http::{Method, StatusCode};
@@ -9,44 +9,45 @@ use mesh_http::message::{
 use crate::error::LinkError;
 use crate::settings::Settings;
 
-/// Where at the destination service a stream goes.
+/// The instance and port of the destination service that a stream goes to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Target {
-    /// The instance the caller chose; empty leaves the choice to the destination.
-    /// At most 255 bytes of visible ASCII.
+    /// The instance that the caller chose, or empty to let the destination choose. At most 255
+    /// bytes of visible ASCII.
     pub instance: String,
-    /// The declared port of the service; 0 is its only or first one.
+    /// The service's declared port. 0 means its only or first one.
     pub port: u16,
 }
 
-/// The head of an HTTP request, canonical: framing and hop-by-hop fields have no place in it.
+/// The canonical head of an HTTP request, without framing or hop-by-hop fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequestHead {
-    /// Where it goes.
+    /// The destination.
     pub target: Target,
-    /// At most 255 bytes.
+    /// The method, at most 255 bytes long.
     pub method: Method,
-    /// Begins with `/`, or is `*`; none only for CONNECT.
+    /// The path, which begins with `/` or is `*`. It is `None` only for CONNECT.
     pub path: Option<String>,
-    /// What was `Host` or `:authority`; never with user information.
+    /// The original `Host` or `:authority`, never with user information.
     pub authority: Option<String>,
-    /// The protocols that the client offers to switch to, such as `websocket`; empty for none.
-    /// Response status 101 then says that the stream's bytes are of one of them.
+    /// The protocols that the client offers to switch to, such as `websocket`, or empty. After a
+    /// 101 response, the stream carries one of them.
     pub upgrade: String,
-    /// Without `host`, `connection`, `upgrade` and the like; `te` is `trailers` or absent.
+    /// The headers, without `host`, `connection`, `upgrade` and the like. `te` is `trailers` or
+    /// absent.
     pub fields: Fields,
 }
 
 /// The opening of a raw TCP stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TcpOpen {
-    /// Where it goes.
+    /// The destination.
     pub target: Target,
-    /// What the destination may want to know, such as trace context.
+    /// Metadata for the destination, such as trace context.
     pub fields: Fields,
 }
 
-/// What a stream is for.
+/// The kind and head of a new stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Open {
     /// One HTTP exchange.
@@ -55,7 +56,7 @@ pub enum Open {
     Tcp(TcpOpen),
 }
 
-/// [`Open`], borrowed.
+/// A borrowed `Open`.
 #[derive(Clone, Copy, Debug)]
 pub enum Opening<'a> {
     /// One HTTP exchange.
@@ -73,18 +74,18 @@ impl<'a> From<&'a Open> for Opening<'a> {
     }
 }
 
-/// The head of an answer. On a TCP stream it is [`ResponseHead::connected`]: the instance took
-/// the connection.
+/// A response head. On a TCP stream it is `ResponseHead::connected`, which means that the instance
+/// accepted the connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ResponseHead {
-    /// 100 to 999; 1xx other than 101 are informational, another head follows.
+    /// The status, from 100 to 999. A 1xx other than 101 is interim, and another head follows.
     pub status: StatusCode,
-    /// As in [`RequestHead::fields`].
+    /// The headers, with the same restrictions as in a request.
     pub fields: Fields,
 }
 
 impl Open {
-    /// The fields or metadata it carries.
+    /// Returns the headers or metadata.
     pub fn fields(&self) -> &Fields {
         match self {
             Self::Http(head) => &head.fields,
@@ -92,7 +93,7 @@ impl Open {
         }
     }
 
-    /// About how many bytes it holds.
+    /// Returns the approximate size in bytes.
     pub fn size(&self) -> usize {
         let texts: usize = match self {
             Self::Http(head) => {
@@ -103,7 +104,7 @@ impl Open {
         self.fields().size() + texts
     }
 
-    /// Where it goes.
+    /// Returns the destination.
     pub fn target(&self) -> &Target {
         match self {
             Self::Http(head) => &head.target,
@@ -129,11 +130,11 @@ impl Open {
 }
 
 impl Opening<'_> {
-    /// Appends the payload of its OPEN frame.
+    /// Appends the payload of the OPEN frame.
     ///
     /// # Errors
-    /// [`LinkError::BadHead`], [`LinkError::HeadTooLarge`] or [`LinkError::TooManyHeaders`] if
-    /// a peer with settings `to` would refuse it; part of it may be there then.
+    /// Returns `BadHead`, `HeadTooLarge` or `TooManyHeaders` if a peer with the settings `to` would
+    /// reject it. Part of the payload may have been written.
     pub(crate) fn put(self, out: &mut BytesMut, to: &Settings) -> Result<(), LinkError> {
         let begin = out.len();
         let fields = match self {
@@ -159,25 +160,25 @@ impl Opening<'_> {
 }
 
 impl ResponseHead {
-    /// A head without fields.
+    /// Creates a head without fields.
     pub fn new(status: StatusCode) -> Self {
         Self { status, fields: Fields::new() }
     }
 
-    /// The head of every TCP stream: status 200 and no fields.
+    /// Returns the head of every TCP stream: status 200 and no fields.
     pub fn connected() -> Self {
         Self::new(StatusCode::OK)
     }
 
-    /// Whether another head follows.
+    /// Returns whether another head follows.
     pub fn informational(&self) -> bool {
         self.status.is_informational() && self.status != StatusCode::SWITCHING_PROTOCOLS
     }
 
-    /// Appends the payload of its HEAD frame.
+    /// Appends the payload of the HEAD frame.
     ///
     /// # Errors
-    /// As [`Opening::put`].
+    /// Same as `Opening::put`.
     pub fn put(&self, out: &mut BytesMut, to: &Settings) -> Result<(), LinkError> {
         let begin = out.len();
         out.put_u16(self.status.as_u16());
@@ -194,7 +195,7 @@ impl ResponseHead {
     }
 }
 
-/// The payload of a TRAILERS frame.
+/// Encodes the payload of a TRAILERS frame.
 pub(crate) fn encode_trailers(trailers: &Fields, to: &Settings) -> Result<Bytes, LinkError> {
     let mut out = BytesMut::with_capacity(128);
     put_fields(&mut out, trailers, Section::Trailers, to)?;
@@ -210,7 +211,7 @@ pub(crate) fn decode_trailers(payload: &[u8], ours: &Settings) -> Result<Fields,
 }
 
 impl RequestHead {
-    /// What types alone do not hold, for a `receiver` with these settings.
+    /// Checks the constraints that the types do not enforce, for a `receiver` with these settings.
     fn check(&self, receiver: &Settings) -> Result<(), &'static str> {
         match self.path.as_deref() {
             None if self.method != Method::CONNECT => return Err("path is missing"),
@@ -353,8 +354,8 @@ fn get_fields(
     Ok(fields)
 }
 
-/// Refuses fields that say how a message was framed on another hop (RFC 9110 §7.6.1), or that
-/// have a place of their own here: two answers to one question are how smuggling starts.
+/// Rejects hop-by-hop fields (RFC 9110 §7.6.1) and those that have a dedicated place in the frame,
+/// because two sources for one value enable request smuggling.
 fn check_field(
     name: &[u8], value: &[u8], section: Section, receiver: &Settings,
 ) -> Result<(), &'static str> {
@@ -385,7 +386,7 @@ fn check_field(
     Ok(())
 }
 
-/// At most one length, of 1 to 19 digits.
+/// Checks that there is at most one Content-Length, of 1 to 19 digits.
 fn check_length(fields: &Fields) -> Result<(), &'static str> {
     let mut lengths = fields.get_all(name::CONTENT_LENGTH);
     let Some(digits) = lengths.next() else { return Ok(()) };
@@ -418,7 +419,7 @@ fn put_long(out: &mut BytesMut, text: &[u8]) -> Result<(), LinkError> {
     Ok(())
 }
 
-/// Takes a payload apart.
+/// A cursor over a payload.
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {

@@ -1,8 +1,8 @@
-//! `mesh/1`: the framed, multiplexed link between two agents. docs/link.md specifies it.
+//! `mesh/1`: the framed, multiplexed link between two agents. docs/internals/link-protocol.md specifies it.
 //!
-//! A link runs over one TLS connection, which speaks for one source identity and one destination
-//! service, so no frame carries identity. [`Connection`] is the protocol, free of I/O; [`client`]
-//! and [`server`] put it on a transport, with a [`Driver`] that the caller spawns and awaits.
+//! A link runs over one TLS connection, which represents one source identity and one destination
+//! service, so frames carry no identity. `Connection` implements the protocol without I/O. `client`
+//! and `server` put it on a transport, with a `Driver` that the caller spawns and awaits.
 
 mod body;
 mod connection;
@@ -32,7 +32,7 @@ pub use read_buffer::ReadAhead;
 pub use settings::Settings;
 pub use tcp::LinkStream;
 
-/// The ALPN protocol of this link; another major version is another name.
+/// The link's ALPN protocol name. A new major version gets a new name.
 pub const ALPN: &[u8] = b"mesh/1";
 
 #[cfg(test)]

@@ -1,44 +1,45 @@
-//! Every bound of a link, in one place.
+//! The limits of a link.
 
 use std::time::Duration;
 
 use crate::settings::Settings;
 
-/// The bounds one side keeps and announces. The defaults suit agents of one datacenter.
+/// The limits that one side enforces and announces. The defaults suit agents within one datacenter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Bytes a stream may receive before its reader takes any.
+    /// A stream's initial receive window, in bytes.
     pub stream_window: u32,
-    /// Bytes to which the window of a stream whose reader keeps up may grow.
+    /// The maximum window of a stream whose reader keeps up.
     pub stream_window_max: u32,
-    /// Bytes that may be under way to this side, all streams together.
+    /// The connection's receive window, shared by all streams.
     pub connection_window: u32,
-    /// Bytes received and not yet read, all streams together, counting what may be under way.
-    /// When they are spent the whole link stalls: the last resort that bounds memory.
+    /// Maximum unread bytes across all streams, including those that may be in transit. Reaching it
+    /// stalls the whole link, as a last resort to limit memory.
     pub unread_max: u32,
-    /// Payload bytes of a DATA frame. The default fills one TLS record with the frame's header.
+    /// Maximum payload of a DATA frame. With its header, the default fills one TLS record.
     pub data_max: u32,
-    /// Payload bytes of an OPEN, HEAD or TRAILERS frame.
+    /// Maximum payload of an OPEN, HEAD or TRAILERS frame.
     pub head_max: u32,
-    /// Header fields of a head or of trailers.
+    /// Maximum number of fields in a head or in trailers.
     pub headers_max: u32,
-    /// Streams open at once.
+    /// Maximum number of concurrent streams.
     pub streams_max: u32,
-    /// Streams opened by the peer and not yet accepted here; more are refused.
+    /// Maximum number of streams that the peer opened and this side has not accepted yet. Further
+    /// ones are refused.
     pub backlog_max: usize,
-    /// Bytes a stream may hold here, given but not yet sent; less while very many are open, and up
-    /// to `write_batch` of what the peer has given credit for.
+    /// The size of a stream's send queue. It shrinks while very many streams are open, and grows up
+    /// to `write_batch` if the peer has granted the credit.
     pub send_queue: usize,
-    /// Bytes gathered for one write to the transport, give or take one frame.
+    /// The bytes batched for one write to the transport, give or take one frame.
     pub write_batch: usize,
-    /// Frames without progress taken in `quiet_period`.
+    /// Maximum number of frames without progress per `quiet_period`.
     pub quiet_max: u32,
-    /// See `quiet_max`.
+    /// The period for `quiet_max` and `resets_max`.
     pub quiet_period: Duration,
-    /// A stream cancelled by the peer within this of its opening was rapid ...
+    /// A stream that the peer cancels within this time of opening counts as a rapid reset.
     pub rapid_reset: Duration,
-    /// ... and so many of those are taken in `quiet_period`: callers with short timeouts and an
-    /// application that hangs cancel a lot, and nobody's other calls may end by that.
+    /// Maximum number of rapid resets per `quiet_period`. It is high because callers with short
+    /// timeouts cancel often when an application hangs, which must not end other requests.
     pub resets_max: u32,
 }
 
@@ -48,15 +49,16 @@ impl Default for Limits {
             stream_window: Settings::FLOOR.stream_window,
             stream_window_max: 2 << 20,
             connection_window: 4 << 20,
-            // Room for 1,000 paused streams of one client, and more.
+            // Enough for more than 1,000 paused streams of one client.
             unread_max: 64 << 20,
             data_max: Settings::FLOOR.data_max,
             head_max: Settings::FLOOR.head_max,
-            // what the edge takes, and what agents add
+            // The HTTP server's limit, plus the headers that agents add.
             headers_max: Settings::CEILING.headers_max,
-            // each connection of TCP is one, and a worker has two links to a host at most
+            // Each TCP connection is a stream, and a worker has at most two links to a host.
             streams_max: 16_384,
-            // whoever accepts may share its thread with who reads: a burst is no reason to refuse
+            // The acceptor may share its thread with the reader, so a burst must not cause
+            // refusals.
             backlog_max: 16_384,
             send_queue: 64 << 10,
             write_batch: 256 << 10,
@@ -69,7 +71,7 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// What this side announces; values outside the format's range are taken to its edge.
+    /// Returns the settings that this side announces, clamped to the protocol's ranges.
     pub fn settings(&self) -> Settings {
         Settings {
             minor: Settings::MINOR,
@@ -84,121 +86,126 @@ impl Limits {
     }
 }
 
-/// Bytes of a body that leaves with its head, at most: what fits into one record.
+/// Maximum size of a body that is sent together with its head, which is what fits in one TLS
+/// record.
 pub(crate) const WHOLE_MAX: usize = 16 << 10;
-/// Informational heads (1xx) of one stream at minor version 0; one more is a violation.
+/// Maximum number of interim (1xx) heads per stream at minor version 0. More are a protocol
+/// violation.
 pub(crate) const INFORMED_MAX: u8 = 8;
 
-/// Informational heads of one stream that wait for their reader. Further ones are dropped.
+/// Maximum number of unread interim heads per stream. Further ones are dropped.
 pub(crate) const INFORMED_WAITING_MAX: usize = 64;
 
-/// The same in bytes.
+/// The same limit in bytes.
 pub(crate) const INFORMED_WAITING_BYTES_MAX: usize = 64 << 10;
 
-/// Unread bytes of a link from which windows no longer grow.
+/// Once a link has this many unread bytes, windows stop growing.
 pub(crate) const UNREAD_PRESSING: u32 = 8 << 20;
 
-/// Bytes of a block from minor version 1 on: the largest `max_header_size`, the spelling of its names,
-/// and what agents add. Part of the format.
+/// Maximum size of a block from minor version 1 on. It covers the largest `max_header_size`, the
+/// spelling of the names, and what agents add. This is part of the wire format.
 pub(crate) const BLOCK_MAX: usize = 640 << 10;
 
-/// What a queued chunk costs besides its bytes, so that tiny chunks are bounded too.
+/// The overhead charged per queued chunk, so that tiny chunks are limited too.
 pub(crate) const CHUNK_COST: usize = 64;
 
-/// Bytes that all streams of a link may hold to be sent, in equal shares.
+/// Maximum bytes queued for sending by all streams of a link, divided equally among them.
 pub(crate) const QUEUED_MAX: usize = 256 << 20;
 
-/// Bytes of the heads with which a peer's open streams began; more streams are refused.
+/// Maximum total size of the request heads of a peer's open streams. Further streams are refused.
 pub(crate) const HEADS_MAX: usize = 64 << 20;
 
-/// PINGs of this side without an answer.
+/// Maximum number of unacknowledged PINGs.
 pub(crate) const PINGS_MAX: usize = 4;
 
-/// No window ever exceeds this.
+/// The maximum flow-control window.
 pub(crate) const WINDOW_MAX: u32 = (1 << 31) - 1;
 
-/// Entries of a SETTINGS frame.
+/// Maximum number of entries in a SETTINGS frame.
 pub(crate) const ENTRIES_MAX: usize = 32;
 
-/// Frames without progress that progress may explain in advance.
+/// Maximum accumulated allowance for frames without progress.
 pub(crate) const EARNED_MAX: u32 = 4096;
 
-/// Bytes of one read of the socket below TLS.
+/// The size of one socket read below TLS.
 pub(crate) const AHEAD_SIZE: usize = 64 << 10;
 
-/// A read of as much is one of many.
+/// A read of at least this size suggests that more large reads will follow.
 pub(crate) const AHEAD_MUCH: usize = 16 << 10;
 
-/// Bytes taken from a stream to be written together, give or take one frame.
+/// The bytes taken from a stream for one write, give or take one frame.
 pub(crate) const TAKEN_SIZE: usize = 64 << 10;
 
-/// Bytes that the streams of a link share for batches that are larger than usual.
+/// The bytes that a link's streams share for batches that are larger than usual.
 pub(crate) const BATCHES_MAX: usize = 4 << 20;
 
-/// The window that every stream grows to, whether its reader keeps up or not.
+/// The window that every stream grows to, whether or not its reader keeps up.
 pub(crate) const WINDOW_FOR_ALL: u32 = 128 << 10;
 
-/// A stream that moved this much ...
+/// A stream that moves this many bytes within `BULK_SPAN` is a bulk stream, which delays others on
+/// its transport.
 pub(crate) const BULK_BYTES: u32 = 1 << 20;
-/// ... in this time is bulk: what shares its transport waits behind it.
+/// The period over which a stream's bytes are counted to classify it as bulk.
 pub(crate) const BULK_SPAN: Duration = Duration::from_secs(1);
 
-/// Streams for which the tables of a link keep their room while none is open, until it rests.
+/// Maximum table capacity that a link with no open streams retains until it becomes idle.
 pub(crate) const BUSY_STREAMS_MAX: usize = 1024;
 
-/// Bytes of heads and control frames that wait to be sent. A server with so many takes nothing more
-/// from its client, which so must read answers to get more of them; a client opens no more streams.
+/// Maximum bytes of heads and control frames waiting to be sent. At this limit a server stops
+/// reading, so its client must read responses to get more, and a client opens no more streams.
 pub(crate) const OWED_MAX: usize = 4 << 20;
 
-/// Queued data of as many bytes is written where it lies; less is copied to what leaves with it.
+/// Queued data of at least this size is written without copying. Smaller data is coalesced.
 pub(crate) const GIVEN_LEAST: usize = 4 << 10;
 
-/// Parts written at once.
+/// Maximum number of slices in one write.
 pub(crate) const SLICES_MAX: usize = 40;
 
-/// A buffer for writing of as many bytes is kept while the link is busy: one that grew anew for each
-/// write would wander through cold memory. Smaller ones are those of pings.
+/// A write buffer of at least this size is retained while the link is busy, because regrowing it
+/// for each write would touch cold memory. Smaller ones have only held PINGs.
 pub(crate) const KEPT_LEAST: usize = 128;
 
-/// Bytes taken from the transport in one turn of the event loop, give or take one record.
+/// The bytes read from the transport in one poll, give or take one record.
 pub(crate) const READ_PER_TURN: usize = 1 << 20;
 
-/// Writes before others have a turn.
+/// Maximum number of writes before yielding to other tasks.
 pub(crate) const WRITES_PER_TURN: usize = 16;
 
-/// How long a driver sleeps without a nearer deadline.
+/// How long a driver sleeps if it has no earlier deadline.
 pub(crate) const IDLE_LOOK: Duration = Duration::from_secs(3600);
 
-/// A link that is over is not closed politely for longer; a retired one for so long after all that
-/// its peer still sends.
+/// The timeout for closing a link gracefully. For a drained link, it is measured from the peer's
+/// last input.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Bytes thrown away meanwhile: more than the connection's window lets be under way ...
+/// Maximum bytes discarded while closing. It exceeds what the connection window allows in transit.
 pub(crate) const LINGER_BYTES_MAX: usize = 8 << 20;
 
-/// ... where each read counts as so many at least, or a peer could go on for days.
+/// Each read while closing counts as at least this many bytes, or a slow peer could continue for
+/// days.
 pub(crate) const LINGER_READ_LEAST: usize = 4 << 10;
 
-/// Bytes that are sealed for one write of the socket.
+/// The plaintext bytes encrypted for one socket write.
 pub(crate) const BATCH_SIZE: usize = 272 << 10;
 
-/// The same after one that had to wait. A slow transport is seen to move only when a batch has left.
+/// The batch size after a write that had to wait. It is smaller because progress on a slow
+/// transport is only visible once a batch is sent.
 pub(crate) const SLOW_BATCH_SIZE: usize = 64 << 10;
 
-/// Room for them as records, and for one read.
+/// The buffer size for a batch of records, and for one read.
 pub(crate) const TLS_BUFFER_SIZE: usize = BATCH_SIZE + (1 << 10);
 
-/// Bytes that one record of TLS protects (RFC 8446 §5.1).
+/// Maximum plaintext in one TLS record (RFC 8446 §5.1).
 pub(crate) const RECORD_PLAIN_MAX: usize = 1 << 14;
 
-/// Records that one key seals: a third of what AES-GCM is good for (RFC 8446 §5.5).
+/// The number of records encrypted with one key, a third of the AES-GCM limit (RFC 8446 §5.5).
 pub(crate) const RECORDS_PER_KEY: u64 = 1 << 23;
 
-/// Records in a row that bring no data.
+/// Maximum number of consecutive records without application data.
 pub(crate) const FRUITLESS_RECORDS_MAX: u32 = 32;
 
-/// Bytes that the peer sends in a handshake ...
+/// Maximum bytes that the peer may send in a handshake.
 pub(crate) const HANDSHAKE_BYTES_MAX: usize = 64 << 10;
 
-/// ... and of one read of them.
+/// The read size during a handshake.
 pub(crate) const HANDSHAKE_READ_SIZE: usize = 4 << 10;

@@ -1,4 +1,4 @@
-//! [`Output`]: where the frames go that leave next; [`Slices`]: those of one write.
+//! Output buffers for outgoing frames.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -7,17 +7,17 @@ use bytes::{Buf, Bytes, BytesMut};
 
 use crate::limits::{KEPT_LEAST, SLICES_MAX};
 
-/// What frames are put into.
+/// A sink for encoded frames.
 pub trait Output {
-    /// Where what is copied goes.
+    /// Returns the buffer to append to.
     fn buffer(&mut self) -> &mut BytesMut;
 
-    /// Adds much data, which is copied only if it must be.
+    /// Appends large data, without copying if the implementation supports that.
     fn give(&mut self, data: Bytes) {
         self.buffer().extend_from_slice(&data);
     }
 
-    /// Bytes that were put.
+    /// Returns the number of buffered bytes.
     fn size(&self) -> usize;
 }
 
@@ -31,14 +31,13 @@ impl Output for BytesMut {
     }
 }
 
-/// What leaves in one write, in order. Much data stays where it was queued: TLS gathers it into its
-/// records, and nobody copies it before.
+/// The slices of one write, in order. Large data is not copied until TLS gathers it into records.
 #[derive(Debug, Default)]
 pub struct Slices {
     parts: VecDeque<Bytes>,
-    /// Bytes of them.
+    /// The total length of `parts`.
     len: usize,
-    /// What was copied behind them.
+    /// The copied bytes that follow `parts`.
     tail: BytesMut,
 }
 
@@ -48,7 +47,7 @@ impl Output for Slices {
     }
 
     fn give(&mut self, data: Bytes) {
-        // a split allocates, also where there is nothing to split off
+        // Splitting allocates even if the buffer is empty.
         let before = if self.tail.is_empty() { Bytes::new() } else { self.tail.split().freeze() };
         self.len += before.len() + data.len();
         self.parts.extend([before, data].into_iter().filter(|part| !part.is_empty()));
@@ -60,12 +59,12 @@ impl Output for Slices {
 }
 
 impl Slices {
-    /// Whether all was written.
+    /// Returns whether everything was written.
     pub fn is_empty(&self) -> bool {
         self.size() == 0
     }
 
-    /// The first of them, and how many there are.
+    /// Returns the first slices and their count.
     pub fn first(&self) -> ([IoSlice<'_>; SLICES_MAX], usize) {
         let mut slices = [IoSlice::new(&[]); SLICES_MAX];
         let tail = Some(self.tail.as_ref()).filter(|tail| !tail.is_empty());
@@ -75,7 +74,7 @@ impl Slices {
         (slices, count)
     }
 
-    /// Forgets the first `len` bytes, which were written.
+    /// Removes the first `len` bytes, which were written.
     pub fn advance(&mut self, mut len: usize) {
         while let Some(first) = self.parts.front_mut() {
             let part = len.min(first.len());
@@ -87,14 +86,14 @@ impl Slices {
             self.parts.pop_front();
         }
         if len == self.tail.len() {
-            // an advance takes of the capacity
+            // `advance` would reduce the capacity.
             self.tail.clear();
         } else {
             self.tail.advance(len);
         }
     }
 
-    /// Takes the first part off, or so much of it.
+    /// Removes and returns up to `max` bytes of the first part.
     pub fn pop(&mut self, max: usize) -> Option<Bytes> {
         let Some(first) = self.parts.front_mut() else {
             let len = max.min(self.tail.len());
@@ -105,14 +104,15 @@ impl Slices {
         Some(part)
     }
 
-    /// Gives memory back that is soon made anew; another buffer stays until the link rests.
+    /// Frees a small buffer, which is cheap to reallocate. A larger one is retained until the link
+    /// is idle.
     pub fn settle(&mut self) {
         if self.tail.capacity() < KEPT_LEAST {
             *self = Self::default();
         }
     }
 
-    /// What it has memory for.
+    /// Returns the allocated capacity in bytes.
     #[cfg(test)]
     pub fn held(&self) -> usize {
         self.tail.capacity() + self.parts.capacity() * size_of::<Bytes>()
@@ -123,7 +123,7 @@ impl Slices {
 mod tests {
     use super::*;
 
-    /// Puts the same into any output.
+    /// Writes the same test data to any output.
     fn fill(out: &mut impl Output) {
         for n in 0..SLICES_MAX {
             out.buffer().extend_from_slice(b"header");
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_leave_in_order_however_they_are_cut() {
+    fn frames_stay_ordered_under_partial_writes() {
         let mut whole = BytesMut::new();
         fill(&mut whole);
         for step in [1, 7, 99, usize::MAX] {
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn the_buffer_of_a_call_stays_and_that_of_a_ping_does_not() {
+    fn large_buffer_is_retained_and_small_one_is_freed() {
         for (len, stays) in [(20, false), (200, true)] {
             let mut out = Slices::default();
             out.buffer().extend_from_slice(&vec![0; len]);
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn much_data_stays_where_it_lies() {
+    fn large_data_is_not_copied() {
         let data = Bytes::from(vec![0; 100]);
         let at = data.as_ptr();
         let mut out = Slices::default();

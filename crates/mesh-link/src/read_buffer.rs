@@ -1,4 +1,4 @@
-//! [`ReadAhead`]: what a socket has, in one read.
+//! A read buffer that drains a socket with one system call.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -12,24 +12,24 @@ use tokio_util::io::poll_read_buf;
 
 use crate::limits::{AHEAD_MUCH, AHEAD_SIZE};
 
-/// A transport below TLS, which asks for 4 KiB at a time whatever the socket holds: each would be a
-/// system call. Nothing is held while it rests.
+/// A buffered transport for use below TLS, which otherwise reads 4 KiB per system call regardless
+/// of how much is available. It holds no buffer while idle.
 #[derive(Debug)]
 pub struct ReadAhead<IO> {
     io: IO,
-    /// Read, and not yet asked for.
+    /// Bytes that were read but not consumed yet.
     rest: BytesMut,
-    /// The last read brought much: so may the next, which is then read where it stays.
+    /// Whether the last read was large. The next one then goes directly into the heap buffer.
     much: bool,
 }
 
 impl<IO> ReadAhead<IO> {
-    /// Reads from `io`, which must be used through this from now on.
+    /// Wraps `io`. All further reads must go through the wrapper.
     pub fn new(io: IO) -> Self {
         Self { io, rest: BytesMut::new(), much: false }
     }
 
-    /// The transport itself.
+    /// Returns the underlying transport.
     pub fn get_ref(&self) -> &IO {
         &self.io
     }
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_is_read_ahead_comes_in_order_and_then_the_end() {
+    async fn buffered_bytes_arrive_in_order_before_eof() {
         let (mut near, far) = tokio::io::duplex(1 << 20);
         let sent: Vec<u8> =
             (0..300_000_u32).map(|n| n.to_le_bytes()[0] ^ n.to_le_bytes()[1]).collect();
@@ -118,7 +118,7 @@ mod tests {
         let mut ahead = ReadAhead::new(far);
         let (mut seen, mut size) = (Vec::new(), 1);
         loop {
-            // sizes below and above what one read brings
+            // Use sizes both below and above that of one underlying read.
             size = size * 7 % 100_003;
             let mut part = vec![0; size];
             let len = ahead.read(&mut part).await.unwrap();

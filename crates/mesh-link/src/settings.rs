@@ -1,46 +1,47 @@
-//! SETTINGS: the first frame of each side, what that side is ready to receive.
+//! The SETTINGS frame, which each side sends first to announce its receive limits.
 
 use bytes::{BufMut, BytesMut};
 
 use crate::error::LinkError;
 use crate::limits::{BLOCK_MAX, ENTRIES_MAX, WINDOW_MAX};
 
-/// What one side takes. Until the peer's arrive, [`Settings::FLOOR`] holds, which no side may
-/// go below, so that nobody waits a round trip before the first request.
+/// The receive limits of one side. `Settings::FLOOR` applies until the peer's settings arrive.
+/// Neither side may announce less, so the first request does not have to wait a round trip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Minor version; the major one is the ALPN. See [`Self::is_extended`].
+    /// The minor protocol version. ALPN negotiates the major version. See `Self::is_extended`.
     pub minor: u32,
-    /// Initial window of each stream, bytes.
+    /// The initial window of each stream, in bytes.
     pub stream_window: u32,
-    /// Initial window of the connection, bytes.
+    /// The initial window of the connection, in bytes.
     pub connection_window: u32,
-    /// Payload bytes of a DATA frame.
+    /// The maximum payload of a DATA frame, in bytes.
     pub data_max: u32,
-    /// Payload bytes of an OPEN, HEAD or TRAILERS frame.
+    /// The maximum payload of an OPEN, HEAD or TRAILERS frame, in bytes.
     pub head_max: u32,
-    /// Header fields in a head or in trailers.
+    /// The maximum number of header fields in a head or in trailers.
     pub headers_max: u32,
-    /// Streams open at once.
+    /// The maximum number of concurrent streams.
     pub streams_max: u32,
 }
 
 impl Settings {
-    /// The minor version spoken here.
+    /// The minor version that this implementation speaks.
     pub const MINOR: u32 = 1;
 
-    /// Whether the side takes what minor version 1 adds (docs/link.md §11).
+    /// Returns whether this side supports the additions of minor version 1 (docs/internals/link-protocol.md §11).
     pub fn is_extended(&self) -> bool {
         self.minor >= 1
     }
 
-    /// Bytes of the block of an OPEN, HEAD or TRAILERS frame, with the PREFIX frames before it.
+    /// Returns the maximum block size of an OPEN, HEAD or TRAILERS frame in bytes, including
+    /// preceding PREFIX frames.
     pub(crate) fn block_max(&self) -> usize {
         let frame = self.head_max as usize;
         if self.is_extended() { BLOCK_MAX } else { frame }
     }
 
-    /// What every peer takes, announced or not.
+    /// The minimum limits, which every peer supports without announcing them.
     pub const FLOOR: Self = Self {
         minor: 0,
         stream_window: 32 << 10,
@@ -51,7 +52,7 @@ impl Settings {
         streams_max: 64,
     };
 
-    /// The most a side may announce.
+    /// The maximum values that a side may announce.
     pub const CEILING: Self = Self {
         minor: u32::MAX,
         stream_window: WINDOW_MAX,
@@ -62,7 +63,7 @@ impl Settings {
         streams_max: 1 << 20,
     };
 
-    /// Brings every value into the format's range.
+    /// Clamps every value to the range that the protocol allows.
     pub(crate) fn clamped(self) -> Self {
         let mut pairs = self.pairs();
         let bounds = Self::FLOOR.pairs().into_iter().zip(Self::CEILING.pairs());
@@ -72,7 +73,7 @@ impl Settings {
         Self::from_pairs(pairs)
     }
 
-    /// Appends the payload: (id u16, value u32) for each setting, ids ascending from 1.
+    /// Appends the payload: one (id u16, value u32) entry per setting, with ids ascending from 1.
     pub fn encode(&self, out: &mut BytesMut) {
         for (id, value) in (1u16..).zip(self.pairs()) {
             out.put_u16(id);
@@ -80,10 +81,10 @@ impl Settings {
         }
     }
 
-    /// Bytes that [`Self::encode`] appends.
+    /// The number of bytes that `Self::encode` appends.
     pub(crate) const LEN: usize = 7 * ENTRY;
 
-    /// Reads a payload. Missing ids keep the floor, unknown ones are skipped.
+    /// Decodes a payload. Missing settings default to the floor, and unknown ids are ignored.
     pub fn decode(payload: &[u8]) -> Result<Self, LinkError> {
         let (entries, rest) = payload.as_chunks::<ENTRY>();
         if !rest.is_empty() || entries.len() > ENTRIES_MAX {
@@ -136,7 +137,7 @@ impl Settings {
     }
 }
 
-/// Bytes of an entry.
+/// The size of an entry in bytes.
 pub(crate) const ENTRY: usize = 6;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! One stream: what waits to be sent, what waits to be read, and who waits for either.
+//! Per-stream state: the send queue, the receive buffer and their wakers.
 
 use std::task::{Context, Waker};
 use std::time::Instant;
@@ -14,78 +14,78 @@ use crate::output::Output;
 #[derive(Debug)]
 pub(crate) struct Stream {
     pub(crate) tcp: bool,
-    /// Its bytes are a connection's: of TCP, or of what left HTTP.
+    /// The stream carries raw bytes: a TCP connection or an upgraded HTTP connection.
     pub(crate) raw: bool,
     pub(crate) opened_at: Option<Instant>,
-    /// Bytes of its OPEN.
+    /// The size of the stream's OPEN in bytes.
     pub(crate) head_size: usize,
-    /// Informational heads so far.
+    /// The number of interim heads so far.
     pub(crate) informed: u8,
     pub(crate) send: Send,
     pub(crate) recv: Recv,
-    /// Set once the stream ended other than by both sides' END.
+    /// Set if the stream ended in any way other than an END from both sides.
     pub(crate) failed: Option<LinkError>,
-    /// Counts as open between the two sides.
+    /// Whether the stream counts as open between the two sides.
     pub(crate) active: bool,
     pub(crate) burst: Burst,
 }
 
-/// How much a stream moves, in either direction.
+/// Measures a stream's throughput in both directions, to detect bulk streams.
 #[derive(Debug, Default)]
 pub(crate) struct Burst {
     since: Option<Instant>,
-    /// In this span.
+    /// Bytes transferred in the current interval.
     bytes: u32,
-    /// So much that what shares its transport waits.
+    /// Whether the stream transfers enough to delay other streams on its transport.
     pub(crate) bulk: bool,
 }
 
-/// The outgoing half.
+/// The sending half of a stream.
 #[derive(Debug)]
 pub(crate) struct Send {
     pub(crate) data: Fifo<Bytes>,
     /// Bytes in `data`, plus [`CHUNK_COST`] for each chunk.
     pub(crate) queued: usize,
     pub(crate) tail: Tail,
-    /// The peer's credit.
+    /// The send credit granted by the peer.
     pub(crate) window: u32,
-    /// A final head was given: body may follow. A client's OPEN is one.
+    /// A final head was queued, so the body may follow. A client's OPEN counts as one.
     pub(crate) headed: bool,
-    /// Is in a queue of the connection.
+    /// The stream is in one of the connection's send queues.
     pub(crate) listed: bool,
     pub(crate) released: bool,
     pub(crate) waker: Option<Waker>,
 }
 
-/// What follows the queued data.
+/// The frame that follows the queued data.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Tail {
-    /// More may be given.
+    /// More data may be queued.
     Open,
-    /// END is owed.
+    /// END is pending.
     End,
-    /// TRAILERS with this payload are owed.
+    /// TRAILERS with this payload are pending.
     Trailers(Bytes),
-    /// RESET is owed, of a body that broke off.
+    /// RESET is pending because the body was aborted.
     Reset(Code),
     /// END was sent.
     Sent,
 }
 
-/// The incoming half.
+/// The receiving half of a stream.
 #[derive(Debug)]
 pub(crate) struct Recv {
     pub(crate) heads: Fifo<ResponseHead>,
-    /// A final head arrived: body may follow. A server has it with OPEN.
+    /// A final head arrived, so the body may follow. On a server, OPEN counts as one.
     pub(crate) headed: bool,
     pub(crate) data: Unread,
     pub(crate) trailers: Option<Fields>,
     pub(crate) ended: bool,
-    /// Credit the peer still has.
+    /// The peer's remaining credit.
     pub(crate) window: u32,
-    /// What the window is filled up to.
+    /// The size to which the window is replenished.
     pub(crate) target: u32,
-    /// Its reader found nothing since the last credit.
+    /// The reader has found the buffer empty since credit was last granted.
     pub(crate) hungry: bool,
     pub(crate) released: bool,
     pub(crate) waker: Option<Waker>,
@@ -127,12 +127,12 @@ impl Stream {
         }
     }
 
-    /// Whether neither side owes the other a byte.
+    /// Returns whether the stream has failed or both sides have sent END.
     pub(crate) fn over(&self) -> bool {
         self.failed.is_some() || (self.recv.ended && self.send.tail == Tail::Sent)
     }
 
-    /// Whether nobody here holds it and nobody there needs it.
+    /// Returns whether the stream is finished and both local handles are released.
     pub(crate) fn forgettable(&self) -> bool {
         self.over() && self.send.released && self.recv.released
     }
@@ -144,12 +144,12 @@ impl Stream {
 }
 
 impl Burst {
-    /// Counts bytes that moved; says by how much the number of bulk streams changes.
+    /// Records transferred bytes and returns the change in the number of bulk streams.
     pub(crate) fn count(&mut self, now: Instant, bytes: u32) -> i32 {
         let was = self.bulk;
         let age = self.since.map(|since| now.saturating_duration_since(since));
         if age.is_none_or(|age| age >= BULK_SPAN) {
-            // what moved in the span before still tells, if that was just now
+            // The previous interval still counts if it has only just ended.
             self.bulk &= self.bytes >= BULK_BYTES && age.is_some_and(|age| age < BULK_SPAN * 2);
             (self.since, self.bytes) = (Some(now), 0);
         }
@@ -167,7 +167,7 @@ impl Send {
         }
     }
 
-    /// Whether a frame could leave, the connection's window aside.
+    /// Returns whether a frame could be sent, ignoring the connection window.
     pub(crate) fn sendable(&self) -> bool {
         if self.data.is_empty() {
             matches!(self.tail, Tail::End | Tail::Trailers(_) | Tail::Reset(_))
@@ -176,12 +176,12 @@ impl Send {
         }
     }
 
-    /// Whether the next frame needs credit of the connection.
+    /// Returns whether the next frame needs connection-level credit.
     pub(crate) fn needs_credit(&self) -> bool {
         !self.data.is_empty()
     }
 
-    /// Moves the first `len` bytes of the queue, which must hold them, to `out`.
+    /// Moves the first `len` bytes of the queue to `out`. The queue must hold at least that many.
     pub(crate) fn drain(&mut self, mut len: usize, out: &mut impl Output) {
         while len > 0 {
             let Some(chunk) = self.data.front_mut() else {
@@ -204,7 +204,7 @@ impl Send {
         }
     }
 
-    /// Payload bytes that wait.
+    /// Returns the number of queued payload bytes.
     pub(crate) fn waiting(&self) -> usize {
         self.queued - self.data.len() * CHUNK_COST
     }
@@ -236,7 +236,8 @@ impl Recv {
         }
     }
 
-    /// Credit to give back once it is worth a frame, when the window may be `target` wide.
+    /// Returns the credit to grant for a window of `target` bytes, once it is large enough to
+    /// justify a frame.
     pub(crate) fn due(&self, target: u32) -> Option<u32> {
         if self.ended {
             return None;
@@ -254,8 +255,8 @@ fn park(slot: &mut Option<Waker>, cx: &Context<'_>) {
     }
 }
 
-/// Received bytes in order. Small chunks are gathered, so that what a stalled reader costs
-/// follows the bytes it holds and not the frames they came in.
+/// Received bytes, in order. Small chunks are coalesced, so that the memory held for a stalled
+/// reader is proportional to the number of bytes and not to the number of frames.
 #[derive(Debug, Default)]
 pub(crate) struct Unread {
     chunks: Fifo<Bytes>,
@@ -282,7 +283,8 @@ impl Unread {
         }
     }
 
-    /// The usual case, a reader that keeps up, needs no second copy.
+    /// Returns whether `chunk` is the only buffered data. This avoids a copy in the common case of
+    /// a reader that keeps up.
     fn is_only(&self, chunk: &Bytes) -> bool {
         self.len == chunk.len()
     }
@@ -301,15 +303,15 @@ impl Unread {
         self.len
     }
 
-    /// Drops all; says how many bytes there were.
+    /// Discards all data and returns the number of bytes discarded.
     pub(crate) fn clear(&mut self) -> usize {
         std::mem::take(self).len
     }
 }
 
-/// Chunks under this are gathered ...
+/// Chunks smaller than this are coalesced.
 const SMALL: usize = 4 << 10;
-/// ... into chunks of about this.
+/// The approximate size of a coalesced chunk.
 const GATHERED: usize = 16 << 10;
 
 #[cfg(test)]
@@ -319,8 +321,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_much_in_a_short_time_is_bulk_and_only_while_it_lasts() {
-        // at which millisecond, how many bytes, and whether it is bulk then
+    fn stream_is_bulk_only_while_throughput_is_high() {
+        // Each step is (time in milliseconds, bytes transferred, expected bulk state).
         type Moves = &'static [(u64, u32, bool)];
         let cases: [(&str, Moves); 5] = [
             ("one large body", &[(0, BULK_BYTES - 1, false), (5, 1, true)]),

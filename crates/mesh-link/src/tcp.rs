@@ -1,4 +1,5 @@
-//! A TCP stream over the link, or an exchange that left HTTP, as tokio reads and writes it.
+//! Adapts a TCP stream or an upgraded HTTP exchange on a link to tokio's `AsyncRead` and
+//! `AsyncWrite`.
 
 use std::io;
 use std::pin::Pin;
@@ -13,46 +14,47 @@ use crate::error::{Code, LinkError};
 use crate::limits::TAKEN_SIZE;
 use crate::output::{Output, Slices};
 
-/// The bytes of one connection, carried by a link. Shutting down its write side is a half-close;
-/// dropping it before both sides ended resets it.
+/// A byte stream carried by a link. Shutting down its write side is a half-close. Dropping it
+/// before both sides have ended resets the stream.
 #[derive(Debug)]
 pub struct LinkStream {
     sink: BodySink,
     body: LinkBody,
-    /// Taken from the body, not yet read.
+    /// Data taken from the body but not yet read.
     rest: Bytes,
     shut: bool,
 }
 
 impl LinkStream {
-    /// What both halves of an exchange are once its head was answered with status 101.
+    /// Creates a stream from the two halves of an exchange that was answered with status 101.
     pub fn new(sink: BodySink, body: LinkBody) -> Self {
         Self { sink, body, rest: Bytes::new(), shut: false }
     }
 
-    /// At the client: waits until the instance took the connection. Call it once at most.
-    /// Cancel safe.
+    /// Waits on the client until the instance has accepted the connection. Call it at most once. It
+    /// is cancel safe.
     ///
     /// # Errors
-    /// Why it did not; [`LinkError::unprocessed`] tells whether to try another.
+    /// Fails if the connection was not accepted. `LinkError::unprocessed` indicates whether another
+    /// instance may be tried.
     pub async fn connected(&self) -> Result<(), LinkError> {
         self.body.connected().await
     }
 
-    /// Both halves in chunks, without a copy. Use it before reading.
+    /// Splits the stream into its two halves, for zero-copy access. Call it before reading.
     pub fn into_parts(self) -> (BodySink, LinkBody) {
         (self.sink, self.body)
     }
 
-    /// Ends the stream, both ways.
+    /// Resets the stream in both directions.
     pub fn reset(self, code: Code) {
         self.sink.reset(code);
     }
 }
 
 impl LinkStream {
-    /// Puts what came into `parts`, which are empty, without a copy; how many bytes, and none at the
-    /// end.
+    /// Moves received data into `parts`, which must be empty, without copying. Returns the number
+    /// of bytes, or 0 at the end of the stream.
     pub fn poll_into(
         &mut self, cx: &mut Context<'_>, parts: &mut Slices,
     ) -> Poll<io::Result<usize>> {
@@ -63,7 +65,7 @@ impl LinkStream {
         while parts.size() < TAKEN_SIZE || parts.size() < self.sink.batch_max() {
             match self.body.poll_chunk(cx) {
                 Poll::Ready(Some(Ok(Chunk::Data(data)))) => parts.give(data),
-                // the end, or whatever it is, comes again
+                // The next poll reports the end of the stream or the error again.
                 _ if !parts.is_empty() => break,
                 Poll::Ready(Some(Ok(Chunk::Trailers(_))) | None) => return Poll::Ready(Ok(0)),
                 Poll::Ready(Some(Err(error))) => return Poll::Ready(Err(to_io(error))),
@@ -73,7 +75,8 @@ impl LinkStream {
         Poll::Ready(Ok(parts.size()))
     }
 
-    /// Takes some of `parts`, which are not empty, without a copy; how many bytes.
+    /// Queues data from `parts`, which must not be empty, without copying. Returns the number of
+    /// bytes queued.
     pub fn poll_from(
         &mut self, cx: &mut Context<'_>, parts: &mut Slices,
     ) -> Poll<io::Result<usize>> {
@@ -84,7 +87,7 @@ impl LinkStream {
         Poll::Ready(Ok(len))
     }
 
-    /// How many bytes it would take at once if it held none.
+    /// Returns the number of bytes that the stream would accept at once if its queue were empty.
     pub fn appetite(&self) -> usize {
         self.sink.queue_max()
     }
@@ -94,7 +97,7 @@ impl LinkStream {
         buf.put_slice(&self.rest[..len]);
         self.rest.advance(len);
         if self.rest.is_empty() {
-            // lets go of the buffer it came in: what comes next may be long in coming
+            // Release the underlying buffer, because the next data may not arrive for a long time.
             self.rest = Bytes::new();
         }
     }
@@ -113,7 +116,7 @@ impl AsyncRead for LinkStream {
             }
         }
         this.put_rest(buf);
-        // what else is there goes along: one write to the application instead of several
+        // Add any other available data, so that the application gets one write instead of several.
         while buf.remaining() > 0
             && let Poll::Ready(Some(Ok(Chunk::Data(data)))) = this.body.poll_chunk(cx)
         {
@@ -137,7 +140,7 @@ impl AsyncWrite for LinkStream {
         Poll::Ready(Ok(len))
     }
 
-    /// The driver sends what is written in the same turn; there is nothing to push.
+    /// Does nothing, because the driver sends written data in the same turn of the event loop.
     fn poll_flush(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

@@ -1,4 +1,4 @@
-//! Two sides of a link on an in-memory transport.
+//! Tests both sides of a link over an in-memory transport.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
 use std::future::Future;
@@ -56,7 +56,7 @@ async fn soon<F: Future>(future: F) -> F::Output {
     timeout(Duration::from_secs(20), future).await.expect("took more than 20 s")
 }
 
-/// Answers every stream with what it carries: bodies and trailers, or raw bytes.
+/// Echoes every stream: its body and trailers, or its raw bytes.
 async fn echo(server: LinkServer) {
     let mut tasks = JoinSet::new();
     while let Some(mut incoming) = server.accept().await {
@@ -78,7 +78,7 @@ async fn echo(server: LinkServer) {
 }
 
 #[tokio::test]
-async fn an_exchange_with_informational_head_body_and_trailers() {
+async fn exchange_carries_interim_head_body_and_trailers() {
     let (client, server, ..) = plain();
     let (sink, mut response) = client.open_http(&request("/a?b=c"), false).unwrap();
     let trailers: Fields = [("grpc-status", "0")].into_iter().collect();
@@ -103,7 +103,7 @@ async fn an_exchange_with_informational_head_body_and_trailers() {
 }
 
 #[tokio::test]
-async fn bodies_of_any_size_come_back_whole_each_to_its_own_stream() {
+async fn concurrent_bodies_are_echoed_on_their_own_streams() {
     let (client, server, ..) = link(Config::default(), 1000);
     let server = tokio::spawn(echo(server));
     let mut tasks = JoinSet::new();
@@ -127,7 +127,7 @@ async fn bodies_of_any_size_come_back_whole_each_to_its_own_stream() {
 }
 
 #[tokio::test]
-async fn tcp_streams_half_close_and_tell_when_they_are_connected() {
+async fn tcp_stream_reports_connection_and_half_closes() {
     let (client, server, ..) = plain();
     let server = tokio::spawn(echo(server));
     let mut stream = client.open_tcp(TcpOpen::default()).unwrap();
@@ -147,7 +147,7 @@ async fn tcp_streams_half_close_and_tell_when_they_are_connected() {
 }
 
 #[tokio::test]
-async fn the_server_may_speak_first() {
+async fn tcp_server_can_send_first() {
     let (client, server, ..) = plain();
     let mut near = client.open_tcp(TcpOpen::default()).unwrap();
     let mut far = soon(server.accept()).await.unwrap().accept_tcp().unwrap();
@@ -161,7 +161,7 @@ async fn the_server_may_speak_first() {
 }
 
 #[tokio::test]
-async fn dropping_a_handle_cancels_at_the_other_end() {
+async fn dropping_a_handle_resets_the_peer_stream() {
     let (client, server, ..) = plain();
     let (sink, response) = client.open_http(&request("/"), true).unwrap();
     let mut incoming = soon(server.accept()).await.unwrap();
@@ -186,7 +186,7 @@ async fn dropping_a_handle_cancels_at_the_other_end() {
 }
 
 #[tokio::test]
-async fn a_sender_waits_for_its_reader_until_its_deadline_and_others_go_on() {
+async fn blocked_sender_times_out_without_blocking_other_streams() {
     let (client, server, ..) = plain();
     let (mut slow, _response) = client.open_http(&request("/slow"), false).unwrap();
     let unread = soon(server.accept()).await.unwrap();
@@ -205,7 +205,7 @@ async fn a_sender_waits_for_its_reader_until_its_deadline_and_others_go_on() {
 }
 
 #[tokio::test]
-async fn a_graceful_close_lets_open_streams_finish_and_ends_both_drivers() {
+async fn graceful_close_finishes_streams_and_ends_both_drivers() {
     let (client, server, near, far) = plain();
     let (sink, response) = client.open_http(&request("/"), false).unwrap();
     let mut incoming = soon(server.accept()).await.unwrap();
@@ -223,9 +223,9 @@ async fn a_graceful_close_lets_open_streams_finish_and_ends_both_drivers() {
     soon(far).await.unwrap().unwrap();
 }
 
-/// What comes to a closed socket is answered with a reset, which takes the last answers back.
+/// Data that arrives at a closed socket triggers a TCP reset, which can discard the last responses.
 #[tokio::test(start_paused = true)]
-async fn a_retired_link_is_read_until_its_peer_is_done_too() {
+async fn drained_link_is_read_until_peer_finishes() {
     for leaves in [true, false] {
         let (near, mut far) = duplex(1 << 20);
         let (_server, driver) = server(near, Config::default());
@@ -257,7 +257,7 @@ async fn dropping_the_last_client_closes_the_link() {
 }
 
 #[tokio::test]
-async fn a_server_dropped_refuses_what_waits() {
+async fn dropping_the_server_refuses_pending_streams() {
     let (client, server, near, far) = plain();
     let (_sink, response) = client.open_http(&request("/"), true).unwrap();
     while server.in_flight() == 0 {
@@ -270,7 +270,7 @@ async fn a_server_dropped_refuses_what_waits() {
 }
 
 #[tokio::test]
-async fn the_loss_of_a_driver_is_told_to_all() {
+async fn aborted_driver_fails_all_handles() {
     let (client, server, near, far) = plain();
     let (_sink, response) = client.open_http(&request("/"), true).unwrap();
     let _incoming = soon(server.accept()).await.unwrap();
@@ -291,7 +291,7 @@ fn impatient() -> Config {
     }
 }
 
-/// A client whose peer is the raw other end of the transport.
+/// Creates a client and returns the raw peer end of its transport.
 fn alone(config: Config, pipe: usize) -> (LinkClient, Outcome, DuplexStream) {
     let (near, far) = duplex(pipe);
     let (caller, driver) = client(near, config);
@@ -299,7 +299,7 @@ fn alone(config: Config, pipe: usize) -> (LinkClient, Outcome, DuplexStream) {
 }
 
 #[tokio::test]
-async fn silent_peers_are_given_up() {
+async fn unresponsive_peers_time_out() {
     let (_client, outcome, far) = alone(impatient(), 1 << 20);
     assert_eq!(soon(outcome).await.unwrap(), Err(LinkError::TooSlow("hello")));
     drop(far);
@@ -316,9 +316,9 @@ async fn silent_peers_are_given_up() {
     assert_eq!(soon(outcome).await.unwrap(), Err(LinkError::TooSlow("write")));
 }
 
-/// It is asked for a sign of life, but on a slow path that waits behind what was sent before.
+/// On a slow path, the PING is queued behind the data that was sent before it.
 #[tokio::test(start_paused = true)]
-async fn a_peer_that_takes_what_is_sent_lives_though_it_says_nothing() {
+async fn silent_peer_stays_alive_while_it_reads() {
     let (client, mut outcome, mut far) = alone(Config::default(), 4 << 10);
     let (mut wire, floor) = (BytesMut::new(), Settings::FLOOR);
     let wide = Settings { stream_window: 1 << 20, connection_window: 1 << 20, ..floor };
@@ -332,14 +332,14 @@ async fn a_peer_that_takes_what_is_sent_lives_though_it_says_nothing() {
         assert!(ended.is_err(), "after {second} s: {ended:?}");
         far.read_exact(&mut space).await.unwrap();
     }
-    // and once it takes nothing any more it is given up
+    // The link times out once the peer stops reading.
     let ended = timeout(Duration::from_secs(40), outcome).await.unwrap().unwrap();
     assert!(matches!(ended, Err(LinkError::TooSlow(_))), "{ended:?}");
     assert!(sending.await.unwrap().is_err());
 }
 
 #[tokio::test]
-async fn quiet_links_stay_up() {
+async fn idle_links_stay_open() {
     let (client, server, near, far) = link(impatient(), 64 << 10);
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert!(client.is_open() && !near.is_finished() && !far.is_finished());
@@ -347,7 +347,7 @@ async fn quiet_links_stay_up() {
 }
 
 #[tokio::test]
-async fn a_violation_is_answered_with_a_goaway_and_the_end() {
+async fn protocol_violation_sends_goaway_and_closes() {
     let (client, outcome, mut far) = alone(Config::default(), 1 << 20);
     let (_sink, response) = client.open_http(&request("/"), true).unwrap();
     let mut space = vec![0; 1 << 10];
@@ -362,7 +362,7 @@ async fn a_violation_is_answered_with_a_goaway_and_the_end() {
 }
 
 #[tokio::test]
-async fn the_frames_of_one_turn_leave_in_one_write() {
+async fn frames_queued_together_share_one_write() {
     let (client, _outcome, mut far) = alone(Config::default(), 1 << 20);
     let mut space = vec![0; 1 << 16];
     let hello = soon(far.read(&mut space)).await.unwrap();
@@ -383,7 +383,7 @@ async fn the_frames_of_one_turn_leave_in_one_write() {
 }
 
 #[tokio::test]
-async fn what_a_burst_took_is_given_back_once_the_link_rests() {
+async fn idle_link_releases_buffers_after_burst() {
     let config = Config { keepalive: Some(Duration::from_millis(50)), ..Config::default() };
     let (near, far) = duplex(64 << 10);
     let ((caller, mut near), (callee, mut far)) = (client(near, config), server(far, config));
@@ -393,7 +393,7 @@ async fn what_a_burst_took_is_given_back_once_the_link_rests() {
         let caller = caller.clone();
         burst.spawn(async move {
             let (sink, response) = loop {
-                // until the peer says how many it takes, only few are open at once
+                // Only a few streams may be open at once until the peer's SETTINGS arrive.
                 match caller.open_http(&request("/"), false) {
                     Ok(open) => break open,
                     Err(_) => tokio::task::yield_now().await,
@@ -422,7 +422,7 @@ async fn what_a_burst_took_is_given_back_once_the_link_rests() {
                 }
             }
         }
-        // each side asks the other now and then whether it is there: what that takes is no rest
+        // Keepalive PINGs use buffers briefly, so wait for a moment when none are held.
         let rests = done && near.held() + far.held() == 0;
         if rests { std::task::Poll::Ready(()) } else { std::task::Poll::Pending }
     }))
@@ -433,7 +433,7 @@ async fn what_a_burst_took_is_given_back_once_the_link_rests() {
 }
 
 #[tokio::test]
-async fn b_limits_a_client_that_takes_no_answers_is_not_read_any_more() {
+async fn reading_pauses_when_client_stops_reading_responses() {
     let (near, far) = duplex(64 << 10);
     let (callee, mut driver) = server(far, Config::default());
     let answering = tokio::spawn(async move {
@@ -468,7 +468,7 @@ async fn b_limits_a_client_that_takes_no_answers_is_not_read_any_more() {
         asked = asking => asked.unwrap(),
     };
     assert!(stopped < 5_000, "read {stopped} requests");
-    // once it takes its answers it is read again
+    // Reading resumes once the client reads its responses.
     let taking = async {
         let mut space = vec![0; 64 << 10];
         for _ in 0..100 {
@@ -480,7 +480,7 @@ async fn b_limits_a_client_that_takes_no_answers_is_not_read_any_more() {
         ended = &mut driving => panic!("the link ended: {ended:?}"),
         () = soon(taking) => {}
     }
-    // what was asked for in one turn is answered, and that is bounded by the number of streams
+    // All requests read in one turn get a response, so the stream limit bounds the buffered output.
     assert!(most.get() < 48 << 20, "{} bytes were held", most.get());
     answering.abort();
 }

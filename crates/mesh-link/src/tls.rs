@@ -1,7 +1,7 @@
-//! [`Session`]: TLS 1.3 below a link, without rustls' buffers (docs/decisions/0011).
+//! TLS 1.3 for links, without rustls' buffers (docs/internals/decisions/0011-own-records.md).
 //!
-//! rustls shakes hands, verifies the peer and derives every key. Records are then sealed and opened
-//! where they lie, as a kernel with kTLS would do it. A session at rest holds no buffer.
+//! rustls performs the handshake, verifies the peer and derives all keys. Records are then
+//! encrypted and decrypted in place, as kTLS would do. An idle session holds no buffer.
 
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
@@ -23,33 +23,34 @@ use tokio_util::io::poll_read_buf;
 
 use crate::limits::{BATCH_SIZE, SLOW_BATCH_SIZE, TLS_BUFFER_SIZE};
 
-/// An established session on `IO`. After an error of reading it gives that error for good.
+/// An established TLS session over `IO`. After a TLS error on reading, every later read returns the
+/// same error.
 pub struct Session<IO> {
     io: IO,
     records: Box<Records>,
-    /// What came: records that were opened, and from `next` on those that were not.
+    /// Received records: decrypted before offset `next`, and still encrypted from there on.
     input: Vec<u8>,
     next: usize,
-    /// Plaintext in `input` that was not consumed.
+    /// The range of unconsumed plaintext in `input`.
     plain: Range<usize>,
-    /// Sealed records, of which the transport took `written` bytes.
+    /// Encrypted records, of which the transport has accepted `written` bytes.
     output: Vec<u8>,
     written: usize,
-    /// Bytes to seal next, at most.
+    /// The maximum number of bytes to encrypt in the next write.
     batch: usize,
-    /// Nothing more is read: the peer said so, or broke the protocol.
+    /// Set once reading has ended, because the peer closed the session or violated the protocol.
     ended: Option<Result<(), rustls::Error>>,
-    /// The last alert was sealed.
+    /// Writing has ended, because the final alert was encrypted or encryption failed.
     shut: bool,
 }
 
 thread_local! {
-    /// The sessions of a worker take turns with one buffer, which so stays in the processor's cache.
+    /// A buffer shared by all sessions on a worker thread, so that it stays in the CPU cache.
     static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
 impl<IO> Session<IO> {
-    /// Goes on where a handshake on `io` ended.
+    /// Creates a session from a completed handshake on `io`.
     pub fn new(io: IO, shaken: Shaken) -> Self {
         let Shaken { records, rest: input, .. } = shaken;
         let (plain, output, batch, ended) = (0..0, Vec::new(), BATCH_SIZE, None);
@@ -58,7 +59,8 @@ impl<IO> Session<IO> {
 }
 
 impl<IO: AsyncRead + Unpin> Session<IO> {
-    /// Reads behind the part of a record that is there. While it waits it holds that part alone.
+    /// Reads more input after any buffered partial record. While the read is pending, the session
+    /// retains only that partial record.
     fn poll_more(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.input.drain(..mem::take(&mut self.next));
         if self.input.capacity() < TLS_BUFFER_SIZE {
@@ -71,7 +73,7 @@ impl<IO: AsyncRead + Unpin> Session<IO> {
             SPARE.set(mem::replace(&mut self.input, part));
         }
         Poll::Ready(match ready!(read)? {
-            // RFC 8446 §6.1: without close_notify somebody may have cut it short
+            // RFC 8446 §6.1: without close_notify, the data may have been truncated.
             0 => Err(io::ErrorKind::UnexpectedEof.into()),
             _ => Ok(()),
         })
@@ -117,7 +119,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Session<IO> {
 }
 
 impl<IO: AsyncWrite + Unpin> Session<IO> {
-    /// Writes what was sealed.
+    /// Writes the pending encrypted records.
     fn poll_output(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.output.is_empty() {
             return Poll::Ready(Ok(()));
@@ -133,7 +135,8 @@ impl<IO: AsyncWrite + Unpin> Session<IO> {
         Poll::Ready(Ok(()))
     }
 
-    /// Has `seal` fill the output, which is empty. Nothing is written of what failed half-way.
+    /// Calls `seal` to fill the output buffer, which must be empty. Partial output is discarded on
+    /// failure.
     fn fill<T>(
         &mut self, seal: impl FnOnce(&mut Records, &mut Vec<u8>) -> Result<T, rustls::Error>,
     ) -> io::Result<T> {
@@ -156,14 +159,14 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Session<IO> {
         self: Pin<&mut Self>, cx: &mut Context<'_>, bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        // RFC 8446 §6.2: no data follows a fatal error, whoever found it
+        // RFC 8446 §6.2: no data may follow a fatal error, whichever side detected it.
         if this.shut || matches!(this.ended, Some(Err(_))) {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         ready!(this.poll_output(cx))?;
         let batch = this.batch;
         let taken = this.fill(|records, output| records.seal(bufs, batch, output))?;
-        // what the transport has no room for waits for a flush
+        // Output that the transport cannot accept yet stays buffered until the next write or flush.
         this.batch = if this.poll_output(cx)?.is_ready() { BATCH_SIZE } else { SLOW_BATCH_SIZE };
         Poll::Ready(Ok(taken))
     }
@@ -196,7 +199,7 @@ impl<IO> fmt::Debug for Session<IO> {
     }
 }
 
-/// An empty buffer with room for a batch.
+/// Returns an empty buffer with capacity for one batch.
 fn lend() -> Vec<u8> {
     let mut buffer = SPARE.take();
     buffer.clear();
@@ -204,7 +207,7 @@ fn lend() -> Vec<u8> {
     buffer
 }
 
-/// As tokio-rustls tells it.
+/// Converts a TLS error in the same way as tokio-rustls.
 fn to_io(error: rustls::Error) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }

@@ -1,4 +1,4 @@
-//! [`whole`]: bodies of HTTP that are used only if all of them came.
+//! Reads complete HTTP bodies and detects truncation.
 
 use std::error::Error;
 
@@ -6,24 +6,24 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Body;
 
-/// Less came than was announced.
+/// The error for a body that does not have its declared length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("only {found} of {announced} bytes came")]
 pub struct BrokeOff {
-    /// Bytes that came.
+    /// The number of bytes received.
     pub found: u64,
-    /// Bytes that `content-length` says.
+    /// The value of `content-length`.
     pub announced: u64,
 }
 
-/// All of `body`, at most `max` bytes.
+/// Reads all of `body`, up to `max` bytes.
 ///
-/// Its end alone does not say that it is whole: a peer that closes an HTTP/2 connection in good order
-/// (GOAWAY with `NO_ERROR`, as after a keep-alive without an answer) ends the bodies under way, and hyper
-/// tells of no error then.
+/// The end of a body does not prove that it is complete. A peer that closes an HTTP/2 connection
+/// gracefully (GOAWAY with `NO_ERROR`, as after a keep-alive timeout) ends the bodies in flight,
+/// and hyper reports no error.
 ///
 /// # Errors
-/// [`BrokeOff`], `http_body_util::LengthLimitError`, or what the connection says.
+/// Returns `TruncatedBody`, `http_body_util::LengthLimitError` or the connection's error.
 pub async fn whole<B>(body: B, max: usize) -> Result<Bytes, Box<dyn Error + Send + Sync>>
 where
     B: Body<Error: Into<Box<dyn Error + Send + Sync>>>,
@@ -50,7 +50,7 @@ mod tests {
 
     use super::*;
 
-    /// Ends before all that it announced, without an error.
+    /// A body that ends before its declared length without an error.
     struct Short(Full<Bytes>);
 
     impl Body for Short {
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_body_that_ended_early_is_none() {
+    async fn truncated_body_is_an_error() {
         let short = whole(Short(Full::from("four")), 100).await.unwrap_err();
         assert_eq!(short.downcast_ref(), Some(&BrokeOff { found: 4, announced: 10 }));
         assert_eq!(whole(Full::<Bytes>::from("four"), 4).await.unwrap(), "four");

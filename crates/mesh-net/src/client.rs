@@ -1,5 +1,5 @@
-//! The client of the servers' API: one typed method per route, for agents, the CLI and anyone's
-//! own tools.
+//! The client for the servers' API, with one typed method per route. It is used by agents, the CLI
+//! and third-party tools.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -17,10 +17,10 @@
 //! # }
 //! ```
 //!
-//! Any server answers. The client keeps to one that does, and turns to the next when it cannot
-//! connect. It repeats a request only if that is safe: reads; and writes that were surely not
-//! sent, or that a server without a leader refused. A write that got no answer in time may or may
-//! not be in force, and [`ClientError::Unknown`] says so.
+//! Any server can handle a request. The client sticks to one that responds, and fails over to the
+//! next when it cannot connect. It retries only when that is safe: reads, writes that were never
+//! sent, and writes that a server without a leader rejected. A write that timed out may or may not
+//! have been applied, and is reported as `ClientError::Unknown`.
 
 mod builder;
 mod duplex;

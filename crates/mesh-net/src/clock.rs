@@ -1,4 +1,4 @@
-//! The wall clock, read at the edge only: the pure part takes time as an argument.
+//! Reads the wall clock. Only I/O code does this; pure code takes the time as an argument.
 
 use std::cell::Cell;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -7,23 +7,23 @@ use mesh_core::time::UnixMillis;
 
 use crate::limits::clock::{KNOWN_FOR, READ_WITHIN};
 
-/// Now. A clock set before 1970 reads as 0.
+/// Returns the current time. A clock set before 1970 reads as 0.
 pub fn now() -> UnixMillis {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     UnixMillis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Now, in nanoseconds since 1970: for what is told to others who measure as finely.
+/// Returns the current time in nanoseconds since 1970, for protocols that use that precision.
 pub fn now_ns() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// What the wall clock said at `instant`, which is just past: for who has asked for the time already,
-/// and does so for every call. A step of the wall clock is seen up to 100 ms late.
+/// Converts a very recent `instant` to wall-clock time. This saves a clock read on per-request
+/// paths that already have an `Instant`. A step of the wall clock is noticed up to 100 ms late.
 pub fn of(instant: Instant) -> UnixMillis {
     thread_local! {
-        /// An instant, and the nanoseconds since 1970 that it was.
+        /// The last reading: an instant and its time in nanoseconds since 1970.
         static KNOWN: Cell<Option<(Instant, u64)>> = const { Cell::new(None) };
     }
     let since = |(then, ns): (Instant, u64)| {
@@ -32,7 +32,7 @@ pub fn of(instant: Instant) -> UnixMillis {
     };
     let ns = KNOWN.get().and_then(since).unwrap_or_else(|| {
         let (before, ns) = (Instant::now(), now_ns());
-        // who was interrupted between the two would go on being wrong by as much
+        // If the thread was preempted between the two reads, caching them would preserve the error.
         KNOWN.set((before.elapsed() < READ_WITHIN).then_some((before, ns)));
         ns
     });
@@ -46,9 +46,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_instant_is_told_by_the_last_reading_while_that_is_young() {
+    fn recent_instant_is_converted_from_the_cached_reading() {
         let (first, soon) = (now(), || Instant::now() + KNOWN_FOR / 2);
-        // a reading may be interrupted, and is not kept then
+        // A preempted reading is not cached, so try several times.
         let is_ahead = |_| of(Instant::now()) >= first && of(soon()) > now();
         assert!((0..100).any(is_ahead));
         assert!(of(Instant::now()).0.abs_diff(now().0) < 10_000);
@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn now_is_after_this_was_written() {
+    fn now_is_plausible() {
         assert!(now().0 > 1_760_000_000_000);
     }
 }

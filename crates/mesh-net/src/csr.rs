@@ -1,8 +1,8 @@
-//! Keys of workloads, and the certificate requests (PKCS#10, RFC 2986) for them.
+//! Workload keys and their certificate signing requests (PKCS#10, RFC 2986).
 //!
-//! A request says nothing but "I hold this key": it names nobody and asks for no extension, since
-//! the CA takes names from its registry and would ignore them. That leaves a structure so fixed
-//! that it is written here byte by byte.
+//! A CSR only proves possession of the key. It has no subject and requests no extensions, because
+//! the CA takes names from its registry and would ignore them. The structure is therefore fixed and
+//! is encoded by hand.
 
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair};
@@ -10,22 +10,22 @@ use zeroize::Zeroizing;
 
 use crate::pem;
 
-/// Why there is no key or request.
+/// An error creating a key or CSR.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CsrError {
-    /// The system gives no randomness, or the library refuses.
+    /// The system's random source or the crypto library failed.
     #[error("cannot make a key or sign with it")]
     Crypto,
-    /// Not such a key.
+    /// The key has the wrong type or encoding.
     #[error("private key is not PKCS#8 of an ECDSA key on P-256")]
     Key,
 }
 
-/// A new ECDSA P-256 key in PKCS#8 (DER), wiped when dropped, and a request for it in PEM.
+/// Generates an ECDSA P-256 key in PKCS#8 (DER), which is zeroized on drop, and a PEM CSR for it.
 ///
 /// # Errors
-/// [`CsrError::Crypto`].
+/// `CsrError::Crypto` if key generation or signing fails.
 pub fn generate() -> Result<(Zeroizing<Vec<u8>>, String), CsrError> {
     let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_ASN1_SIGNING);
     let pair = pair.map_err(|_| CsrError::Crypto)?;
@@ -33,10 +33,10 @@ pub fn generate() -> Result<(Zeroizing<Vec<u8>>, String), CsrError> {
     Ok((Zeroizing::new(pkcs8.as_ref().to_vec()), request(&pair)?))
 }
 
-/// A request in PEM for the ECDSA P-256 key `pkcs8` (DER).
+/// Creates a PEM CSR for the ECDSA P-256 key `pkcs8` (DER).
 ///
 /// # Errors
-/// [`CsrError::Key`] if it is another kind of key, [`CsrError::Crypto`].
+/// `CsrError::Key` for any other kind of key, or `CsrError::Crypto` if signing fails.
 pub fn csr_for(pkcs8: &[u8]) -> Result<String, CsrError> {
     let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, pkcs8);
     request(&pair.map_err(|_| CsrError::Key)?)
@@ -50,19 +50,21 @@ fn request(pair: &EcdsaKeyPair) -> Result<String, CsrError> {
     Ok(pem::encode("CERTIFICATE REQUEST", &der))
 }
 
-/// CertificationRequestInfo: version 0, no name, the key, no attributes (RFC 2986 §4.1).
+/// Encodes a CertificationRequestInfo: version 0, an empty subject, the key and no attributes (RFC
+/// 2986 §4.1).
 fn request_info(point: &[u8]) -> Vec<u8> {
     let spki = tagged(SEQUENCE, &[EC_P256, &bit_string(point)]);
     let (version, nobody, no_attributes) = ([0x02, 0x01, 0x00], [SEQUENCE, 0x00], [0xa0, 0x00]);
     tagged(SEQUENCE, &[&version, &nobody, &spki, &no_attributes])
 }
 
-/// A BIT STRING of whole bytes.
+/// Encodes a BIT STRING with no unused bits.
 fn bit_string(bytes: &[u8]) -> Vec<u8> {
     tagged(BIT_STRING, &[&[0], bytes])
 }
 
-/// A DER value of `tag` that holds `parts` one after another (X.690 §8.1.3 for the length).
+/// Encodes a DER value with `tag` whose contents are the concatenated `parts` (X.690 §8.1.3 for the
+/// length).
 fn tagged(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let body = parts.concat();
     let length = body.len().to_be_bytes();
@@ -72,7 +74,7 @@ fn tagged(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     match digits {
         [] => der.push(0),
         [short @ 0..=0x7f] => der.push(*short),
-        // At most eight digits, so that the count fits the low bits.
+        // The length has at most eight bytes, so their count fits in the low bits.
         long => der.extend([&[0x80 | long.len() as u8], long].concat()),
     }
     der.extend(body);
@@ -115,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_parses_elsewhere_and_proves_its_key() {
+    fn csr_parses_and_its_signature_verifies() {
         for _ in 0..50 {
             let (pkcs8, pem) = generate().unwrap();
             let spki = check(&pem);
@@ -124,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn another_tool_reads_the_request_and_the_key() {
+    fn rcgen_reads_the_csr_and_the_key() {
         let (pkcs8, pem) = generate().unwrap();
         let read = rcgen::CertificateSigningRequestParams::from_pem(&pem).unwrap();
         let key = rcgen::KeyPair::try_from(pkcs8.as_slice()).unwrap();

@@ -1,6 +1,6 @@
-//! Files that survive a power cut: written whole or not at all, and checked when read.
+//! Crash-safe files: written atomically, and optionally verified by a checksum when read.
 //!
-//! Everything here blocks; async callers move it to a blocking thread.
+//! All functions block, so async callers must run them on a blocking thread.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -10,91 +10,91 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::hash;
 
-/// Begins every checked file; its last byte is the format's version.
+/// The prefix of every checksummed file. Its last byte is the format version.
 const MAGIC: [u8; 8] = *b"meshchk\x01";
 const HASH_BYTES: usize = 32;
 
-/// Why a file cannot be read or written.
+/// An error reading or writing a file.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    /// The system refused.
+    /// An I/O operation failed.
     #[error("cannot {action} {}", path.display())]
     Io {
-        /// What was tried.
+        /// The operation, such as `read`.
         action: &'static str,
-        /// On which file.
+        /// The file's path.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         #[source]
         source: io::Error,
     },
-    /// Larger than its kind may be.
+    /// The file exceeds its size limit.
     #[error("{} has more bytes than {max}", path.display())]
     TooLarge {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// Bytes allowed.
+        /// The limit in bytes.
         max: u64,
     },
-    /// Not written by [`write_checked`], or damaged since.
+    /// The file was not written by `write_checked`, or has been corrupted since.
     #[error("{} is damaged: {what}", path.display())]
     Damaged {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// What is wrong.
+        /// A description of the damage.
         what: &'static str,
     },
-    /// A key that others may have read.
+    /// A key file is accessible to other users.
     #[error(
         "{} has mode {mode:04o}, expected 0600: others may know this key; make a new one, or `chmod 600` it if nobody can have read it",
         path.display()
     )]
     Exposed {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// Who may do what with it.
+        /// The file's permission bits.
         mode: u32,
     },
 }
 
 impl FileError {
-    /// Whether there is no such file.
+    /// Returns whether the file does not exist.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
     }
 }
 
-/// Replaces `path` by `bytes`, readable by its owner only (0600).
+/// Atomically replaces `path` with `bytes`, readable only by its owner (0600).
 ///
-/// Written beside it, synced, renamed, and the directory synced: after a crash the file is the old
-/// one or the new one, and after `Ok` it is the new one.
+/// Writes and syncs a temporary file, renames it, and syncs the directory. After a crash the file
+/// has either the old or the new contents, and after `Ok` it has the new ones.
 ///
 /// # Errors
-/// [`FileError::Io`]; the old file stays.
+/// `FileError::Io`. The old file is kept unless only the final directory sync failed.
 pub fn write_atomic(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
     write_parts(path, 0o600, &[bytes])
 }
 
-/// The same, readable by the file's group as well (0640).
+/// Like `write_atomic`, but the file is also readable by its group (0640).
 ///
 /// # Errors
-/// As [`write_atomic`].
+/// The same as `write_atomic`.
 pub fn write_for_group(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
     write_parts(path, 0o640, &[bytes])
 }
 
-/// The same with a checksum, for [`read_checked`].
+/// Like `write_atomic`, but adds a checksum for `read_checked`.
 ///
 /// # Errors
-/// As [`write_atomic`].
+/// The same as `write_atomic`.
 pub fn write_checked(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
     write_parts(path, 0o600, &[&MAGIC, &hash::sha256(bytes), bytes])
 }
 
-/// Reads what [`write_checked`] wrote, if it has at most `max` bytes.
+/// Reads and verifies a file written by `write_checked`, with at most `max` bytes of contents.
 ///
 /// # Errors
-/// [`FileError::Damaged`] if a bit differs, [`FileError::TooLarge`], [`FileError::Io`].
+/// `FileError::Damaged` if it is corrupt, `FileError::TooLarge` or `FileError::Io`.
 pub fn read_checked(path: &Path, max: u64) -> Result<Vec<u8>, FileError> {
     let overhead = (MAGIC.len() + HASH_BYTES) as u64;
     let mut bytes = read_bounded(path, max.saturating_add(overhead))?;
@@ -109,19 +109,19 @@ pub fn read_checked(path: &Path, max: u64) -> Result<Vec<u8>, FileError> {
     Ok(bytes)
 }
 
-/// [`read_bounded`] for a key, which only its owner may read.
+/// Like `read_bounded`, for a key file that must be private to its owner.
 ///
 /// # Errors
-/// Also [`FileError::Exposed`].
+/// Also `FileError::Exposed`.
 pub fn read_key(path: &Path, max: u64) -> Result<Vec<u8>, FileError> {
     check_private(path)?;
     read_bounded(path, max)
 }
 
-/// [`read_checked`] for a key, which only its owner may read.
+/// Like `read_checked`, for a key file that must be private to its owner.
 ///
 /// # Errors
-/// Also [`FileError::Exposed`].
+/// Also `FileError::Exposed`.
 pub fn read_checked_key(path: &Path, max: u64) -> Result<Vec<u8>, FileError> {
     check_private(path)?;
     read_checked(path, max)
@@ -136,11 +136,11 @@ fn check_private(path: &Path) -> Result<(), FileError> {
 /// Reads a whole file of at most `max` bytes.
 ///
 /// # Errors
-/// [`FileError::TooLarge`], [`FileError::Io`].
+/// `FileError::TooLarge` or `FileError::Io`.
 pub fn read_bounded(path: &Path, max: u64) -> Result<Vec<u8>, FileError> {
     let failed = |source| FileError::Io { action: "read", path: path.to_owned(), source };
     let file = File::open(path).map_err(failed)?;
-    // only a guess: it may grow meanwhile, or be of the kernel and say nothing
+    // The size is only a hint: the file may grow, and kernel pseudo-files do not report theirs.
     let size = file.metadata().map_or(0, |found| found.len()).min(max);
     let mut bytes = Vec::with_capacity(usize::try_from(size).unwrap_or(0));
     file.take(max.saturating_add(1)).read_to_end(&mut bytes).map_err(failed)?;
@@ -157,7 +157,7 @@ fn write_parts(path: &Path, mode: u32, parts: &[&[u8]]) -> Result<(), FileError>
     let beside = beside(path, parent);
     let written = write_new(&beside, mode, parts).and_then(|()| fs::rename(&beside, path));
     if let Err(source) = written {
-        // The error that counts is the first one.
+        // Ignore a cleanup failure, so that the original error is reported.
         let _ = fs::remove_file(&beside);
         return Err(failed(source));
     }
@@ -173,7 +173,7 @@ fn write_new(path: &Path, mode: u32, parts: &[&[u8]]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// A name in the same directory that no other write of any process uses now.
+/// Returns a temporary path in the same directory that no concurrent write in any process uses.
 fn beside(path: &Path, parent: &Path) -> PathBuf {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_come_back_and_are_private() {
+    fn files_round_trip_and_are_private() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         assert!(read_checked(&path, 10).unwrap_err().is_not_found());
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn s_keyfiles_a_key_that_others_may_read_is_none() {
+    fn key_readable_by_others_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("node.key");
         assert!(read_checked_key(&path, 10).unwrap_err().is_not_found());
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_found() {
+    fn every_bit_flip_and_truncation_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         write_checked(&path, b"precious").unwrap();
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_hold_and_a_failed_write_leaves_the_old_file() {
+    fn size_limit_applies_and_failed_write_leaves_no_temp_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         write_checked(&path, b"12345").unwrap();

@@ -1,7 +1,8 @@
-//! [`Journal`]: what a daemon logs, in systemd's journal: the line that a person reads, and each fact in a
-//! field of its own, such as `MESH_SERVICE=orders`.
+//! Logs to the systemd journal: a readable message, plus one journal field per event field, such as
+//! `MESH_SERVICE=orders`.
 //!
-//! Whoever logs may be carrying calls: a journal that takes nothing holds up one line for a moment, and then none.
+//! The logging thread may be serving requests. A stalled journal therefore delays one line briefly,
+//! and later lines not at all.
 
 use std::fmt::{self, Debug, Write};
 use std::io::{self, Write as _};
@@ -19,22 +20,24 @@ use tracing_subscriber::layer::Context;
 
 use crate::limits::journal::{LINE_BYTES_MAX, SEND_WITHIN};
 
-/// Where systemd-journald takes messages with fields (systemd's "Native Journal Protocol").
+/// The socket for systemd-journald's "Native Journal Protocol".
 const SOCKET: &str = "/run/systemd/journal/socket";
 
-/// The way into the journal of this host.
+/// A connection to the local journal.
 #[derive(Debug)]
 pub(crate) struct Journal {
     socket: UnixDatagram,
-    /// By what name the lines are filed (`journalctl -t`).
+    /// The syslog identifier (`journalctl -t`).
     program: String,
-    /// Whether it did not take the last line in time.
+    /// Whether the last send timed out.
     hangs: AtomicBool,
 }
 
 impl Journal {
+    /// Connects to the journal.
+    ///
     /// # Errors
-    /// If there is no journal, or it is not for us.
+    /// Fails if there is no journal or it is not accessible.
     pub(crate) fn open() -> io::Result<Self> {
         let program = std::env::current_exe()?;
         let program = program.file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -48,7 +51,8 @@ impl Journal {
         Ok(Self { socket, program, hangs: AtomicBool::new(false) })
     }
 
-    /// Sends a line; one that the journal does not take is for standard error, which is the journal's too.
+    /// Sends a line. If the journal does not accept it, falls back to standard error, which also
+    /// goes to the journal.
     fn send(&self, line: &Line, event: &Event<'_>) {
         let (level, target) = (*event.metadata().level(), event.metadata().target());
         let Line { text, fields } = line;
@@ -64,15 +68,15 @@ impl Journal {
         let sent = send(&self.socket, frame.as_bytes(), SendFlags::NOSIGNAL | waits);
         self.hangs.store(sent == Err(Errno::AGAIN), Ordering::Relaxed);
         if sent.is_err() {
-            // and if that is gone as well, the last lines are still in memory
+            // If this fails too, the most recent lines are still kept in memory.
             let line = format!("<{}>{level:>5} {target}: {text}\n", priority(level));
             drop(Stderr.write_all(line.as_bytes()));
         }
     }
 }
 
-/// Standard error. If that is a socket, as it is to the journal, a line is lost for which there is no room: nobody waits for
-/// its reader.
+/// A writer for standard error. If that is a socket, as it is under journald, a line is dropped
+/// when the buffer is full instead of blocking.
 #[derive(Debug)]
 pub(crate) struct Stderr;
 
@@ -89,7 +93,7 @@ impl io::Write for Stderr {
     }
 }
 
-/// Sends `line` if there is room for it now, and else passes for having done so.
+/// Sends `line` without blocking. If the buffer is full, drops the line and reports success.
 fn at_once(to: impl AsFd, line: &[u8]) -> Result<usize, Errno> {
     match send(to, line, SendFlags::NOSIGNAL | SendFlags::DONTWAIT) {
         Err(Errno::AGAIN) => Ok(line.len()),
@@ -105,7 +109,7 @@ impl<S: Subscriber> Layer<S> for Journal {
     }
 }
 
-/// As syslog(3) counts.
+/// Returns the syslog(3) priority for `level`.
 pub(crate) fn priority(level: Level) -> u8 {
     match level {
         Level::ERROR => 3,
@@ -115,8 +119,8 @@ pub(crate) fn priority(level: Level) -> u8 {
     }
 }
 
-/// An event as it is read, and its facts apart. Neither has an end of a line within a value: what follows
-/// would pass for a field of its own.
+/// An event's readable text and its journal fields. Values never contain a newline, which would
+/// allow injecting another field.
 #[derive(Debug, Default)]
 struct Line {
     text: String,
@@ -128,7 +132,7 @@ impl Line {
         if self.text.len() + self.fields.len() > LINE_BYTES_MAX {
             return;
         }
-        // writing to a string cannot fail
+        // Writing to a string cannot fail.
         let _ = match field.name() {
             "message" => write!(OneLine(&mut self.text), "{plain}"),
             name => {
@@ -156,7 +160,7 @@ impl Visit for Line {
     }
 }
 
-/// Writes control characters as escapes.
+/// A writer that escapes control characters.
 struct OneLine<'a>(&'a mut String);
 
 impl Write for OneLine<'_> {
@@ -182,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_waits_for_a_journal_that_takes_nothing() {
+    fn stalled_journal_does_not_block_logging() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("journal");
         let _silent = UnixDatagram::bind(&path).unwrap();
@@ -191,7 +195,7 @@ mod tests {
         tracing::subscriber::with_default(tracing_subscriber::registry().with(journal), || {
             (0..2_000).for_each(|number| tracing::info!(number, "a line for nobody"));
         });
-        // each would wait for as long as the first
+        // Otherwise every line would wait for the full timeout.
         assert!(began.elapsed() < SEND_WITHIN * 100, "{:?}", began.elapsed());
 
         let (near, _silent) = UnixStream::pair().unwrap();
@@ -200,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_read_whole_and_found_by_its_facts() {
+    fn event_is_sent_as_message_and_fields() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("journal");
         let far = UnixDatagram::bind(&path).unwrap();

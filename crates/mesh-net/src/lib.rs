@@ -1,8 +1,8 @@
-//! The shared edge of the mesh: TLS with SPIFFE identities, the API client, and what every
-//! daemon needs around its main loop.
+//! Networking shared by all mesh binaries: TLS with SPIFFE identities, the API client, and the
+//! support code that every daemon needs.
 //!
-//! Reading order: [`tls`] says who may talk to whom; [`client`] calls the servers' API;
-//! [`pack`] and [`stream`] put messages into bytes; the rest is small.
+//! Start with `tls`, which authenticates peers, and `client`, which calls the servers' API. `pack`
+//! and `stream` encode messages. The remaining modules are small.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 

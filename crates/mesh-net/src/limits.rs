@@ -1,25 +1,25 @@
-//! Every bound, deadline and interval of the shared edge, in one place, by room.
+//! The limits, timeouts and intervals of this crate, grouped by module.
 //!
-//! What the wire and the state bear stands in `mesh_core::limits`.
+//! Limits of the wire protocol and the replicated state are in `mesh_core::limits`.
 
 pub(crate) mod notify {
     use std::time::Duration;
 
-    /// For what is said once.
+    /// Send timeout for notifications that are sent only once.
     pub(crate) const ONCE: Duration = Duration::from_secs(1);
-    /// For what is said again soon.
+    /// Send timeout for notifications that are repeated soon anyway.
     pub(crate) const AGAIN_SOON: Duration = Duration::ZERO;
 }
 
 pub(crate) mod listeners {
     use std::time::Duration;
 
-    /// Connections that the kernel holds for a process that is busy, or not there yet. It takes no
-    /// more than `net.core.somaxconn`.
+    /// The listen backlog, which queues connections while the process is busy or not yet running.
+    /// The kernel caps it at `net.core.somaxconn`.
     pub(crate) const BACKLOG: i32 = 4096;
-    /// Longest name that systemd keeps a socket by.
+    /// Maximum length of a name in systemd's file descriptor store.
     pub(crate) const NAME_BYTES_MAX: usize = 255;
-    /// How long the service manager takes at most to close a socket that it was told to forget.
+    /// How long to wait for systemd to close a socket that was removed from its store.
     pub(crate) const FREE_WITHIN: Duration = Duration::from_secs(2);
     pub(crate) const FREE_LOOK: Duration = Duration::from_millis(20);
 }
@@ -27,112 +27,114 @@ pub(crate) mod listeners {
 pub(crate) mod journal {
     use std::time::Duration;
 
-    /// How long a line waits for a journal that is busy. Whoever logs waits with it.
+    /// How long the logging thread waits for a busy journal.
     pub(crate) const SEND_WITHIN: Duration = Duration::from_millis(100);
-    /// About as much as a line may be: the journal takes 768 KiB, a datagram about 200.
+    /// Approximate maximum size of a line. The journal accepts 768 KiB, and a datagram about 200
+    /// KiB.
     pub(crate) const LINE_BYTES_MAX: usize = 32 << 10;
 }
 
 pub(crate) mod pack {
-    /// Deepest nesting that is read: a peer's bytes must not use up the stack.
+    /// Maximum nesting depth when decoding, so that a peer cannot overflow the stack.
     pub const DEPTH_MAX: usize = 64;
 }
 
 pub(crate) mod token {
-    /// Most bytes of a token's text, or of a file that holds one.
+    /// Maximum size of a token's text or file, in bytes.
     pub const TOKEN_BYTES_MAX: u64 = 4096;
 }
 
 pub(crate) mod client {
     use std::time::Duration;
 
-    /// Pause before all servers are asked again for a leader: elections take about a second.
+    /// Pause before trying all servers again when there is no leader. Elections take about a
+    /// second.
     pub(crate) const LEADER_PAUSE: Duration = Duration::from_millis(200);
-    /// Least time that one of several servers gets to answer a read.
+    /// Minimum time that each of several servers gets to respond to a read.
     pub(crate) const READ_SHARE_MIN: Duration = Duration::from_secs(1);
-    /// How often a server is asked whether it is there, and how long it may take to say so. One that
-    /// is cut off must be noticed well within a lease of 10 s: agents that stay with it for longer
-    /// are taken for gone, and nobody calls their services.
+    /// The HTTP/2 keepalive interval and timeout. An unreachable server must be detected well
+    /// within the 10 s lease: an agent that stays connected to it for longer is marked as gone, and
+    /// its services receive no traffic.
     pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(2);
-    /// Messages that may wait to be sent.
+    /// Maximum number of queued outgoing messages.
     pub(crate) const OUTGOING_MAX: usize = 64;
-    /// How long connecting to one server may take, TLS included, unless set otherwise.
+    /// Default timeout for connecting to one server, including the TLS handshake.
     pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-    /// How long a call may take with all its repetitions, unless set otherwise.
+    /// Default timeout for a call, including all retries.
     pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-    /// Most bytes of an answer.
+    /// Maximum size of a response, in bytes.
     pub const ANSWER_BYTES_MAX: usize = 64 << 20;
-    /// Most bytes of a saved snapshot.
+    /// Maximum size of a saved snapshot, in bytes.
     pub const SNAPSHOT_BYTES_MAX: usize = 256 << 20;
-    /// Most addresses that are tried.
+    /// Maximum number of server addresses.
     pub const ADDRESSES_MAX: usize = 64;
-    /// Least time between two polls that brought nothing new: a server that does not wait must not be
-    /// asked in a hot loop.
+    /// Minimum time between polls that return nothing new, which prevents a hot loop if a server
+    /// does not block.
     pub(crate) const POLL_PAUSE: Duration = Duration::from_millis(100);
-    /// Longest pause after repeated errors.
+    /// Maximum backoff after repeated errors.
     pub(crate) const ERROR_PAUSE_MAX: Duration = Duration::from_secs(10);
-    /// How long a server that tells of calls may say nothing: it gives a sign each second.
+    /// Idle timeout of a tap stream. The server sends a keepalive every second.
     pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(10);
 }
 
 pub(crate) mod tls {
-    /// Most certificates that a peer may present, the leaf included: a server shows its leaf, the
-    /// intermediate, the root, and two for each former root.
+    /// Maximum number of certificates that a peer may present, including the leaf. A server
+    /// presents its leaf, the intermediate, the root, and two for each retired root.
     pub const CHAIN_CERTS_MAX: usize = 8;
-    /// Most bytes of one certificate.
+    /// Maximum size of one certificate, in bytes.
     pub const CERT_BYTES_MAX: usize = 16 << 10;
-    /// Most trust anchors in one bundle.
+    /// Maximum number of root CAs in one bundle.
     pub const ROOTS_MAX: usize = 16;
 }
 
 pub(crate) mod metrics {
-    /// Buckets of one native histogram; beyond it they get wider.
+    /// Maximum number of buckets in a native histogram. Beyond it, the resolution is reduced.
     pub(crate) const NATIVE_BUCKETS_MAX: usize = 160;
 }
 
 pub(crate) mod recent {
-    /// Bytes kept of one line of the log.
+    /// Maximum bytes kept of one log line.
     pub(crate) const LINE_BYTES_MAX: usize = 4 << 10;
-    /// Bytes of the last lines, of the daemon and of calls each.
+    /// Maximum bytes kept of the daemon log and of the access log, each.
     pub(crate) const LINES_BYTES_MAX: usize = 512 << 10;
 }
 
 pub(crate) mod clock {
     use std::time::Duration;
 
-    /// How long one reading of the wall clock is reckoned from: less than a second ...
+    /// How long a wall-clock reading is cached. Must be less than a second.
     pub(crate) const KNOWN_FOR: Duration = Duration::from_millis(100);
-    /// ... and not at all if it took longer than this.
+    /// A reading that took longer than this is not cached.
     pub(crate) const READ_WITHIN: Duration = Duration::from_micros(100);
 }
 
 pub(crate) mod otlp {
     use std::time::Duration;
 
-    /// Items that go together, and how long the first of them waits for others.
+    /// Maximum number of items in a batch. `BATCH_WAIT` is how long the first item waits for more.
     pub(crate) const BATCH_MAX: usize = 512;
     pub(crate) const BATCH_WAIT: Duration = Duration::from_secs(2);
-    /// How often it is looked for them: a queue must hold what comes meanwhile.
+    /// How often the queue is polled. It must be able to hold the items that arrive in between.
     pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(500);
-    /// How often a batch is sent, and the pauses between, which double.
+    /// Maximum attempts to send a batch. The backoff starts at `PAUSE` and doubles.
     pub(crate) const TRIES: u32 = 4;
     pub(crate) const PAUSE: Duration = Duration::from_millis(500);
-    /// The longest pause that a collector may ask for.
+    /// The longest retry delay that a collector may request.
     pub(crate) const PAUSE_MAX: Duration = Duration::from_secs(30);
     /// The shortest interval between log lines about partial successes.
     pub(crate) const WARN_EVERY: Duration = Duration::from_secs(60);
-    /// Bytes of a collector's message that are logged.
+    /// Maximum bytes logged of a collector's message.
     pub(crate) const REASON_BYTES_MAX: usize = 1 << 10;
-    /// For the last batch of a process that ends.
+    /// Timeout for sending the last batch at shutdown.
     pub(crate) const LAST_WITHIN: Duration = Duration::from_secs(1);
-    /// Bytes of a file of headers, and of one of CA certificates.
+    /// Maximum size of the headers file. `AUTHORITIES_BYTES_MAX` limits the CA certificates file.
     pub(crate) const HEADERS_BYTES_MAX: u64 = 64 << 10;
     pub(crate) const AUTHORITIES_BYTES_MAX: u64 = 4 << 20;
-    /// Bytes that are read of an answer, so that its connection can be used again.
+    /// Maximum bytes read from a response, so that its connection can be reused.
     pub(crate) const ANSWER_BYTES_MAX: usize = 64 << 10;
 }
 
 pub(crate) mod report {
-    /// Bytes of one file of a report.
+    /// Maximum size of one file in a report, in bytes.
     pub(crate) const FILE_BYTES_MAX: usize = 1 << 20;
 }

@@ -1,10 +1,11 @@
-//! [`Listeners`]: the listening sockets of a daemon, which outlive its processes.
+//! A daemon's listening sockets, which outlive its processes.
 //!
-//! Each is made once. The service manager keeps a copy, and the next process goes on with the same
-//! open file: a connection that comes while none runs waits in the kernel, and is not refused.
-//! Every socket that a daemon listens on is made here.
+//! Each socket is created once. systemd keeps a copy in its file descriptor store, and the next
+//! process continues with the same open file, so a connection that arrives while no process is
+//! running waits in the kernel instead of being refused. Every listening socket of a daemon is
+//! created here.
 //!
-//! Ephemeral: what is kept is the sockets themselves.
+//! The sockets themselves are the only state that survives a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -26,38 +27,38 @@ use rustix::net::{
 use crate::limits::listeners::{BACKLOG, FREE_LOOK, FREE_WITHIN, NAME_BYTES_MAX};
 use crate::notify;
 
-/// The listening sockets of one process. Clones share them.
+/// The listening sockets of one process, shared by all clones.
 ///
-/// By default they are nobody's but the process's, and end with whoever listens on them.
+/// By default they belong only to this process and are closed when their listener is dropped.
 #[derive(Clone, Debug, Default)]
 pub struct Listeners(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
     keeper: Keeper,
-    /// Of the process before, and not asked for yet.
+    /// Sockets inherited from the previous process and not yet claimed.
     given: BTreeMap<Place, OwnedFd>,
-    /// In use. Copies, so that they can be handed on.
+    /// Duplicates of the sockets in use, so that they can be handed over.
     open: BTreeMap<Place, OwnedFd>,
-    /// What the service manager keeps.
+    /// The sockets that systemd stores.
     kept: BTreeSet<Place>,
 }
 
-/// Who keeps copies for the next process.
+/// Where copies of the sockets are stored for the next process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Keeper {
-    /// Nobody.
+    /// They are not stored.
     #[default]
     Nobody,
-    /// The service manager, once it listens to this process.
+    /// In systemd, once this process becomes the service's main process.
     Later,
-    /// The service manager.
+    /// In systemd.
     Manager,
-    /// The same, but this process has nothing more to say.
+    /// In systemd, but this process is exiting and sends no more updates.
     Left,
 }
 
-/// Where a socket listens, which tells it from all others.
+/// A socket's listen address, which identifies it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Place {
     Tcp(SocketAddr),
@@ -65,8 +66,8 @@ enum Place {
     Unix(PathBuf),
 }
 
-/// A listening socket. Dropped, it is closed for the next process too, unless this one is about to
-/// end.
+/// A listening socket. Dropping it also closes it for the next process, unless this process is
+/// about to exit.
 #[derive(Debug)]
 pub struct Listening<S> {
     socket: S,
@@ -97,8 +98,8 @@ impl Drop for Claim {
 }
 
 impl Listeners {
-    /// Those of a process that the service manager started, with what it kept of the one before.
-    /// Call it once.
+    /// Creates the listeners of a process started by systemd, inheriting the sockets stored for it.
+    /// Call this only once.
     pub fn of_service() -> Self {
         let listeners = Self::default();
         if notify::is_heard() {
@@ -108,14 +109,15 @@ impl Listeners {
         listeners
     }
 
-    /// Those of a process that takes over from another, which hands them over by [`Self::adopt`].
+    /// Creates the listeners of a process that takes over in a hot restart and receives its sockets
+    /// through `adopt`.
     pub fn of_successor() -> Self {
         let listeners = Self::default();
         listeners.lock().keeper = Keeper::Later;
         listeners
     }
 
-    /// Takes over what another process listened on; the service manager keeps all of it.
+    /// Takes over another process's sockets, all of which systemd already stores.
     pub fn adopt(&self, sockets: Vec<OwnedFd>) {
         let mut state = self.lock();
         for socket in sockets {
@@ -129,15 +131,15 @@ impl Listeners {
         }
     }
 
-    /// Listens on `address`. It does not block, as all that are made here.
+    /// Listens on `address`. Like all sockets created here, it is non-blocking.
     ///
     /// # Errors
-    /// The kernel's.
+    /// Returns the kernel's error.
     pub fn tcp(&self, address: SocketAddr) -> io::Result<Listening<TcpListener>> {
         self.listen(Place::Tcp(address), || {
             let socket = new_socket(address, SocketType::STREAM)?;
-            // a listener in TIME_WAIT of an earlier process must not keep this one from starting; a
-            // live listener on the port still does
+            // Allow binding while an earlier process's connections are in TIME_WAIT. A live
+            // listener on the port still prevents it.
             sockopt::set_socket_reuseaddr(&socket, true)?;
             bind(&socket, &address)?;
             listen(&socket, BACKLOG)?;
@@ -145,10 +147,10 @@ impl Listeners {
         })
     }
 
-    /// Receives datagrams on `address`.
+    /// Binds a datagram socket to `address`.
     ///
     /// # Errors
-    /// The kernel's.
+    /// Returns the kernel's error.
     pub fn udp(&self, address: SocketAddr) -> io::Result<Listening<UdpSocket>> {
         self.listen(Place::Udp(address), || {
             let socket = new_socket(address, SocketType::DGRAM)?;
@@ -157,16 +159,17 @@ impl Listeners {
         })
     }
 
-    /// Listens at `path`, by a socket that `make` makes if none was kept that is still there.
+    /// Listens at `path`. Reuses an inherited socket if its file still exists, and otherwise calls
+    /// `make`.
     ///
     /// # Errors
-    /// Those of `make`, and the kernel's.
+    /// Returns the error from `make` or the kernel.
     pub fn unix(
         &self, path: &Path, make: impl Fn() -> io::Result<UnixListener>,
     ) -> io::Result<Listening<UnixListener>> {
         let place = Place::Unix(path.to_owned());
         if !path.exists() {
-            // somebody removed it: nobody could connect any more
+            // The file was removed, so no client could connect to the inherited socket.
             self.lock().give_up(&place);
         }
         self.listen(place, || {
@@ -189,7 +192,7 @@ impl Listeners {
                 made => made?,
             },
         };
-        // the port that the kernel chose is another one next time
+        // A port chosen by the kernel differs on the next start, so it is not stored.
         if state.keeper != Keeper::Nobody && !place.is_any_port() {
             state.open.insert(place.clone(), socket.try_clone()?);
         }
@@ -197,21 +200,21 @@ impl Listeners {
         Ok(Listening { socket: socket.into(), _claim: Claim { place, of } })
     }
 
-    /// Whether they stay open when this process ends.
+    /// Returns whether the sockets stay open after this process exits.
     pub fn outlive(&self) -> bool {
         self.lock().keeper != Keeper::Nobody
     }
 
-    /// Copies of all of them, for a successor.
+    /// Duplicates all sockets for a successor.
     ///
     /// # Errors
-    /// If there are no more descriptors to be had.
+    /// Fails if the process is out of file descriptors.
     pub fn copies(&self) -> io::Result<Vec<OwnedFd>> {
         let state = self.lock();
         state.open.values().chain(state.given.values()).map(OwnedFd::try_clone).collect()
     }
 
-    /// Whether the service manager keeps what it is to keep.
+    /// Returns whether systemd's store matches the open sockets.
     pub fn is_settled(&self) -> bool {
         let state = self.lock();
         state.keeper != Keeper::Manager
@@ -219,8 +222,9 @@ impl Listeners {
                 && state.gone().next().is_none())
     }
 
-    /// Has the service manager keep what is open now, and close what is not any more. Call it now
-    /// and then: what it could not be told is told again. Blocks for a second if it does not read.
+    /// Adds newly opened sockets to systemd's store and removes closed ones. Call this
+    /// periodically, because failed updates are retried. Blocks for up to a second if systemd is
+    /// not reading.
     pub fn settle(&self) {
         let (new, old) = self.lock().owed();
         for (place, socket) in new {
@@ -240,14 +244,15 @@ impl Listeners {
         }
     }
 
-    /// Closes what the process before listened on and this one does not.
+    /// Closes the inherited sockets that this process does not use.
     pub fn close_unclaimed(&self) {
         for place in std::mem::take(&mut self.lock().given).into_keys() {
             tracing::info!(socket = place.name(), "nobody listens on this any more: closed");
         }
     }
 
-    /// This process is the one that the service manager listens to now.
+    /// Records that this process has become the service's main process, whose notifications systemd
+    /// accepts.
     pub fn lead(&self) {
         let mut state = self.lock();
         if state.keeper == Keeper::Later {
@@ -255,7 +260,8 @@ impl Listeners {
         }
     }
 
-    /// This process is about to end: what is open stays so, for the next one.
+    /// Records that this process is about to exit, so that its open sockets are kept for the next
+    /// one.
     pub fn leave(&self) {
         let mut state = self.lock();
         if state.keeper != Keeper::Nobody {
@@ -263,7 +269,8 @@ impl Listeners {
         }
     }
 
-    /// Another process has them all now, and decides which stay open.
+    /// Releases all sockets after another process has taken them over and become responsible for
+    /// them.
     pub fn hand_over(&self) {
         self.leave();
         let mut state = self.lock();
@@ -278,7 +285,7 @@ impl Listeners {
 }
 
 impl State {
-    /// What the service manager is to keep besides, and what it is to close.
+    /// Returns the sockets to add to systemd's store, and those to remove from it.
     fn owed(&self) -> (Vec<(Place, OwnedFd)>, Vec<Place>) {
         if self.keeper != Keeper::Manager {
             return (Vec::new(), Vec::new());
@@ -288,15 +295,15 @@ impl State {
         (new.filter_map(copy).collect(), self.gone().cloned().collect())
     }
 
-    /// What is kept and open no more.
+    /// Returns the stored sockets that are no longer open.
     fn gone(&self) -> impl Iterator<Item = &Place> {
         let is_open =
             |place: &Place| self.open.contains_key(place) || self.given.contains_key(place);
         self.kept.iter().filter(move |place| !is_open(place))
     }
 
-    /// Closes what the process before had on the port of `place`, at another address; whether there
-    /// was something.
+    /// Closes the inherited sockets that conflict with `place` on the same port. Returns whether
+    /// there were any.
     fn give_way(&mut self, place: &Place) -> bool {
         let others = self.given.keys().filter(|other| other.is_in_the_way_of(place));
         let others: Vec<Place> = others.cloned().collect();
@@ -304,8 +311,8 @@ impl State {
         !others.is_empty()
     }
 
-    /// Closes what the process before had at `place`. The service manager has a copy, which would go
-    /// on listening.
+    /// Closes the inherited socket at `place`, and removes systemd's copy, which would otherwise
+    /// keep listening.
     fn give_up(&mut self, place: &Place) {
         let had = self.given.remove(place).is_some();
         if had && self.keeper == Keeper::Manager && notify::forget(&place.name()).is_ok() {
@@ -315,7 +322,7 @@ impl State {
 }
 
 impl Place {
-    /// Where `socket` listens, by the kernel's word; nothing if it does not.
+    /// Returns the address that the kernel reports for `socket`, or `None` if it is not listening.
     fn of(socket: &OwnedFd) -> Option<Self> {
         let name = getsockname(socket).ok()?;
         let kind = sockopt::socket_type(socket).ok()?;
@@ -333,8 +340,7 @@ impl Place {
         Some(Self::Unix(path.into()))
     }
 
-    /// What the service manager knows it by: printable, and without a colon (FDNAME of
-    /// sd_notify(3)).
+    /// Returns its name in systemd's store: printable and without colons (FDNAME in sd_notify(3)).
     fn name(&self) -> String {
         let text = match self {
             Self::Tcp(address) => format!("tcp-{address}"),
@@ -360,8 +366,8 @@ impl Place {
     }
 }
 
-/// Makes a socket as soon as its place is free: the service manager closes its copies a moment after
-/// it was told.
+/// Retries `make` until the address is free, because systemd closes its copies shortly after being
+/// notified.
 fn once_free(make: impl Fn() -> io::Result<OwnedFd>) -> io::Result<OwnedFd> {
     let until = Instant::now() + FREE_WITHIN;
     loop {
@@ -379,7 +385,7 @@ fn new_socket(address: SocketAddr, kind: SocketType) -> io::Result<OwnedFd> {
     Ok(socket_with(family, kind, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?)
 }
 
-/// How many descriptors the service manager passed to this very process.
+/// Returns the number of file descriptors that systemd passed to this process.
 fn passed() -> u32 {
     let number = |name: &str| std::env::var(name).ok()?.parse::<u32>().ok();
     let ours = number("LISTEN_PID") == Some(std::process::id());

@@ -1,7 +1,7 @@
-//! The last log lines of this process, in memory: for who asks from afar, and for hosts whose journal
-//! is gone.
+//! An in-memory ring of this process's most recent log lines, for remote diagnostics and for hosts
+//! whose journal is unavailable.
 //!
-//! State kind: *ephemeral*, one for the process, as its logs are.
+//! Like logging itself, the buffers are global to the process. They are not persisted.
 
 use std::collections::VecDeque;
 use std::io;
@@ -14,20 +14,20 @@ use tracing_subscriber::fmt::MakeWriter;
 use crate::clock;
 use crate::limits::recent::{LINE_BYTES_MAX, LINES_BYTES_MAX};
 
-/// What the daemon says of itself.
+/// The daemon's own log.
 static LOG: Lines = Lines::new();
-/// Calls, of which there may be so many that nothing else would be left.
+/// The access log, kept separately so that its volume does not displace other lines.
 static ACCESS: Lines = Lines::new();
 
-/// The target of lines about calls.
+/// The log target of access log lines.
 const ACCESS_TARGET: &str = "mesh::access";
 
-/// The last lines of the log, each with its time, the oldest first.
+/// Returns the most recent log lines with timestamps, oldest first.
 pub fn log() -> String {
     LOG.text()
 }
 
-/// The same of the log of calls.
+/// Returns the most recent access log lines with timestamps, oldest first.
 pub fn access_log() -> String {
     ACCESS.text()
 }
@@ -63,11 +63,11 @@ impl Lines {
     }
 }
 
-/// Keeps each line that is logged.
+/// A `MakeWriter` that stores each log line in the ring.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Keep;
 
-/// Takes one line.
+/// Writes one line to a ring.
 pub(crate) struct Keeper(&'static Lines);
 
 impl MakeWriter<'_> for Keep {
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_lines_are_kept_within_a_bound() {
+    fn newest_lines_are_kept_within_the_limit() {
         let lines = Lines::new();
         let long = "x".repeat(2 * LINE_BYTES_MAX);
         for number in 0..2 * LINES_BYTES_MAX / LINE_BYTES_MAX {
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_logged_is_kept_and_calls_apart() {
+    fn access_log_is_buffered_separately() {
         let subscriber = tracing_subscriber::fmt().with_writer(Keep).finish();
         tracing::subscriber::with_default(subscriber, || {
             tracing::info!("an event of this test");

@@ -1,4 +1,4 @@
-//! What a daemon shows to Prometheus: its page of metrics, and what its process uses.
+//! Prometheus exposition for a daemon: format negotiation, encoding and process metrics.
 
 use std::fmt::{self, Write as _};
 use std::fs;
@@ -18,29 +18,29 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::limits::metrics::NATIVE_BUCKETS_MAX;
 
-/// A page of metrics.
+/// An encoded metrics response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
     /// Its media type.
     pub kind: &'static str,
-    /// Its bytes.
+    /// Its body.
     pub body: Vec<u8>,
 }
 
 impl Page {
-    /// Its text, if it is one.
+    /// Returns the body as text, if it is in a text format.
     pub fn text(&self) -> Option<&str> {
         str::from_utf8(&self.body).ok().filter(|_| [OPENMETRICS, TEXT].contains(&self.kind))
     }
 }
 
-/// Why there is no page.
+/// An error encoding metrics.
 #[derive(Debug, thiserror::Error)]
 pub enum PageError {
-    /// As text.
+    /// Encoding as text failed.
     #[error("cannot write metrics as text")]
     Text(#[from] fmt::Error),
-    /// As Protocol Buffers.
+    /// Encoding as Protocol Buffers failed.
     #[error("cannot write metrics as Protocol Buffers")]
     Protobuf(#[source] prometheus_protobuf::EncodeError),
 }
@@ -57,8 +57,8 @@ pub enum Format {
 }
 
 impl Format {
-    /// The format that the `Accept` header prefers; the richer one in a tie. Wildcards, unknown
-    /// media types and an empty header stand for `default`.
+    /// Returns the format that the `Accept` header prefers, or the richer one in a tie. Wildcards,
+    /// unknown media types and an empty header select `default`.
     pub fn negotiate(accept: &str, default: Self) -> Self {
         let ranges = accept.split(',').map(media_range).filter(|(_, weight)| *weight > 0);
         let ranges = ranges.map(|(format, weight)| (format.unwrap_or(default), weight));
@@ -67,18 +67,18 @@ impl Format {
     }
 }
 
-/// The metrics of `registry` in the format that the `Accept` header prefers; OpenMetrics by default.
+/// Encodes `registry` in the format that the `Accept` header prefers, OpenMetrics by default.
 ///
 /// # Errors
-/// As [`encode`].
+/// The same as `encode`.
 pub fn page(registry: &Registry, accept: &str) -> Result<Page, PageError> {
     encode(registry, Format::negotiate(accept, Format::OpenMetrics))
 }
 
-/// The metrics of `registry` in `format`. Both text formats end with [`EOF`].
+/// Encodes `registry` in `format`. Both text formats end with `EOF`.
 ///
 /// # Errors
-/// [`PageError`]: writing to memory cannot fail, an encoder can.
+/// `MetricsEncodeError` if an encoder fails.
 pub fn encode(registry: &Registry, format: Format) -> Result<Page, PageError> {
     let openmetrics = || {
         let mut text = String::new();
@@ -94,7 +94,7 @@ pub fn encode(registry: &Registry, format: Format) -> Result<Page, PageError> {
     })
 }
 
-/// The format that one item of an `Accept` header names, and its weight in thousandths.
+/// Parses one item of an `Accept` header into its format and its weight in thousandths.
 fn media_range(item: &str) -> (Option<Format>, u32) {
     let mut parts = item.split(';').map(str::trim);
     let mut format = match parts.next().unwrap_or_default().to_ascii_lowercase().as_str() {
@@ -150,12 +150,13 @@ const PROTOBUF_TYPE: &str = "application/vnd.google.protobuf";
 const PROTOBUF: &str =
     "application/vnd.google.protobuf; proto=io.prometheus.client.MetricFamily; encoding=delimited";
 
-/// How exact native histograms are: buckets that grow by a tenth, as many as a page bears.
+/// Returns the native histogram configuration: each bucket is about 10% wider than the last, and
+/// their number is limited.
 pub fn native() -> NativeHistogramConfig {
     NativeHistogramConfig::with_schema(3).max_buckets(NATIVE_BUCKETS_MAX)
 }
 
-/// Enters what every daemon shows: its release, and what its process uses.
+/// Registers the metrics that every daemon exports: build information and process resource usage.
 pub fn register(registry: &mut Registry, version: &'static str) {
     register_build(registry, version);
     register_process(registry);
@@ -173,10 +174,10 @@ pub fn register_process(registry: &mut Registry) {
     registry.register_collector(Box::new(Process { started }));
 }
 
-/// What this process uses, read when it is asked; by the names that every other exporter uses.
+/// Collects this process's resource usage at scrape time, under the standard `process_*` names.
 #[derive(Debug)]
 struct Process {
-    /// Since 1970.
+    /// The start time, since the Unix epoch.
     started: Duration,
 }
 
@@ -218,7 +219,7 @@ fn processor_seconds() -> f64 {
     used.tv_sec as f64 + used.tv_nsec as f64 / 1e9
 }
 
-/// The resident memory in the kernel's account of a process, `/proc/self/status`.
+/// Parses the resident memory size from the contents of `/proc/self/status`.
 fn resident_bytes(status: &str) -> Option<i64> {
     let rest = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     Some(rest.trim().strip_suffix(" kB")?.parse::<i64>().ok()? << 10)
@@ -230,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reader_gets_what_it_likes_best() {
+    fn scraper_gets_its_preferred_format() {
         let native = "application/vnd.google.protobuf;proto=io.prometheus.client.MetricFamily;encoding=delimited,application/openmetrics-text;version=1.0.0;q=0.8,text/plain;version=0.0.4;q=0.5,*/*;q=0.1";
         let usual = "application/openmetrics-text;version=1.0.0,application/openmetrics-text;version=0.0.1;q=0.75,text/plain;version=0.0.4;q=0.5,*/*;q=0.1";
         let less = "application/openmetrics-text,application/vnd.google.protobuf;q=0.5";
@@ -276,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_shows_what_it_uses() {
+    fn process_metrics_are_exported() {
         let mut registry = Registry::default();
         register(&mut registry, "1.2.3");
         let page = page(&registry, "").unwrap();

@@ -1,4 +1,4 @@
-//! MessagePack, strictly: everything binary in the mesh is written and read here.
+//! Strict MessagePack encoding and decoding, used for all of the mesh's binary formats.
 
 use mesh_core::stream::{Decode, Encode};
 use serde::Serialize;
@@ -6,32 +6,32 @@ use serde::de::DeserializeOwned;
 
 pub use crate::limits::pack::DEPTH_MAX;
 
-/// Why bytes are not the value asked for, or a value cannot be written.
+/// An error encoding or decoding MessagePack.
 #[derive(Debug, thiserror::Error)]
 pub enum PackError {
-    /// A value that has no MessagePack form.
+    /// The value cannot be represented in MessagePack.
     #[error("cannot write as MessagePack")]
     Write(#[source] rmp_serde::encode::Error),
-    /// Not what was expected.
+    /// The bytes do not decode as the expected type.
     #[error("not the MessagePack expected")]
     Read(#[source] rmp_serde::decode::Error),
-    /// More behind the value.
+    /// Extra bytes follow the value.
     #[error("{0} bytes behind the value, expected 0")]
     Trailing(usize),
 }
 
-/// Writes `value`; structs become maps with named fields.
+/// Encodes `value`. Structs become maps with named fields.
 ///
 /// # Errors
-/// [`PackError::Write`], for types that MessagePack cannot hold only.
+/// `PackError::Write`, only for types that MessagePack cannot represent.
 pub fn to_vec<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, PackError> {
     rmp_serde::to_vec_named(value).map_err(PackError::Write)
 }
 
-/// [`to_vec`] in place of what `buffer` holds, for who writes many.
+/// Like `to_vec`, but replaces the contents of `buffer` to reuse its allocation.
 ///
 /// # Errors
-/// As [`to_vec`].
+/// The same as `to_vec`.
 pub fn to_buffer<'a, T: Serialize + ?Sized>(
     buffer: &'a mut Vec<u8>, value: &T,
 ) -> Result<&'a [u8], PackError> {
@@ -40,17 +40,17 @@ pub fn to_buffer<'a, T: Serialize + ?Sized>(
     Ok(buffer)
 }
 
-/// How many bytes [`to_vec`] would give.
+/// Returns the encoded size of `value` in bytes.
 ///
 /// # Errors
-/// As [`to_vec`].
+/// The same as `to_vec`.
 pub fn len<T: Serialize + ?Sized>(value: &T) -> Result<usize, PackError> {
     let mut counted = Counted(0);
     rmp_serde::encode::write_named(&mut counted, value).map_err(PackError::Write)?;
     Ok(counted.0)
 }
 
-/// Counts bytes, and looks at none.
+/// A writer that counts bytes and discards them.
 struct Counted(usize);
 
 impl std::io::Write for Counted {
@@ -65,11 +65,11 @@ impl std::io::Write for Counted {
     }
 }
 
-/// Reads one value that takes up all of `bytes`.
+/// Decodes one value that takes up all of `bytes`.
 ///
 /// # Errors
-/// [`PackError`] if it is another value, nested deeper than [`DEPTH_MAX`], or not alone. Unknown
-/// fields are errors where the type denies them.
+/// Returns a `PackError` if the value has another type, is nested deeper than `DEPTH_MAX`, or is
+/// followed by more bytes. Unknown fields are errors if the type denies them.
 pub fn from_slice<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, PackError> {
     let mut rest = bytes;
     let mut deserializer = rmp_serde::Deserializer::new(&mut rest);
@@ -78,7 +78,7 @@ pub fn from_slice<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, PackError> {
     if rest.is_empty() { Ok(value) } else { Err(PackError::Trailing(rest.len())) }
 }
 
-/// The bodies of the agents' stream as MessagePack.
+/// The MessagePack codec for message bodies on the agent stream.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MessagePack;
 
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_survive_the_way_and_bytes_stay_small() {
+    fn values_round_trip_compactly() {
         let ack = Ack1 { revision: Revision::new(2, 7) };
         assert_eq!(from_slice::<Ack1>(&to_vec(&ack).unwrap()).unwrap(), ack);
         let cert = CertDer(vec![9; 1000]);
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_belong_is_refused() {
+    fn malformed_input_is_rejected() {
         let good = to_vec(&Ack1 { revision: Revision::ZERO }).unwrap();
         let mut longer = good.clone();
         longer.push(0);
@@ -138,7 +138,7 @@ mod tests {
     fn depth_and_claimed_lengths_are_bounded() {
         let deep = [0x91].repeat(10_000);
         assert!(from_slice::<serde_json::Value>(&deep).is_err());
-        // An array of 4 billion, a binary of 4 billion: neither is there, neither is allocated.
+        // An array and a binary that claim 4 billion elements must fail without allocating them.
         for huge in [[0xdd, 0xff, 0xff, 0xff, 0xff], [0xc6, 0xff, 0xff, 0xff, 0xff]] {
             assert!(from_slice::<Vec<u64>>(&huge).is_err());
             assert!(from_slice::<CertDer>(&huge).is_err());

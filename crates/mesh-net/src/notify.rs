@@ -1,4 +1,4 @@
-//! What systemd is told (`sd_notify`). Without `NOTIFY_SOCKET` nothing happens.
+//! Sends notifications to systemd (`sd_notify`). Does nothing without `NOTIFY_SOCKET`.
 
 use std::ffi::OsStr;
 use std::io;
@@ -12,17 +12,17 @@ use sd_notify::NotifyState;
 
 use crate::limits::notify::{AGAIN_SOON, ONCE};
 
-/// Tells that the daemon serves.
+/// Notifies systemd that the daemon is ready.
 pub fn ready() {
     send(&[NotifyState::Ready], ONCE);
 }
 
-/// Tells that the daemon stops.
+/// Notifies systemd that the daemon is stopping.
 pub fn stopping() {
     send(&[NotifyState::Stopping], ONCE);
 }
 
-/// Tells that the daemon reloads; [`ready`] ends it.
+/// Notifies systemd that the daemon is reloading. Call `ready` when it has finished.
 pub fn reloading() {
     match NotifyState::monotonic_usec_now() {
         Ok(now) => send(&[NotifyState::Reloading, now], ONCE),
@@ -30,30 +30,30 @@ pub fn reloading() {
     }
 }
 
-/// Tells that `pid` is the main process from now on: a successor took over.
+/// Notifies systemd that the successor `pid` has become the main process.
 pub fn main_pid(pid: u32) {
     send(&[NotifyState::MainPid(pid)], ONCE);
 }
 
-/// Whether a service manager listens to this process.
+/// Returns whether systemd accepts notifications from this process.
 pub fn is_heard() -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some()
 }
 
-/// Has the service manager keep a copy of `socket` for the next process, as `name`
+/// Stores a copy of `socket` in systemd as `name`, for the next process
 /// (sd_pid_notify_with_fds(3)).
 ///
 /// # Errors
-/// If it was not told.
+/// Fails if the notification cannot be sent.
 pub fn keep(name: &str, socket: BorrowedFd<'_>) -> io::Result<()> {
-    // it would else look for errors of the socket, and throw it away on one
+    // Without FDPOLL=0, systemd would poll the socket and discard it on an error.
     tell_now(&format!("FDSTORE=1\nFDNAME={name}\nFDPOLL=0\n"), &[socket])
 }
 
-/// Has the service manager close what it keeps as `name`.
+/// Removes the socket `name` from systemd's store, which closes systemd's copy.
 ///
 /// # Errors
-/// If it was not told.
+/// Fails if the notification cannot be sent.
 pub fn forget(name: &str) -> io::Result<()> {
     tell_now(&format!("FDSTOREREMOVE=1\nFDNAME={name}\n"), &[])
 }
@@ -69,9 +69,9 @@ pub fn status(text: &str) {
     send(&[NotifyState::Status(&line)], AGAIN_SOON);
 }
 
-/// Feeds the watchdog at a third of its time for as long as `healthy` says so.
+/// Pings the systemd watchdog at a third of its timeout, whenever `healthy` returns true.
 ///
-/// Returns at once if systemd set none; else runs until dropped.
+/// Returns immediately if no watchdog is configured, and otherwise runs until dropped.
 pub async fn watchdog<F: Future<Output = bool>>(healthy: impl Fn() -> F) {
     let Some(limit) = sd_notify::watchdog_enabled() else { return };
     let mut ticks = tokio::time::interval((limit / 3).max(Duration::from_millis(1)));
@@ -85,7 +85,7 @@ pub async fn watchdog<F: Future<Output = bool>>(healthy: impl Fn() -> F) {
     }
 }
 
-/// Failing to tell is not worth failing for: systemd acts by its own timeouts.
+/// Sends a notification. Failures are only logged, because systemd has its own timeouts.
 fn send(state: &[NotifyState<'_>], patience: Duration) {
     let Some(place) = std::env::var_os("NOTIFY_SOCKET") else { return };
     let lines: String = state.iter().map(|one| format!("{one}\n")).collect();
@@ -98,11 +98,11 @@ fn send(state: &[NotifyState<'_>], patience: Duration) {
     }
 }
 
-/// Sends `lines`, with copies of `sockets`, to the socket at `place`: an abstract one if that begins
+/// Sends `lines` and copies of `sockets` to the socket at `place`, which is abstract if it begins
 /// with `@`.
 ///
-/// A service manager that does not read has a full socket, and a plain send waits on it without
-/// end, in a thread that others need: this one waits for `patience` at most.
+/// If systemd stops reading, its socket fills up and a plain send would block a shared thread
+/// forever. This waits for at most `patience`.
 fn tell(
     place: &OsStr, lines: &str, sockets: &[BorrowedFd<'_>], patience: Duration,
 ) -> io::Result<()> {
@@ -128,12 +128,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_told_arrives_and_one_that_does_not_read_stops_nobody() {
+    fn notifications_arrive_and_a_full_socket_does_not_block() {
         let home = tempfile::tempdir().unwrap();
         let place = home.path().join("notify");
         let socket = UnixDatagram::bind(&place).unwrap();
         let (say, heard) = mpsc::channel();
-        // a thread of its own, so that one that waits without end fails the test
+        // Use a separate thread, so that blocking forever fails the test.
         std::thread::spawn(move || {
             let status =
                 |number| tell(place.as_os_str(), &format!("STATUS={number}\n"), &[], AGAIN_SOON);

@@ -1,22 +1,22 @@
-//! How many files this process may have open, and what that leaves for connections.
+//! The process's open file limit, and the number of connections it allows.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Raises the soft limit of open files to the hard one and gives what is in force then.
+/// Raises the soft open file limit to the hard limit and returns the resulting value.
 ///
-/// A shell's soft limit of 1,024 is meant for `select`, which nothing here uses.
+/// The usual soft limit of 1,024 exists for `select`, which this program does not use.
 pub fn raise() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     let wanted = Rlimit { current: limit.maximum, maximum: limit.maximum };
     if let Err(error) = setrlimit(Resource::Nofile, wanted) {
         tracing::warn!(%error, "cannot raise the limit of open files");
     }
-    // no limit at all is more than any bound of ours
+    // An unlimited value exceeds every configured limit.
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// How many connections of `wanted` fit into `files` open files: four fifths of them, at two a
-/// connection (the caller's side and the other), at least 16.
+/// Limits `wanted` connections to what `files` descriptors allow: four fifths of them, at two per
+/// connection (downstream and upstream), but at least 16.
 pub fn connections(wanted: usize, files: u64) -> usize {
     let room = usize::try_from(files / 5 * 4 / 2).unwrap_or(usize::MAX);
     wanted.min(room.max(16))
@@ -41,7 +41,7 @@ mod tests {
     }
 
     #[test]
-    fn the_soft_limit_is_the_hard_one_afterwards() {
+    fn soft_limit_is_raised_to_the_hard_limit() {
         let now = raise();
         assert_eq!(getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX), now);
     }

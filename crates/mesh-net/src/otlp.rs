@@ -1,7 +1,8 @@
-//! [`Exporter`]: telemetry on its way to a collector, by OTLP over HTTP with protobuf.
+//! Exports telemetry to a collector with OTLP over HTTP and protobuf.
 //!
-//! Who has something to tell puts it into a bounded queue with `try_send` and goes on. What finds no
-//! room there, because the collector is slow or gone, is lost: that is for the sender to count.
+//! Producers add items to a bounded queue with `try_send` and never wait. If the queue is full
+//! because the collector is slow or unreachable, the item is dropped, and the producer must count
+//! that.
 
 mod response;
 
@@ -28,27 +29,27 @@ use crate::limits::otlp::{
 };
 use crate::telemetry::Chain;
 
-/// Where spans go, below a collector's URL.
+/// The path for spans, relative to the collector's URL.
 pub const TRACES: &str = "/v1/traces";
-/// Where log records go.
+/// The path for log records, relative to the collector's URL.
 pub const LOGS: &str = "/v1/logs";
 
-/// A collector, as the settings have it.
+/// A collector's configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Collector {
-    /// Such as `http://127.0.0.1:4318`, without the path of what is sent.
+    /// The base URL without the signal's path, such as `http://127.0.0.1:4318`.
     pub url: String,
-    /// A file with headers to send along, `name: value` on a line each: it may hold a secret. Read for
-    /// each batch, so that a new one counts at once.
+    /// A file of extra request headers, one `name: value` per line, which may contain secrets. It
+    /// is read for each batch, so changes take effect immediately.
     pub headers: Option<PathBuf>,
-    /// Whom to believe, if it speaks TLS.
+    /// The CA certificates used to verify an HTTPS collector.
     pub ca_bundle: PathBuf,
-    /// For one batch.
+    /// The timeout for one export request.
     pub timeout: Duration,
 }
 
 impl Collector {
-    /// Whether `url` can be one's.
+    /// Returns whether `url` is a valid collector URL.
     pub fn is_url(url: &str) -> bool {
         let uri: Option<http::Uri> = url.parse().ok();
         let known = |scheme: Option<&str>| matches!(scheme, Some("http" | "https"));
@@ -60,41 +61,41 @@ impl Collector {
     }
 }
 
-/// Why a batch did not arrive.
+/// An error exporting a batch.
 #[derive(Debug, thiserror::Error)]
 pub enum OtlpError {
-    /// A file that is needed.
+    /// A required file cannot be read.
     #[error("cannot use the file that the settings name")]
     File(#[from] FileError),
-    /// Not a file of headers.
+    /// The headers file has an invalid line.
     #[error("line {line} of {} is no header, expected such as authorization: Bearer ...", path.display())]
     Header {
-        /// The file.
+        /// The file's path.
         path: PathBuf,
-        /// From 1.
+        /// The line number, starting at 1.
         line: usize,
     },
-    /// No CA certificate.
+    /// The CA bundle contains no usable certificate.
     #[error("{} holds no CA certificate", .0.display())]
     Authorities(PathBuf),
     /// TLS cannot be set up.
     #[error("cannot set up TLS")]
     Tls(#[source] rustls::Error),
-    /// It cannot be reached, or says nothing.
+    /// The collector is unreachable or did not respond.
     #[error("the collector gave no answer")]
     Unanswered(#[source] reqwest::Error),
-    /// It took nothing.
+    /// The collector rejected the whole batch.
     #[error("the collector answered {status}, expected 200")]
     Refused {
-        /// What it said.
+        /// The response status.
         status: StatusCode,
-        /// How long it wants to be left alone.
+        /// The delay requested by `Retry-After`.
         wait: Option<Duration>,
     },
 }
 
 impl OtlpError {
-    /// Whether the same batch may do better later (OTLP, "Failures").
+    /// Returns whether the batch may be retried (OTLP, "Failures").
     pub fn may_pass(&self) -> bool {
         match self {
             Self::Refused { status, .. } => matches!(status.as_u16(), 429 | 502..=504),
@@ -104,8 +105,8 @@ impl OtlpError {
     }
 }
 
-/// Has more of `items` join the first of a batch. It looks for them now and then: to be woken for each takes
-/// more than the item, and that from whoever carries calls on the same core.
+/// Fills a batch from `items`. It polls periodically, because a wakeup per item would cost more
+/// than the item itself and take that time from request handling on the same core.
 async fn gather<T>(items: &mut mpsc::Receiver<T>, batch: &mut Vec<T>) {
     let until = Instant::now() + BATCH_WAIT;
     loop {
@@ -123,7 +124,7 @@ async fn gather<T>(items: &mut mpsc::Receiver<T>, batch: &mut Vec<T>) {
     }
 }
 
-/// Sends to one collector.
+/// Exports batches to one collector.
 #[derive(Debug)]
 pub struct Exporter {
     collector: Collector,
@@ -133,14 +134,15 @@ pub struct Exporter {
 }
 
 impl Exporter {
-    /// One that sends to `collector`. Nothing is read or dialled before there is something to send.
+    /// Creates an exporter for `collector`. No file is read and no connection is opened until there
+    /// is something to send.
     pub fn new(collector: Collector) -> Self {
         Self { collector, client: OnceCell::new(), warned: Mutex::new(None) }
     }
 
-    /// Sends what comes by `items` to `path`, many at a time, until `stop` or until all who put something
-    /// there are gone. `encode` makes them an export request; `lost` is told of how many did not
-    /// arrive.
+    /// Exports `items` to `path` in batches, until `stop` completes or all senders are dropped.
+    /// `encode` builds the export request, and `lost` is called with the number of items that were
+    /// not delivered.
     pub async fn run<T>(
         &self, path: &str, mut items: mpsc::Receiver<T>, encode: impl Fn(Vec<T>) -> Vec<u8>,
         lost: impl Fn(usize), stop: impl Future<Output = ()>,
@@ -150,7 +152,7 @@ impl Exporter {
             () = self.follow(path, (&mut items, &mut batch, &mut leaving), &encode, &lost) => return,
             () = stop => {}
         }
-        // what is at hand goes once, and nobody waits for long
+        // Flush the remaining items with a single attempt and a short deadline.
         while let Ok(item) = items.try_recv() {
             batch.push(item);
         }
@@ -195,19 +197,19 @@ impl Exporter {
         }
     }
 
-    /// Sends one batch, again if that may help.
+    /// Sends one batch, retrying on retryable errors.
     ///
     /// # Errors
-    /// [`OtlpError`] of the last try.
+    /// Returns the `OtlpError` of the last attempt.
     pub async fn deliver(&self, path: &str, body: Bytes) -> Result<(), OtlpError> {
         self.export(path, body).await.map(drop)
     }
 
-    /// Like [`Self::deliver`], and returns how many items the collector rejected from a batch that it
-    /// accepted in part. Those must not be retried (OTLP, "Partial Success").
+    /// Like `deliver`, but returns how many items the collector rejected from a partially accepted
+    /// batch. Those must not be retried (OTLP, "Partial Success").
     ///
     /// # Errors
-    /// [`OtlpError`] of the last try.
+    /// Returns the `OtlpError` of the last attempt.
     pub async fn export(&self, path: &str, body: Bytes) -> Result<usize, OtlpError> {
         let mut pause = PAUSE;
         for _ in 1..TRIES {
@@ -252,7 +254,7 @@ impl Exporter {
         Ok(partial.rejected())
     }
 
-    /// Logs a partial success, at most once per [`WARN_EVERY`].
+    /// Logs a partial success, at most once per `WARN_EVERY`.
     fn warn(&self, path: &str, partial: &PartialSuccess) {
         let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
         if warned.is_some_and(|at| at.elapsed() < WARN_EVERY) {
@@ -285,7 +287,7 @@ fn client(collector: &Collector) -> Result<reqwest::Client, OtlpError> {
     let mut roots = RootCertStore::empty();
     if collector.url.starts_with("https:") {
         let pem = read_bounded(&collector.ca_bundle, AUTHORITIES_BYTES_MAX)?;
-        // a bundle of the system may hold one or two that are not understood
+        // A system bundle may contain a few certificates that cannot be parsed.
         roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&pem).flatten());
         if roots.is_empty() {
             return Err(OtlpError::Authorities(collector.ca_bundle.clone()));
@@ -305,7 +307,7 @@ fn client(collector: &Collector) -> Result<reqwest::Client, OtlpError> {
         .map_err(OtlpError::Unanswered)
 }
 
-/// The headers in the file `path`.
+/// Parses the headers file at `path`.
 fn headers(path: &Path) -> Result<HeaderMap, OtlpError> {
     let text = read_bounded(path, HEADERS_BYTES_MAX)?;
     let mut headers = HeaderMap::new();

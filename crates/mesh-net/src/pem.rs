@@ -1,18 +1,18 @@
-//! Writing PEM (RFC 7468). Reading is the TLS library's.
+//! PEM encoding (RFC 7468). Decoding is left to the TLS library.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use mesh_core::trust::CertDer;
 
-/// Characters of one line (RFC 7468 §2).
+/// The line length (RFC 7468 §2).
 const LINE: usize = 64;
 
-/// `certs` one after another, as the API and TLS stacks take chains and bundles.
+/// Encodes `certs` as concatenated PEM blocks, the format used for chains and bundles.
 pub fn certificates<'a>(certs: impl IntoIterator<Item = &'a CertDer>) -> String {
     certs.into_iter().map(|cert| encode("CERTIFICATE", &cert.0)).collect()
 }
 
-/// `der` as one PEM block, ended by a newline.
+/// Encodes `der` as one PEM block with a trailing newline.
 pub fn encode(label: &str, der: &[u8]) -> String {
     let body = STANDARD.encode(der);
     let mut pem = format!("-----BEGIN {label}-----\n");
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_reads_back() {
+    fn encoded_certificates_round_trip() {
         let certs: Vec<CertDer> =
             [0, 1, 47, 48, 49, 96, 1000].map(|len| CertDer(vec![7; len])).into();
         let pem = certificates(&certs);

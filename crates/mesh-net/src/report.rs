@@ -1,4 +1,4 @@
-//! [`Files`]: what a daemon says of itself for who looks for a fault, without secrets.
+//! Builds a daemon's diagnostic report, with secrets redacted.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +10,12 @@ use serde_json::Value;
 use crate::limits::report::FILE_BYTES_MAX;
 use crate::log_buffer;
 
-/// The files of a [`Report`].
+/// The files of a `Report`.
 #[derive(Clone, Debug, Default)]
 pub struct Files(BTreeMap<String, String>);
 
 impl Files {
-    /// Those that every daemon has: its version and its last log lines.
+    /// Creates the files that every daemon reports: its version and its most recent log lines.
     pub fn new(version: &str) -> Self {
         let mut files = Self::default();
         files.text("version.txt", &format!("{version}\n"));
@@ -24,13 +24,13 @@ impl Files {
         files
     }
 
-    /// Adds a text, without its secrets.
+    /// Adds a text file, with secrets redacted.
     pub fn text(&mut self, name: &str, text: &str) {
-        // they go first: half of one is a secret, too
+        // Redact before truncating, because part of a secret is still a secret.
         self.put(name, &redact(text));
     }
 
-    /// Adds `value` as JSON, without its secrets.
+    /// Adds `value` as JSON, with secrets redacted.
     pub fn json(&mut self, name: &str, value: &impl Serialize) {
         match json(value) {
             Ok(text) => self.put(name, &text),
@@ -38,7 +38,7 @@ impl Files {
         }
     }
 
-    /// Of a text that is too long the end is kept.
+    /// Stores a file. If it is too long, only its end is kept.
     fn put(&mut self, name: &str, text: &str) {
         let mut from = text.len().saturating_sub(FILE_BYTES_MAX);
         while !text.is_char_boundary(from) {
@@ -48,36 +48,36 @@ impl Files {
         self.0.insert(name.to_owned(), format!("{mark}{}", &text[from..]));
     }
 
-    /// All of them.
+    /// Returns the finished report.
     pub fn report(self) -> Report {
         Report { files: self.0 }
     }
 }
 
-/// `value` as JSON for people, without keys, tokens, what headers of policy hold, and what others and
-/// fields do whose names say that it is secret.
+/// Formats `value` as indented JSON. Redacts keys, tokens, all header values in policy, and other
+/// headers and fields whose names suggest a secret.
 ///
 /// # Errors
-/// Those of the encoder.
+/// Returns the serializer's error.
 pub fn json(value: &impl Serialize) -> Result<String, serde_json::Error> {
     let mut value = serde_json::to_value(value)?;
     hide(&mut value, false);
     Ok(redact_keys(&serde_json::to_string_pretty(&value)?).into_owned())
 }
 
-/// Takes out the texts below `value` that a name calls secret, or all of them.
+/// Redacts the strings in `value` whose names suggest a secret, or all of them if `all` is set.
 fn hide(value: &mut Value, all: bool) {
     let is_named = |name: Option<&Value>| name.and_then(Value::as_str).is_some_and(is_secret);
     match value {
         Value::String(text) if all => REDACTED.clone_into(text),
         Value::Array(items) => {
-            // a header as a pair
+            // A header as a `[name, value]` pair.
             let of_secret = items.len() == 2 && is_named(items.first());
             let items = items.iter_mut().enumerate();
             items.for_each(|(at, item)| hide(item, all || (of_secret && at == 1)));
         }
         Value::Object(fields) => {
-            // a header as `name` and `value`
+            // A header as an object with `name` and `value`.
             let of_secret = is_named(fields.get("name"));
             for (name, field) in fields {
                 if name == "headers" {
@@ -91,10 +91,11 @@ fn hide(value: &mut Value, all: bool) {
     }
 }
 
-/// Takes out what headers of policy hold: any may be a credential, whatever it is called. Names stay.
+/// Redacts all header values in policy, because any of them may be a credential regardless of its
+/// name. The names are kept.
 fn hide_values(headers: &mut Value) {
     match headers {
-        // of requests and answers, what is set and added
+        // Descend into the request and response sections and their set and add lists.
         Value::Object(changes) => changes.values_mut().for_each(hide_values),
         Value::Array(items) => {
             for item in items {

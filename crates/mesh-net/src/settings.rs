@@ -1,7 +1,7 @@
-//! Settings of a daemon: a TOML file, overruled by flags and environment variables.
+//! A daemon's settings: a TOML file, overridden by flags and environment variables.
 //!
-//! Every setting is one line of a [`Table`]; the file reader and the command line are both built
-//! from it, so that none can be settable in one place and not in the other.
+//! Each setting is one entry in a `Table`. Both the file parser and the command line are built from
+//! that table, so every setting is available in both.
 
 mod read;
 
@@ -15,7 +15,7 @@ pub use read::{Reader, duration, host_label, is_host_port, within};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-/// What one setting holds in the file; flags are always text.
+/// A setting's type in the file. Flags are always strings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A string.
@@ -24,54 +24,55 @@ pub enum Kind {
     List,
     /// An integer.
     Number,
-    /// A string, or any number of tables with names and these keys, which only the file can have.
+    /// A string or, in the file only, any number of named tables with these keys.
     TextOrTables(&'static [Key]),
 }
 
-/// One setting.
+/// The definition of one setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Key {
-    /// As in the file; `limits.drain` stands in the table `[limits]`.
+    /// The name in the file. `limits.drain` is the key `drain` in the table `[limits]`.
     pub name: &'static str,
-    /// What it holds.
+    /// The setting's type.
     pub kind: Kind,
-    /// An example, as it stands in the file.
+    /// An example value in TOML syntax.
     pub example: &'static str,
-    /// For `--help`.
+    /// The `--help` text.
     pub help: &'static str,
 }
 
 impl Key {
-    /// One line of a table.
+    /// Creates a setting definition.
     pub const fn new(
         name: &'static str, kind: Kind, example: &'static str, help: &'static str,
     ) -> Self {
         Self { name, kind, example, help }
     }
 
-    /// The flag of the setting: `token_file` is `--token-file`.
+    /// Returns the setting's flag name: `token_file` becomes `--token-file`.
     pub fn flag(&self) -> String {
         self.name.replace(['_', '.'], "-")
     }
 }
 
-/// Every setting of one daemon.
+/// The definitions of all of a daemon's settings.
 #[derive(Clone, Copy, Debug)]
 pub struct Table {
-    /// What the environment variables start with, such as `MESHD`.
+    /// The prefix of the environment variables, such as `MESHD`.
     pub env: &'static str,
     /// The settings.
     pub keys: &'static [Key],
 }
 
 impl Table {
-    /// The environment variable of `key`: `limits.drain` is `MESH_AGENT_LIMITS_DRAIN`.
+    /// Returns the environment variable for `key`: `limits.drain` becomes
+    /// `MESH_AGENT_LIMITS_DRAIN`.
     pub fn env(&self, key: &Key) -> String {
         format!("{}_{}", self.env, key.name.replace('.', "_").to_uppercase())
     }
 
-    /// A settings file of comments: every key with its help and an example. Tables come last, as
-    /// TOML wants it.
+    /// Generates a commented-out settings file that lists every key with its help and an example.
+    /// Tables come last, as TOML requires.
     pub fn sample(&self) -> String {
         let mut text = String::new();
         let (inside, plain): (Vec<&Key>, Vec<&Key>) =
@@ -113,7 +114,7 @@ fn unknown(keys: &[Key], name: &str) -> String {
     }
 }
 
-/// Settings as given, not yet understood: texts with the place each was given at.
+/// The raw settings before validation: strings, each with the location where it was set.
 #[derive(Clone, Debug)]
 pub struct Settings {
     table: &'static Table,
@@ -123,7 +124,7 @@ pub struct Settings {
     tables: BTreeMap<&'static str, Vec<Named>>,
 }
 
-/// One table of a setting that may be several.
+/// One named table of a setting that may have several.
 #[derive(Clone, Debug)]
 pub struct Named {
     name: String,
@@ -132,12 +133,12 @@ pub struct Named {
 }
 
 impl Named {
-    /// Its name.
+    /// Returns the table's name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The text of its key `key`.
+    /// Returns the raw value of `key`.
     pub fn text(&self, key: &str) -> Option<&str> {
         self.given.get(key).map(|given| given.text.as_str())
     }
@@ -146,17 +147,17 @@ impl Named {
 #[derive(Clone, Debug)]
 struct Given {
     text: String,
-    /// Where in the file; `None` is a flag or an environment variable.
+    /// The location in the file, or `None` for a flag or an environment variable.
     span: Option<Range<usize>>,
 }
 
 type Value<'t> = Spanned<DeValue<'t>>;
 
 impl Settings {
-    /// Reads `text`, the file `name`.
+    /// Parses `text`, the contents of the file `name`.
     ///
     /// # Errors
-    /// Every key that is unknown or has a value of another type, or the first error of syntax.
+    /// Returns the first syntax error, or else all unknown keys and values of the wrong type.
     pub fn parse(table: &'static Table, name: &str, text: &str) -> Result<Self, SettingsError> {
         let (name, text) = (name.to_owned(), text.to_owned());
         let (given, tables) = (BTreeMap::new(), BTreeMap::new());
@@ -171,8 +172,8 @@ impl Settings {
         if wrong.is_empty() { Ok(settings) } else { Err(SettingsError(wrong)) }
     }
 
-    /// Sets `key` as by a flag, over what the file says. Unknown keys are ignored: the caller
-    /// goes by the table.
+    /// Sets `key` from a flag, overriding the file. Unknown keys are ignored, because callers take
+    /// their keys from the table.
     pub fn set(&mut self, key: &str, text: String) {
         if let Some(key) = self.table.find(key) {
             self.tables.remove(key.name);
@@ -180,12 +181,12 @@ impl Settings {
         }
     }
 
-    /// The text of a setting; lists are joined by commas.
+    /// Returns a setting's raw value. Lists are joined with commas.
     pub fn text(&self, key: &str) -> Option<&str> {
         self.given.get(key).map(|given| given.text.as_str())
     }
 
-    /// That a setting is wrong, with the place where it was given.
+    /// Creates an error for a setting, pointing to where it was set.
     fn wrong(&self, key: &Key, message: String) -> Wrong {
         match self.given.get(key.name).and_then(|given| given.span.clone()) {
             Some(span) => self.at(span, message),
@@ -214,7 +215,7 @@ impl Settings {
         }
     }
 
-    /// What `value` gives the key `known`.
+    /// Converts `value` to the raw value of the key `known`, or records a type mismatch.
     fn given(&self, known: &Key, value: &Value<'_>, wrong: &mut Vec<Wrong>) -> Option<Given> {
         let text = as_text(known.kind, value);
         if text.is_none() {
@@ -223,7 +224,7 @@ impl Settings {
         text.map(|text| Given { text, span: Some(value.span()) })
     }
 
-    /// One table of several, with `keys`.
+    /// Parses one named table that may contain `keys`.
     fn named(
         &self, keys: &'static [Key], name: &Spanned<Cow<'_, str>>, value: &Value<'_>,
         wrong: &mut Vec<Wrong>,
@@ -272,17 +273,17 @@ fn mismatch(key: &Key) -> String {
     format!("{} has another type, expected {expected} such as {}", key.name, key.example)
 }
 
-/// Why there is no config: all that is wrong with the settings.
+/// All problems found in the settings.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", lines(.0))]
 pub struct SettingsError(pub Vec<Wrong>);
 
-/// One thing that is wrong with the settings.
+/// One problem in the settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wrong {
-    /// In the file, at a place.
+    /// A problem at a location in the file.
     InFile(Diagnostic),
-    /// In a flag or an environment variable.
+    /// A problem in a flag or an environment variable.
     InFlag {
         /// The flag, without its dashes.
         flag: String,
@@ -291,7 +292,7 @@ pub enum Wrong {
         /// What was found and what is expected.
         message: String,
     },
-    /// Nowhere given, and there is no default.
+    /// A required setting is missing.
     Missing(String),
 }
 

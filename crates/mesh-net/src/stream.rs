@@ -1,4 +1,4 @@
-//! The agents' stream in bytes: frames of [`mesh_core::stream`] with MessagePack bodies.
+//! The wire encoding of the agent stream: `mesh_core::stream` frames with MessagePack bodies.
 
 use std::marker::PhantomData;
 
@@ -7,7 +7,7 @@ use mesh_core::stream::{FrameError, HEADER_BYTES, Kind, ToAgent, ToServer, heade
 
 use crate::msgpack::MessagePack;
 
-/// A message of one direction of the stream.
+/// A message in one direction of the stream.
 pub trait Message: Sized + sealed::Sealed {
     #[doc(hidden)]
     fn kind_of(&self) -> Kind;
@@ -44,13 +44,13 @@ macro_rules! message {
 message!(ToAgent);
 message!(ToServer);
 
-/// What announces a [`ToAgent::Resource`].
+/// The frame kind of `ToAgent::Resource`.
 const RESOURCE: Kind = Kind { kind: 3, version: 1 };
 
-/// `message` as one frame.
+/// Encodes `message` as one frame.
 ///
 /// # Errors
-/// [`FrameError::Length`] if it is larger than any message may be.
+/// `FrameError::Length` if it exceeds the message size limit.
 pub fn encode<M: Message>(message: &M) -> Result<Bytes, FrameError> {
     let kind = message.kind_of();
     let body = message.write().map_err(|why| FrameError::Body {
@@ -61,11 +61,11 @@ pub fn encode<M: Message>(message: &M) -> Result<Bytes, FrameError> {
     frame(kind, &body)
 }
 
-/// The frame of a [`ToAgent::Resource`] whose body was serialised before, with
-/// [`crate::pack::to_vec`]: once for all agents, who share the bytes.
+/// Frames a `ToAgent::Resource` body that is already serialized as MessagePack, so that one
+/// serialization can be shared by all agents.
 ///
 /// # Errors
-/// [`FrameError::Length`] if it is larger than any message may be.
+/// `FrameError::Length` if it exceeds the message size limit.
 pub fn encode_resource_frame(body: &[u8]) -> Result<Bytes, FrameError> {
     frame(RESOURCE, body)
 }
@@ -77,10 +77,10 @@ fn frame(kind: Kind, body: &[u8]) -> Result<Bytes, FrameError> {
     Ok(frame.freeze())
 }
 
-/// Cuts a stream of bytes into messages.
+/// Splits a byte stream into messages.
 ///
-/// Holds at most one message and one chunk, if [`FrameReader::next`] is called until it gives
-/// `None` after each [`FrameReader::push`]. After an error the stream is of no more use.
+/// Buffers at most one message and one chunk, provided that `next` is called until it returns
+/// `None` after each `push`. After an error the stream is unusable.
 #[derive(Debug)]
 pub struct FrameReader<M> {
     buffer: BytesMut,
@@ -94,20 +94,20 @@ impl<M> Default for FrameReader<M> {
 }
 
 impl<M: Message> FrameReader<M> {
-    /// At the beginning of a stream.
+    /// Creates a reader for the start of a stream.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds the bytes that came next.
+    /// Appends received bytes.
     pub fn push(&mut self, chunk: Bytes) {
         self.buffer.extend_from_slice(&chunk);
     }
 
-    /// The next message, or `None` until more bytes come.
+    /// Returns the next message, or `None` if more bytes are needed.
     ///
     /// # Errors
-    /// [`FrameError`] if the peer's bytes are no message: too large, unknown, or malformed.
+    /// Returns a `FrameError` if the frame is too large, of an unknown kind, or malformed.
     #[expect(clippy::should_implement_trait, reason = "fallible, and `None` is not the end")]
     pub fn next(&mut self) -> Result<Option<M>, FrameError> {
         let Some(header) = self.buffer.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
@@ -115,7 +115,8 @@ impl<M: Message> FrameReader<M> {
         let end = HEADER_BYTES + body_len;
         let Some(body) = self.buffer.get(HEADER_BYTES..end) else { return Ok(None) };
         let message = M::read(kind, body)?;
-        // `split_to` keeps what follows; an empty buffer gives a large message's memory back.
+        // `split_to` keeps the remaining bytes. Replacing an empty buffer frees a large message's
+        // memory.
         drop(self.buffer.split_to(end));
         if self.buffer.is_empty() {
             self.buffer = BytesMut::new();
@@ -123,7 +124,7 @@ impl<M: Message> FrameReader<M> {
         Ok(Some(message))
     }
 
-    /// Whether the stream may end here: nothing of a message was begun.
+    /// Returns whether no partial message is buffered, so that the stream may end here.
     pub fn is_empty(&self) -> bool {
         self.buffer.is_empty()
     }
@@ -147,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_come_out_as_they_went_in_however_they_are_cut() {
+    fn messages_round_trip_with_any_chunk_size() {
         let batch = Batch1 { revision: Revision::new(1, 4), full: false, resources: 1 };
         let resource = bundle();
         let sent = vec![
@@ -172,14 +173,14 @@ mod tests {
     }
 
     #[test]
-    fn a_resource_serialised_before_is_the_same_frame() {
+    fn preserialized_resource_gives_the_same_frame() {
         let resource = bundle();
         let shared = encode_resource_frame(&msgpack::to_vec(&resource).unwrap()).unwrap();
         assert_eq!(shared, encode(&ToAgent::Resource(resource)).unwrap());
     }
 
     #[test]
-    fn what_is_no_message_ends_the_stream() {
+    fn invalid_frames_are_errors() {
         let ack = encode(&ToServer::Ack(Ack1 { revision: Revision::ZERO })).unwrap();
         let mut reader = FrameReader::<ToAgent>::new();
         reader.push(ack);

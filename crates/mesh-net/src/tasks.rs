@@ -1,4 +1,4 @@
-//! [`Tasks`]: the owner of a daemon's tasks. It names them, stops them and awaits them.
+//! Owns a daemon's named tasks, signals them to stop and waits for them.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -7,37 +7,37 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::{Id, JoinError, JoinSet};
 
-/// Why a daemon's tasks did not end well.
+/// A failure of a daemon's tasks.
 #[derive(Debug, thiserror::Error)]
 pub enum TaskError<E: std::error::Error + 'static> {
-    /// A task gave up.
+    /// A task returned an error.
     #[error("task {name} failed")]
     Failed {
-        /// Which.
+        /// The task's name.
         name: &'static str,
-        /// Why.
+        /// The task's error.
         #[source]
         source: E,
     },
-    /// A task broke an invariant of its own.
+    /// A task panicked.
     #[error("task {name} panicked: {message}")]
     Panicked {
-        /// Which.
+        /// The task's name.
         name: &'static str,
-        /// What it said.
+        /// The panic message.
         message: String,
     },
-    /// Tasks that did not stop in time and were cut off.
+    /// Some tasks did not stop in time and were aborted.
     #[error("tasks {} did not stop within {within:?}", names.join(", "))]
     Slow {
-        /// Which.
+        /// The tasks' names.
         names: Vec<&'static str>,
-        /// The time they had.
+        /// The shutdown timeout.
         within: Duration,
     },
 }
 
-/// Named tasks that are stopped and awaited together. Dropped, it cuts them all off.
+/// Named tasks that are stopped and awaited together. Dropping this aborts them all.
 #[derive(Debug)]
 pub struct Tasks<E> {
     set: JoinSet<Result<(), E>>,
@@ -45,18 +45,18 @@ pub struct Tasks<E> {
     stop: watch::Sender<bool>,
 }
 
-/// Tells a task to stop. Cheap to clone.
+/// A signal that tells a task to stop. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Stop(watch::Receiver<bool>);
 
 impl Stop {
-    /// Returns when the task is to stop. Cancel safe: it only waits.
+    /// Waits until a stop is requested. Cancel safe.
     pub async fn requested(&mut self) {
-        // A lost owner asks to stop as well.
+        // Dropping the owner also counts as a stop request.
         let _ = self.0.wait_for(|stop| *stop).await;
     }
 
-    /// Whether the task is to stop.
+    /// Returns whether a stop has been requested.
     pub fn is_requested(&self) -> bool {
         *self.0.borrow() || self.0.has_changed().is_err()
     }
@@ -69,17 +69,17 @@ impl<E> Default for Tasks<E> {
 }
 
 impl<E: std::error::Error + Send + 'static> Tasks<E> {
-    /// None yet.
+    /// Creates an empty set of tasks.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// What tells a task to stop.
+    /// Returns the stop signal to pass to a task.
     pub fn stop_signal(&self) -> Stop {
         Stop(self.stop.subscribe())
     }
 
-    /// Runs `task` until it ends by itself, is told to stop, or is cut off.
+    /// Spawns `task`, which runs until it returns or is aborted.
     pub fn spawn<F>(&mut self, name: &'static str, task: F)
     where
         F: Future<Output = Result<(), E>> + Send + 'static,
@@ -88,17 +88,17 @@ impl<E: std::error::Error + Send + 'static> Tasks<E> {
         self.names.insert(handle.id(), name);
     }
 
-    /// How many tasks have not been seen to end.
+    /// Returns the number of tasks that have not been joined yet.
     pub fn len(&self) -> usize {
         self.set.len()
     }
 
-    /// Whether none is left.
+    /// Returns whether no tasks are left.
     pub fn is_empty(&self) -> bool {
         self.set.is_empty()
     }
 
-    /// Returns when a task fails or panics; tasks may end well meanwhile.
+    /// Waits until a task fails or panics, ignoring tasks that finish successfully.
     ///
     /// Cancel safe: no failure is lost.
     pub async fn failure(&mut self) -> TaskError<E> {
@@ -114,10 +114,10 @@ impl<E: std::error::Error + Send + 'static> Tasks<E> {
         }
     }
 
-    /// Tells every task to stop, awaits them for at most `within`, then cuts off the rest.
+    /// Signals all tasks to stop, waits for up to `within`, and then aborts the rest.
     ///
     /// # Errors
-    /// The first failure, else [`TaskError::Slow`].
+    /// Returns the first failure, or else `TaskError::Slow` if any task had to be aborted.
     pub async fn stop(mut self, within: Duration) -> Result<(), TaskError<E>> {
         self.stop.send_replace(true);
         let mut first = None;
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn tasks_stop_when_told() {
+    async fn tasks_stop_when_signaled() {
         let mut tasks = Tasks::<Error>::new();
         let mut stop = tasks.stop_signal();
         tasks.spawn("waits", async move {
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn slow_tasks_are_cut_off_and_named() {
+    async fn slow_tasks_are_aborted_and_named() {
         let mut tasks = Tasks::<Error>::new();
         tasks.spawn("deaf", std::future::pending());
         let error = tasks.stop(Duration::from_millis(20)).await.map_err(|e| e.to_string());
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_first_failure_comes_out_by_name() {
+    async fn failures_are_reported_with_the_task_name() {
         let mut tasks = Tasks::new();
         tasks.spawn("ends", async { Ok(()) });
         tasks.spawn("fails", async { Err(Error) });

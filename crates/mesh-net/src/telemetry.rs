@@ -1,4 +1,4 @@
-//! Logs of a daemon: where they go, how they look, and errors in one line.
+//! Logging setup for the daemons, and single-line formatting of error chains.
 
 use std::error::Error;
 use std::fmt;
@@ -22,14 +22,14 @@ use crate::log_buffer::Keep;
 /// The environment variable that overrides the level, such as `debug` or `mesh_net=trace,info`.
 pub const LEVEL_VARIABLE: &str = "MESH_LOG";
 
-/// How log lines look.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
@@ -45,38 +45,40 @@ impl FromStr for LogFormat {
     }
 }
 
-/// Why logs cannot be set up.
+/// An error setting up logging.
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
-    /// No such format.
+    /// The log format is unknown.
     #[error("log format is {0:?}, expected \"text\" or \"json\"")]
     Format(String),
-    /// No such level.
+    /// The log filter is invalid.
     #[error("log level is {found:?}, expected such as \"info\" or \"mesh_net=debug,info\"")]
     Level {
-        /// The text found.
+        /// The invalid filter.
         found: String,
-        /// Why.
+        /// The parse error.
         #[source]
         source: tracing_subscriber::filter::ParseError,
     },
-    /// Somebody else did.
+    /// A global subscriber is already installed.
     #[error("cannot set up logs")]
     Init(#[source] tracing_subscriber::util::TryInitError),
 }
 
-/// Sends logs to standard error from now on, and keeps the last lines ([`recent`](crate::recent)), at level `info` unless `MESH_LOG` says otherwise.
+/// Starts logging to standard error or the journal, and keeps the most recent lines in memory. The
+/// level is `info` unless `MESH_LOG` is set.
 ///
 /// # Errors
-/// [`TelemetryError`] if `MESH_LOG` is no level, or logs were set up before in this process.
+/// Returns a `TelemetryError` if `MESH_LOG` is invalid or logging is already set up in this
+/// process.
 pub fn init(format: LogFormat) -> Result<(), TelemetryError> {
     init_at(format, "info")
 }
 
-/// The same at `level`, unless `MESH_LOG` says otherwise.
+/// Like `init`, but the default level is `level`.
 ///
 /// # Errors
-/// As [`init`], and if `level` is none.
+/// The same as `init`, and if `level` is invalid.
 pub fn init_at(format: LogFormat, level: &str) -> Result<(), TelemetryError> {
     let found = std::env::var(LEVEL_VARIABLE).ok().filter(|found| !found.is_empty());
     let found = found.unwrap_or_else(|| level.to_owned());
@@ -85,7 +87,7 @@ pub fn init_at(format: LogFormat, level: &str) -> Result<(), TelemetryError> {
         .map_err(|source| TelemetryError::Level { found, source })?;
     let to_journal = is_journal(std::io::stderr());
     if to_journal && format == LogFormat::Text {
-        // without one the lines go there all the same, by standard error
+        // If the journal's socket is unavailable, lines still reach it through standard error.
         if let Ok(journal) = Journal::open() {
             let kept =
                 tracing_subscriber::fmt::layer().with_writer(Keep).with_ansi(false).without_time();
@@ -102,7 +104,7 @@ pub fn init_at(format: LogFormat, level: &str) -> Result<(), TelemetryError> {
             lines.json().flatten_event(true).map_event_format(Graded).finish().try_init()
         }
         (LogFormat::Json, false) => lines.json().flatten_event(true).finish().try_init(),
-        // The journal stamps lines itself.
+        // The journal adds its own timestamps.
         (LogFormat::Text, true) => {
             lines.without_time().map_event_format(Graded).finish().try_init()
         }
@@ -111,15 +113,15 @@ pub fn init_at(format: LogFormat, level: &str) -> Result<(), TelemetryError> {
     .map_err(TelemetryError::Init)
 }
 
-/// Whether what is written to `output` goes to the journal (`JOURNAL_STREAM` of systemd.exec(5)).
+/// Returns whether `output` is connected to the journal (`JOURNAL_STREAM` in systemd.exec(5)).
 fn is_journal(output: impl AsFd) -> bool {
     let told = std::env::var("JOURNAL_STREAM").unwrap_or_default();
     let found = rustix::fs::fstat(output).map(|stat| format!("{}:{}", stat.st_dev, stat.st_ino));
     found.is_ok_and(|found| found == told)
 }
 
-/// Lines that the journal files by their priority (sd-daemon(3)), so that `journalctl -p warning`
-/// finds them.
+/// Prefixes each line with its priority (sd-daemon(3)), so that `journalctl -p warning` can filter
+/// by it.
 struct Graded<F>(F);
 
 impl<F, S, N> FormatEvent<S, N> for Graded<F>
@@ -136,8 +138,8 @@ where
     }
 }
 
-/// An error and all its sources in one line, joined by `: `. For log lines and the CLI, at the
-/// one place where an error is handled.
+/// Displays an error and all its sources on one line, joined by `: `. Use it for logs and CLI
+/// output at the place where the error is handled.
 pub struct Chain<'a>(pub &'a (dyn Error + 'static));
 
 impl fmt::Display for Chain<'_> {
@@ -209,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn chains_name_the_rule_a_certificate_broke() {
+    fn chain_names_the_violated_certificate_rule() {
         let rule = crate::tls::TlsError::UriNames { found: 2 }.into_rustls();
         let error = Outer(io::Error::new(io::ErrorKind::InvalidData, rule));
         let want = "cannot read the bundle: certificate has 2 URI names, expected exactly 1";
@@ -230,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn the_journal_is_told_how_grave_a_line_is() {
+    fn lines_are_prefixed_with_their_priority() {
         let lines = Lines::default();
         let writer = lines.clone();
         let subscriber = tracing_subscriber::fmt()

@@ -1,7 +1,7 @@
-//! A CA for tests: mints a root, one intermediate per role, and leaves, good and bad ones.
+//! A CA for tests, which issues a root, one intermediate per role, and valid or invalid leaves.
 //!
-//! Behind the feature `testing`, for the dev-dependencies of other crates; never part of a
-//! deployable.
+//! Only built with the `testing` feature, for other crates' dev-dependencies. It is never part of a
+//! release binary.
 #![expect(clippy::expect_used, reason = "tests fail by panicking")]
 
 pub mod linearizability;
@@ -25,9 +25,9 @@ use crate::tls::{Svid, SvidSource, TrustStore};
 
 type Issuer = CertifiedIssuer<'static, KeyPair>;
 
-/// A mesh CA that lives in memory.
+/// An in-memory mesh CA.
 pub struct TestCa {
-    /// The trust domain it vouches for.
+    /// Its trust domain.
     pub trust_domain: TrustDomain,
     /// The datacenter of its identities.
     pub datacenter: Datacenter,
@@ -35,7 +35,7 @@ pub struct TestCa {
     intermediates: BTreeMap<CaRole, Issuer>,
 }
 
-/// A leaf with its key, before anyone looked at it.
+/// A leaf certificate and its key, not yet validated.
 #[derive(Clone)]
 pub struct TestLeaf {
     /// Leaf, intermediate and root, in PEM.
@@ -45,14 +45,14 @@ pub struct TestLeaf {
 }
 
 impl TestLeaf {
-    /// The leaf as an SVID; panics if it breaks the profile.
+    /// Returns the leaf as an SVID. Panics if it violates the X.509-SVID profile.
     pub fn svid(&self) -> Svid {
         Svid::from_pem(&self.chain_pem, &self.key_der).expect("a leaf that keeps the profile")
     }
 }
 
 impl TestCa {
-    /// A CA for `trust_domain`, datacenter `dc1`.
+    /// Creates a CA for `trust_domain` and the datacenter `dc1`.
     pub fn new(trust_domain: &str) -> Self {
         let trust_domain: TrustDomain = trust_domain.parse().expect("a trust domain");
         let key = KeyPair::generate().expect("a key");
@@ -68,67 +68,68 @@ impl TestCa {
         Self { trust_domain, datacenter, root, intermediates }
     }
 
-    /// What verifiers of this mesh trust, with an empty deny list.
+    /// Returns the trust bundle, with an empty deny list.
     pub fn bundle(&self) -> Bundle {
         let roots = vec![CertDer(self.root.der().to_vec())];
         Bundle { trust_domain: self.trust_domain.clone(), roots, revoked: Vec::new() }
     }
 
-    /// The bundle with `what` denied.
+    /// Returns the trust bundle with `what` revoked.
     pub fn bundle_without(&self, what: Revoked) -> Bundle {
         let entry = Revocation { what, at: UnixMillis(0), reason: "test".to_owned() };
         Bundle { revoked: vec![entry], ..self.bundle() }
     }
 
-    /// A store that trusts this CA.
+    /// Returns a trust store for this CA.
     pub fn trust(&self) -> Arc<TrustStore> {
         TrustStore::new(&self.bundle()).expect("a bundle")
     }
 
-    /// The root in PEM.
+    /// Returns the root in PEM.
     pub fn root_pem(&self) -> String {
         self.root.pem()
     }
 
-    /// SHA-256 of the root's DER: the pin of a join token.
+    /// Returns the SHA-256 of the root's DER, which join tokens pin.
     pub fn pin(&self) -> [u8; 32] {
         hash::sha256(self.root.der())
     }
 
-    /// The identity of the service `name`.
+    /// Returns the identity of the service `name`.
     pub fn service_id(&self, name: &str) -> SpiffeId {
         let name: ServiceName = name.parse().expect("a service name");
         SpiffeId::service(&self.trust_domain, &self.datacenter, &name)
     }
 
-    /// The identity of the node `name`.
+    /// Returns the identity of the node `name`.
     pub fn node_id(&self, name: &str) -> SpiffeId {
         let name: NodeName = name.parse().expect("a node name");
         SpiffeId::node(&self.trust_domain, &self.datacenter, &name)
     }
 
-    /// The identity of the control server `name`.
+    /// Returns the identity of the server `name`.
     pub fn server_id(&self, name: &str) -> SpiffeId {
         let name: ServerName = name.parse().expect("a server name");
         SpiffeId::server(&self.trust_domain, &self.datacenter, &name)
     }
 
-    /// A good SVID of `id`, valid for a day.
+    /// Issues a valid SVID for `id` that lasts for a day.
     pub fn svid(&self, id: &SpiffeId) -> Svid {
         self.leaf(id, |_| {}).svid()
     }
 
-    /// The same in a cell.
+    /// Like `svid`, wrapped in an `SvidSource`.
     pub fn source(&self, id: &SpiffeId) -> Arc<SvidSource> {
         SvidSource::new(self.svid(id))
     }
 
-    /// A leaf of `id` by the intermediate of its role, after `change` had its way with it.
+    /// Issues a leaf for `id` from its role's intermediate, after `change` has modified the
+    /// parameters.
     pub fn leaf(&self, id: &SpiffeId, change: impl FnOnce(&mut CertificateParams)) -> TestLeaf {
         self.leaf_by(id.issuer_role().expect("the id of a leaf"), id, change)
     }
 
-    /// A leaf of `id` by the intermediate of `role`, which need not be the right one.
+    /// Issues a leaf for `id` from the intermediate of `role`, which may be the wrong one.
     pub fn leaf_by(
         &self, role: CaRole, id: &SpiffeId, change: impl FnOnce(&mut CertificateParams),
     ) -> TestLeaf {
@@ -141,7 +142,8 @@ impl TestCa {
         TestLeaf { chain_pem, key_der: key.serialize_der() }
     }
 
-    /// Leaf, intermediate and root in PEM: a good leaf of `id` for the key that asks in `csr_pem`.
+    /// Issues a valid leaf for `id` and the key in `csr_pem`. Returns the leaf, intermediate and
+    /// root in PEM.
     pub fn sign_csr(&self, csr_pem: &str, id: &SpiffeId) -> String {
         let csr = rcgen::CertificateSigningRequestParams::from_pem(csr_pem).expect("a request");
         let issuer = &self.intermediates[&id.issuer_role().expect("the id of a leaf")];
@@ -149,7 +151,7 @@ impl TestCa {
         format!("{}{}{}", leaf.pem(), issuer.pem(), self.root.pem())
     }
 
-    /// A leaf of `id` signed by the key of another leaf.
+    /// Issues a leaf for `id` that is signed by another leaf.
     pub fn leaf_by_leaf(&self, id: &SpiffeId) -> TestLeaf {
         let parent_key = KeyPair::generate().expect("a key");
         let parent_params = leaf_params(&self.service_id("parent"));
@@ -162,7 +164,7 @@ impl TestCa {
         TestLeaf { chain_pem, key_der: key.serialize_der() }
     }
 
-    /// A leaf of `id` signed by the root itself, without an intermediate.
+    /// Issues a leaf for `id` that is signed directly by the root.
     pub fn leaf_by_root(&self, id: &SpiffeId) -> TestLeaf {
         let key = KeyPair::generate().expect("a key");
         let leaf = leaf_params(id).signed_by(&key, &self.root).expect("a leaf");
@@ -170,25 +172,25 @@ impl TestCa {
         TestLeaf { chain_pem, key_der: key.serialize_der() }
     }
 
-    /// The intermediate of `role` in PEM.
+    /// Returns the intermediate of `role` in PEM.
     pub fn intermediate_pem(&self, role: CaRole) -> String {
         self.intermediates[&role].pem()
     }
 }
 
-/// Sets the life of `params` to begin and end this long from now; negative is past.
+/// Sets the validity period of `params` in seconds from now. Negative values are in the past.
 pub fn set_life(params: &mut CertificateParams, from_seconds: i64, to_seconds: i64) {
     let now = OffsetDateTime::now_utc();
     params.not_before = now + time::Duration::seconds(from_seconds);
     params.not_after = now + time::Duration::seconds(to_seconds);
 }
 
-/// A URI name for `params.subject_alt_names`.
+/// Returns a URI name for `params.subject_alt_names`.
 pub fn uri_name(uri: &str) -> SanType {
     SanType::URI(uri.try_into().expect("ASCII"))
 }
 
-/// A DNS name for `params.subject_alt_names`.
+/// Returns a DNS name for `params.subject_alt_names`.
 pub fn dns_name(name: &str) -> SanType {
     SanType::DnsName(name.try_into().expect("ASCII"))
 }
@@ -224,7 +226,7 @@ fn leaf_params(id: &SpiffeId) -> CertificateParams {
     params
 }
 
-/// 159 random bits, never zero in the first byte.
+/// Returns a random positive 20-byte serial whose first byte is never zero.
 fn serial() -> SerialNumber {
     let mut bytes = [0; 20];
     aws_lc_rs::rand::fill(&mut bytes).expect("randomness");

@@ -1,10 +1,10 @@
-//! TLS 1.3 with SPIFFE identities, both ends verified by one function.
+//! TLS 1.3 with SPIFFE identities. One function verifies both clients and servers.
 //!
-//! `profile` reads a leaf and holds it to the X.509-SVID rules; `verify` builds the chain,
-//! checks the issuer's role and the deny list, and stands behind both of rustls' verifier traits;
-//! [`TrustStore`] and [`SvidSource`] are the two cells that are swapped while connections run:
-//! the next handshake sees what they hold then. There is no session resumption, no ticket and no
-//! early data, because a resumed session skips the certificate checks.
+//! `profile` checks a leaf against the X.509-SVID rules. `verify` builds the chain, checks the
+//! issuer's role and the deny list, and implements both of rustls' verifier traits. `TrustStore`
+//! and `SvidSource` can be swapped while connections are open, and the next handshake uses the new
+//! contents. Session resumption, tickets and early data are disabled, because a resumed session
+//! skips the certificate checks.
 
 mod config;
 mod error;
@@ -28,19 +28,20 @@ pub use trust::{TrustStore, roots_from_pem};
 
 pub use crate::limits::tls::{CERT_BYTES_MAX, CHAIN_CERTS_MAX, ROOTS_MAX};
 
-/// How long after its end a node's certificate may still renew itself, in milliseconds: 90 days.
+/// How long after expiry a node's certificate can still be used for renewal, in milliseconds: 90
+/// days.
 pub const OFFLINE_GRACE_MS: u64 = 90 * 24 * 3600 * 1000;
 
-/// The cryptography of the whole mesh: aws-lc-rs, hybrid post-quantum key exchange and AES-128-GCM
-/// first.
+/// Returns the mesh's crypto provider: aws-lc-rs, preferring hybrid post-quantum key exchange and
+/// AES-128-GCM.
 ///
-/// It is passed to every configuration; no process-wide default is installed or needed.
+/// It is passed to every configuration, so no process-wide default is installed or needed.
 pub fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(ordered()));
     PROVIDER.clone()
 }
 
-/// AES-128-GCM first: no weaker than the signatures around it, and less work than AES-256.
+/// Prefers AES-128-GCM, which is as strong as the signatures in use and cheaper than AES-256.
 fn ordered() -> CryptoProvider {
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();
     let later =

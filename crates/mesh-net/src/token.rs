@@ -1,4 +1,5 @@
-//! Tokens as people carry them: `mesh1.<kind>.<id>.<secret>.<ca>`, the last two as 64 hex digits.
+//! The text form of tokens: `mesh1.<kind>.<id>.<secret>.<ca>`, where the last two parts are 64 hex
+//! digits each.
 
 use std::fmt;
 use std::path::Path;
@@ -12,17 +13,17 @@ use crate::files::{self, FileError};
 use crate::hash;
 pub use crate::limits::token::TOKEN_BYTES_MAX;
 
-/// Where `mesh join` leaves the join token for the agent.
+/// The path where `mesh join` writes the join token for the agent.
 pub const JOIN_TOKEN_FILE: &str = "/etc/mesh/join.token";
 
-/// What a token is good for.
+/// A token's purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TokenKind {
-    /// Enrols a node: `j`.
+    /// Enrolls a node: `j`.
     JoinNode,
     /// Adds a server: `s`.
     JoinServer,
-    /// Uses the API: `a`.
+    /// Authenticates to the API: `a`.
     Api,
 }
 
@@ -36,54 +37,54 @@ impl TokenKind {
     }
 }
 
-/// A token: its public id, its secret, and the CA to trust when using it. The secret is wiped
-/// when it is dropped.
+/// A token: its public ID, its secret, and the CA to trust when using it. The secret is zeroized on
+/// drop.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
-    /// What it is good for.
+    /// Its purpose.
     pub kind: TokenKind,
-    /// Names it in public.
+    /// Its public identifier.
     pub id: TokenId,
-    /// Proves possession.
+    /// The secret that proves possession.
     pub secret: [u8; 32],
-    /// SHA-256 of the root certificate (DER) that vouches for the servers.
+    /// SHA-256 of the root certificate (DER) that the servers chain to.
     pub ca: [u8; 32],
 }
 
-/// Why a text is no token. Never repeats the text: it may be a secret all the same.
+/// An error parsing a token. It never includes the input, which may still be a secret.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidToken {
-    /// Not five parts.
+    /// The token does not have five parts.
     #[error("token has {0} parts separated by '.', expected 5")]
     Parts(usize),
-    /// Another version, or something else.
+    /// The prefix is not `mesh1`.
     #[error("token does not begin with \"mesh1.\"")]
     Version,
-    /// No such kind.
+    /// The kind letter is unknown.
     #[error("token kind is none of j (node), s (server) and a (API)")]
     Kind,
-    /// Not a name.
+    /// The ID is not a valid name.
     #[error("token id is invalid")]
     Id(#[source] InvalidName),
-    /// Not 64 hex digits.
+    /// A part is not 64 hex digits.
     #[error("token {0} is not 64 lower-case hex digits")]
     Hex(&'static str),
 }
 
 impl JoinToken {
-    /// The whole token in text, to hand to its bearer. The only way to see the secret.
+    /// Returns the full token, including its secret, for handing to its owner.
     pub fn to_text(&self) -> Zeroizing<String> {
         let secret = Zeroizing::new(hex::encode(self.secret));
         let (kind, ca) = (self.kind.letter(), hex::encode(self.ca));
         Zeroizing::new(format!("mesh1.{kind}.{}.{}.{ca}", self.id, secret.as_str()))
     }
 
-    /// The secret as hex, as enrolment sends it.
+    /// Returns the secret as hex, as sent during enrollment.
     pub fn secret_hex(&self) -> Zeroizing<String> {
         Zeroizing::new(hex::encode(self.secret))
     }
 
-    /// SHA-256 of the secret: what servers keep of it.
+    /// Returns the SHA-256 of the secret, which is all that servers store of it.
     pub fn secret_hash(&self) -> KeyHash {
         hash::key_hash(&self.secret)
     }
@@ -125,29 +126,29 @@ impl fmt::Debug for JoinToken {
     }
 }
 
-/// A text that is never printed, and wiped when dropped.
+/// A string that is never printed and is zeroized on drop.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(Zeroizing<String>);
 
 impl Secret {
-    /// Keeps `text` without white space around it.
+    /// Wraps `text`, with surrounding whitespace trimmed.
     pub fn new(mut text: String) -> Self {
         let secret = Self(Zeroizing::new(text.trim().to_owned()));
         text.zeroize();
         secret
     }
 
-    /// Reads a file of at most [`TOKEN_BYTES_MAX`] bytes.
+    /// Reads a secret from a file of at most `TOKEN_BYTES_MAX` bytes.
     ///
     /// # Errors
-    /// [`FileError`] if it cannot be read, is larger, or is no text.
+    /// Returns a `FileError` if the file is unreadable, too large or not UTF-8.
     pub fn from_file(path: &Path) -> Result<Self, FileError> {
         let bytes = files::read_bounded(path, TOKEN_BYTES_MAX)?;
         let damaged = || FileError::Damaged { path: path.to_owned(), what: "it is no text" };
         String::from_utf8(bytes).map(Self::new).map_err(|_| damaged())
     }
 
-    /// The text. Hand it to whom it is for, and to nobody else.
+    /// Returns the secret. Pass it only to its intended recipient.
     pub fn reveal(&self) -> &str {
         &self.0
     }
@@ -170,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_parse_what_they_print_and_nothing_else() {
+    fn tokens_round_trip_and_malformed_ones_are_rejected() {
         for kind in [TokenKind::JoinNode, TokenKind::JoinServer, TokenKind::Api] {
             let mut token = token();
             token.kind = kind;

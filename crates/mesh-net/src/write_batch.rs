@@ -1,8 +1,8 @@
-//! [`Gathered`]: a connection on which what is said in one turn of the runtime leaves in one write.
+//! A stream wrapper that coalesces everything written in one scheduler turn into a single write.
 //!
-//! A batch of the log answers many callers at once, and a message to a follower is a head and a body from
-//! two tasks. Each of them wakes its connection, which would write at once: a system call, a record of TLS
-//! and a wake-up of the reader for each.
+//! A log batch completes many requests at once, and a message to a follower consists of a header
+//! and a body from two tasks. Each of them wakes its connection, which would otherwise write
+//! immediately, at the cost of a system call, a TLS record and a reader wake-up each.
 
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
@@ -10,14 +10,15 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// See the module. It keeps no bytes: its writer does, and has more of them when it is woken.
+/// A stream that yields once before the first write after a flush. It buffers nothing itself: its
+/// writer does, and has more data by the time it is woken.
 #[derive(Debug)]
 pub struct Gathered<T> {
     stream: T,
     turn: Turn,
 }
 
-/// What was done since what was written last was flushed.
+/// What has happened since the last write was flushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Turn {
     Nothing,
@@ -31,7 +32,7 @@ impl<T> Gathered<T> {
         Self { stream, turn: Turn::Nothing }
     }
 
-    /// Lets the tasks that are ready run first, once. No timer is set.
+    /// Yields once, so that ready tasks run first. No timer is involved.
     fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.turn != Turn::Nothing {
             self.turn = Turn::Wrote;
@@ -70,7 +71,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Gathered<T> {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
-        // or who flushes before each write would never get to write
+        // Only reset after a write, or a writer that flushes before each write would never make
+        // progress.
         if self.turn == Turn::Wrote {
             self.turn = Turn::Nothing;
         }
@@ -91,7 +93,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn others_have_their_turn_before_the_first_write_after_each_flush() {
+    async fn first_write_after_flush_yields_to_other_tasks() {
         let mut gathered = Gathered::new(Vec::new());
         for waits in [true, false, true] {
             let other = tokio::spawn(async {});

@@ -1,8 +1,9 @@
-//! The stream between servers and agents, byte for byte: one of each message, as hex of its frame.
+//! Golden tests for the stream between servers and agents: the hex frame of one message of each
+//! kind.
 //!
-//! A failure says that agents or servers of an earlier release would not read it. A message in use
-//! never gains a field: a change is a new version, and a new one gets its line by `MESH_GOLDEN=write
-//! cargo test -p mesh-net --test stream`.
+//! A failure means that agents or servers of an earlier release could not read the message. A
+//! released message never gains a field; a change requires a new message version. Add the line for
+//! a new message with `MESH_GOLDEN=write cargo test -p mesh-net --test stream`.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::path::PathBuf;
@@ -126,7 +127,7 @@ fn told() -> Vec<ToServer> {
     parts.map(|part| ToServer::Told(Told1 { id: 9, part })).into()
 }
 
-/// An instance fails, another one goes.
+/// Returns a delta in which one instance fails and another is removed.
 fn delta(mut world: World) -> EndpointsDelta {
     let orders = name("orders");
     world.host("app-1", "orders-3", "orders", &[]);
@@ -227,11 +228,11 @@ fn held<M: Message + PartialEq + std::fmt::Debug>(file: &str, all: &[Kind], mess
 }
 
 #[test]
-fn what_servers_say_keeps_its_bytes() {
+fn messages_to_agents_match_golden_bytes() {
     held("to_agent.hex", ToAgent::KINDS, &to_agent());
 }
 
 #[test]
-fn what_agents_say_keeps_its_bytes() {
+fn messages_to_servers_match_golden_bytes() {
     held("to_server.hex", ToServer::KINDS, &to_server());
 }

@@ -1,7 +1,8 @@
-//! Who is calling: the kernel's word on a local connection, and the service it stands for.
+//! Workload attestation: asks the kernel who owns a local connection and maps the owner to a
+//! service.
 //!
-//! The kernel is asked at accept, before a byte is read: once a client has closed, its socket no
-//! longer tells its owner, while what it sent can still be read.
+//! The kernel is queried at accept time, before any byte is read. Once a client has closed its
+//! socket, the owner can no longer be determined, although the data that it sent is still readable.
 
 mod cgroups;
 mod kernel;
@@ -23,35 +24,36 @@ pub use matching::{Caller, CallerRule, KernelAnswer, Place, Uid, UnknownReason, 
 pub use sockets::{Sockets, SocketsError};
 pub use users::{GETENT_TIMEOUT, UserError, uid_of};
 
-/// Tells the services of this host apart by their connections; one for all workers.
+/// Identifies the local service behind a connection. All workers share one instance.
 ///
-/// Ephemeral, but for the rules, which come from the registrations.
+/// The state is ephemeral, except for the rules, which come from the registrations.
 #[derive(Debug)]
 pub struct Callers {
     kernel: Kernel,
     cgroup_root: Option<PathBuf>,
-    /// The rules with the index of their units, swapped as one: an index knows no other units.
+    /// The rules and the index of their units. They are swapped together, because an index only
+    /// covers the units in its rules.
     known: ArcSwap<Known>,
 }
 
 #[derive(Debug)]
 struct Known {
     rules: Vec<CallerRule>,
-    /// `None` where no cgroup v2 tree is mounted. Never locked over an await.
+    /// `None` if no cgroup v2 tree is mounted. Never locked across an await.
     units: Option<Mutex<Index>>,
 }
 
-/// Why callers cannot be told apart.
+/// An error while setting up workload attestation.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallersError {
-    /// The kernel gives no sock_diag socket.
+    /// A sock_diag socket cannot be opened.
     #[error("cannot open sock_diag")]
     Kernel(#[source] io::Error),
-    /// The table of mounts, or the configured root, cannot be read.
+    /// The mount table or the configured root cannot be read.
     #[error("cannot find the cgroup v2 tree")]
     Mounts(#[source] io::Error),
-    /// The configured root is something else.
+    /// The configured root is not a cgroup v2 mount.
     #[error("{root} is no cgroup v2 mount, expected one", root = root.display())]
     NotCgroup2 {
         /// The configured root.
@@ -60,13 +62,14 @@ pub enum CallersError {
 }
 
 impl Callers {
-    /// Tells callers apart by `rules`, in the network namespace of the calling thread.
+    /// Creates an attestor that applies `rules` in the calling thread's network namespace.
     ///
-    /// `cgroup_root` is where cgroup v2 is mounted; `None` looks for it. On a host without such a
-    /// mount rules that name a unit make their possible callers unknown.
+    /// `cgroup_root` is the cgroup v2 mount point; `None` detects it. On a host without one, any
+    /// caller that could match a unit rule is unknown.
     ///
     /// # Errors
-    /// [`CallersError`] if the kernel cannot be asked, or `cgroup_root` is no cgroup v2 mount.
+    /// Returns `CallersError` if the kernel cannot be queried or `cgroup_root` is not a cgroup v2
+    /// mount.
     pub fn new(cgroup_root: Option<PathBuf>, rules: Vec<CallerRule>) -> Result<Self, CallersError> {
         let cgroup_root = match cgroup_root {
             None => cgroups::find_root().map_err(CallersError::Mounts)?,
@@ -78,34 +81,33 @@ impl Callers {
         Ok(Self { kernel, cgroup_root, known })
     }
 
-    /// Puts `rules` in force for the connections identified from now on.
+    /// Applies `rules` to all connections that are identified after this call.
     pub fn set_rules(&self, rules: Vec<CallerRule>) {
         self.known.store(Arc::new(Known::new(self.cgroup_root.as_ref(), rules)));
     }
 
-    /// Where this host's cgroup v2 tree is mounted, if it is.
+    /// Returns the cgroup v2 mount point, if there is one.
     pub fn cgroup_root(&self) -> Option<&Path> {
         self.cgroup_root.as_deref()
     }
 
-    /// Whether units can be told on this host: a cgroup v2 tree is mounted.
+    /// Returns whether systemd units can be identified, which requires a cgroup v2 mount.
     pub fn tells_units(&self) -> bool {
         self.cgroup_root.is_some()
     }
 
-    /// Who is at the other end of the TCP connection `accepted`. Call it right after accept,
-    /// before reading.
+    /// Identifies the peer of the TCP connection `accepted`. Call this right after accept, before
+    /// reading.
     ///
-    /// Not async on purpose: it is some six system calls on loopback structures, tens of
-    /// microseconds in all, cheaper than a trip to another thread. Only the first caller from a
-    /// new cgroup costs more: the directories of the units that rules name are read again, under
+    /// This is deliberately synchronous. It makes about six system calls that take tens of
+    /// microseconds in total, which is cheaper than switching threads. Only the first caller from a
+    /// new cgroup costs more, because the directories of the rules' units are rescanned, subject to
     /// a budget.
     pub fn identify_inline(&self, accepted: impl AsFd) -> Caller {
         self.identify(accepted.as_fd(), None)
     }
 
-    /// As [`Self::identify_inline`], for a connection that was redirected to us: the caller
-    /// dialled `dialled` ([`mesh_sys::original_dst::original_dst`]).
+    /// Like `identify_inline`, for a redirected connection whose original destination is `dialled`.
     pub fn identify_redirected_inline(&self, accepted: impl AsFd, dialled: SocketAddr) -> Caller {
         self.identify(accepted.as_fd(), Some(dialled))
     }
@@ -134,7 +136,7 @@ impl Known {
         Self { rules, units: index.map(Mutex::new) }
     }
 
-    /// `None` if units cannot be told.
+    /// Looks up a cgroup. Returns `None` if units cannot be identified.
     fn find(&self, cgroup: Option<u64>) -> Option<Found> {
         let index = self.units.as_ref()?;
         let id = cgroup?;

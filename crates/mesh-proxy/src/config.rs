@@ -5,35 +5,35 @@ use std::time::Duration;
 
 use crate::upstream::pool::LinkLimits;
 
-/// What a caller that is known but matches no service may do.
+/// How to treat a local caller that is identified but matches no service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LocalCallers {
-    /// Nothing.
+    /// Deny its requests.
     #[default]
     Deny,
-    /// Call as the node.
+    /// Send its requests with the node's identity.
     Node,
 }
 
-/// What bounds the proxy; every wait and queue of it.
+/// The limits on every wait and queue in the proxy.
 #[derive(Clone, Copy, Debug)]
 pub struct ProxyLimits {
-    /// Connections accepted by one listener at a time.
+    /// The maximum number of concurrent connections per listener.
     pub connections_max: usize,
-    /// For a TLS handshake, and a link's greeting.
+    /// The timeout for a TLS handshake and for a link's greeting.
     pub handshake: Duration,
-    /// For the head of a request, from its first byte on.
+    /// The timeout for receiving request headers, measured from their first byte.
     pub head: Duration,
-    /// How long a kept connection may rest. Longer than clients usually keep theirs, for one that
-    /// is closed here just as the client sends on it is a lost request.
+    /// The idle timeout of a keep-alive connection. It is longer than that of most clients, because
+    /// a request is lost if the proxy closes the connection just as the client sends on it.
     pub rest: Duration,
-    /// A connection on which nothing moves either way is closed after this.
+    /// A connection with no traffic in either direction is closed after this duration.
     pub idle: Duration,
-    /// At shutdown, for what is in flight.
+    /// How long shutdown waits for requests in flight.
     pub drain: Duration,
-    /// How long a first use of an undeclared service waits for its routes.
+    /// How long the first request to an undeclared service waits for its routes.
     pub first_use: Duration,
-    /// Of links to other agents.
+    /// Limits for links to other agents.
     pub links: LinkLimits,
 }
 
@@ -52,11 +52,13 @@ impl Default for ProxyLimits {
     }
 }
 
-/// Where connections arrive that the packet filter redirects, and what becomes of some.
+/// Settings of the transparent listener, which receives the connections that nftables redirects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Redirected {
-    /// On 127.0.0.1. The same port of ::1 is listened on as well, if the host has IPv6.
+    /// The listen address on 127.0.0.1. If the host has IPv6, the proxy also listens on the same
+    /// port of ::1.
     pub address: SocketAddr,
-    /// Whether those to addresses where no service of the mesh is go on there as they are.
+    /// Whether connections to addresses that belong to no mesh service are passed through
+    /// unchanged.
     pub passes: bool,
 }

@@ -1,4 +1,4 @@
-//! [`Refusal`]: every way in which the proxy itself ends a call, and how callers see it.
+//! Every way in which the proxy itself fails a request or connection, and how callers see each one.
 
 use std::net::SocketAddr;
 
@@ -11,25 +11,25 @@ use mesh_link::{Code, LinkError};
 
 use crate::log_throttle::Throttle;
 
-/// Header that names the refusal's code.
+/// The header that carries the error code.
 pub(crate) const ERROR_HEADER: &str = "mesh-error";
 
-/// Header that names the rule that denied, or the limit.
+/// The header that names the denying rule or the exceeded rate limit.
 pub(crate) const RULE_HEADER: &str = "mesh-rule";
 
-/// Why the proxy ended a call.
+/// The reason the proxy failed a request or connection.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
     /// The request cannot be forwarded unambiguously.
     #[error("request refused: {0}")]
     BadRequest(String),
-    /// It is no request that has one reading.
+    /// The HTTP codec rejected the request as malformed or ambiguous.
     #[error("request refused: {0}")]
     Rejected(Reject),
-    /// No telling who calls.
+    /// The caller cannot be identified.
     #[error("caller unknown: {0}")]
     CallerUnknown(&'static str),
-    /// The caller is no service of this host.
+    /// The caller is not a service on this host.
     #[error(
         "caller is uid {0}, which is no service of this host; name its unit or user in services.d, or set local_callers = \"node\""
     )]
@@ -37,79 +37,80 @@ pub(crate) enum Refusal {
     /// The port belongs to another service.
     #[error("this port belongs to service {0}")]
     PortOfOther(String),
-    /// The callee's rules deny it.
+    /// The callee's access rules deny the request.
     #[error("denied by {rule}: {caller} may not call {service}")]
     Denied {
         /// The deciding rule, or `default`.
         rule: String,
-        /// Who called.
+        /// The caller.
         caller: String,
-        /// Whom.
+        /// The destination service.
         service: String,
     },
-    /// It is over a limit of the service.
+    /// The request exceeds one of the service's rate limits.
     #[error("over {} ({}), try again in {} s", .0.limit, .0.rate, .0.seconds)]
     Over(Box<Over>),
-    /// So says the callee's agent of a connection, and no more.
+    /// The callee's agent rejected a connection because of a rate limit, without further detail.
     #[error("over a limit of {0}")]
     Limited(String),
-    /// Policy, revocation or identity changed while the call was under way.
+    /// Policy, revocation or identity changed while the request was in flight.
     #[error("access to {0} was withdrawn while the call was under way")]
     Withdrawn(String),
-    /// The Host names no service.
+    /// The Host header names no service.
     #[error("no service in Host {0:?}, expected NAME or NAME.{1}")]
     NoService(String, String),
-    /// Nothing is known of the service.
+    /// No routes are known for the service.
     #[error("nothing is known of service {0} yet")]
     NoRoutes(String),
-    /// It has no endpoint that may be used.
+    /// The service has no usable endpoint.
     #[error("no healthy endpoint of {0}")]
     NoEndpoint(String),
-    /// It fails, and is left alone for a while.
+    /// The circuit breaker is open because the service is failing.
     #[error("circuit of {0} is open: most calls failed lately")]
     CircuitOpen(String),
-    /// As many calls are under way and wait as policy lets one host make.
+    /// This host has reached its limit of in-flight and pending requests to the service.
     #[error("as many calls of this host to {0} are under way as policy allows")]
     CircuitFull(String),
-    /// This host's agent has more to do than it bears.
+    /// This host's agent is overloaded.
     #[error("the agent of this host is overloaded")]
     Shed,
-    /// The service is not what the caller speaks.
+    /// The caller's protocol differs from the service's.
     #[error("service {service} speaks {declared}, found {found}")]
     Protocol {
         /// The service.
         service: String,
-        /// What it declares.
+        /// The protocol that the service declares.
         declared: &'static str,
-        /// What came.
+        /// The protocol that the caller used.
         found: &'static str,
     },
-    /// The other agent, or the application, cannot be reached.
+    /// The other agent or the application cannot be reached.
     #[error("cannot connect to {0}")]
     Connect(String),
     /// The exchange failed after the request was sent, for this reason.
     #[error("{0}")]
     Broken(String),
-    /// It took too long.
+    /// The request timed out.
     #[error("{what} did not answer within {ms} ms")]
     Timeout {
-        /// Who.
+        /// Who failed to respond.
         what: String,
-        /// How long it had.
+        /// The timeout in milliseconds.
         ms: u64,
     },
     /// This host has no valid certificate for the caller.
     #[error("no valid certificate for {0}")]
     NoIdentity(String),
-    /// Nobody is told: who would be has left, or the call or its connection was ended.
+    /// The caller disconnected, or the request or its connection was closed. No response is
+    /// delivered.
     #[error("its caller left, or its connection was closed, before it was answered")]
     CallerGone,
-    /// Policy has it fail.
+    /// Fault injection aborted the request.
     #[error("it fails on purpose: a fault of policy")]
     Fault {
-        /// The status of HTTP.
+        /// The HTTP status.
         status: u16,
-        /// The status of gRPC.
+        /// The gRPC status.
         grpc: u16,
     },
     /// The service is not, or no longer, hosted here.
@@ -117,20 +118,21 @@ pub(crate) enum Refusal {
     NotHosted(String),
 }
 
-/// Which limit a call is over.
+/// Details of the rate limit that a request exceeded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Over {
-    /// Its id.
+    /// The id of the limit.
     pub(crate) limit: String,
-    /// How often calls may come.
+    /// The allowed rate.
     pub(crate) rate: String,
-    /// When to try again.
+    /// The number of seconds to wait before retrying.
     pub(crate) seconds: u64,
-    /// The same, for programs.
+    /// The same information as response headers.
     pub(crate) standing: Standing,
 }
 
-/// Logs that a response of `who` was rejected. The operator has to see why: nobody else is at fault.
+/// Logs that a response from `who` was rejected. This is a warning, because only the operator can
+/// fix the cause.
 pub(crate) fn log_rejected_response(who: &str, why: &str) {
     static THROTTLE: Throttle = Throttle::new();
     if THROTTLE.allows() {
@@ -139,18 +141,18 @@ pub(crate) fn log_rejected_response(who: &str, why: &str) {
 }
 
 impl Refusal {
-    /// `who` closed the connection instead of responding.
+    /// Returns the error for `who` closing the connection instead of responding.
     pub(crate) fn broke_off(who: &str) -> Self {
         Self::Broken(format!("{who} broke off before it answered"))
     }
 
-    /// The proxy does not forward the response of `who`.
+    /// Logs and returns the error for a response from `who` that the proxy does not forward.
     pub(crate) fn rejected_response(who: &str, why: &str) -> Self {
         log_rejected_response(who, why);
         Self::Broken(format!("rejected the response of {who}: {why}"))
     }
 
-    /// The exchange with `who`, an application or an external service, ended with `error`.
+    /// Converts the `error` of an exchange with `who`, an application or an external service.
     pub(crate) fn of_exchange(who: &str, error: &SendError) -> Self {
         tracing::debug!(%error, "exchange with {who} failed");
         match error {
@@ -165,7 +167,7 @@ impl Refusal {
         }
     }
 
-    /// Stable, for metrics, logs and the `mesh-error` header.
+    /// Returns the stable code used in metrics, logs and the `mesh-error` header.
     pub(crate) fn code(&self) -> &'static str {
         match self {
             Self::BadRequest(_) | Self::Rejected(_) => "bad_request",
@@ -192,18 +194,18 @@ impl Refusal {
         }
     }
 
-    /// Whether the application surely never saw the call: its caller's agent may ask another one, and
-    /// counts what comes of it.
+    /// Returns whether the application definitely never saw the request. The caller's agent may
+    /// then try another endpoint, and counts the result.
     pub(crate) fn is_unseen(&self) -> bool {
         matches!(self, Self::NotHosted(_) | Self::NoEndpoint(_) | Self::Connect(_))
     }
 
-    /// Whether a connection was refused by the callee's agent, which counts it.
+    /// Returns whether the callee's agent rejected the connection, and has therefore counted it.
     pub(crate) fn is_told(&self) -> bool {
         matches!(self.link_code(), Code::DENIED | Code::LIMITED)
     }
 
-    /// As an HTTP status.
+    /// Returns the HTTP status.
     pub(crate) fn status(&self) -> StatusCode {
         match self {
             Self::BadRequest(_) => StatusCode::BAD_REQUEST,
@@ -224,7 +226,7 @@ impl Refusal {
             | Self::NotHosted(_) => StatusCode::SERVICE_UNAVAILABLE,
             Self::Protocol { .. } | Self::Connect(_) | Self::Broken(_) => StatusCode::BAD_GATEWAY,
             Self::Timeout { .. } => StatusCode::GATEWAY_TIMEOUT,
-            // of no registry, but so counted by nginx and those who came after
+            // 499 is not registered, but nginx and later proxies use it for this case.
             Self::CallerGone => StatusCode::from_u16(499).unwrap_or(StatusCode::BAD_REQUEST),
             Self::Fault { status, .. } => {
                 StatusCode::from_u16(*status).unwrap_or(StatusCode::SERVICE_UNAVAILABLE)
@@ -232,7 +234,7 @@ impl Refusal {
         }
     }
 
-    /// As the code of a link's reset, for TCP streams.
+    /// Returns the link reset code, for TCP streams.
     pub(crate) fn link_code(&self) -> Code {
         match self {
             Self::Denied { .. } | Self::Withdrawn(_) | Self::Protocol { .. } => Code::DENIED,
@@ -258,18 +260,18 @@ impl Refusal {
     }
 }
 
-/// What a caller is told of the limit that it is closest to.
+/// The rate-limit headers for the limit that a caller is closest to exceeding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Standing {
-    /// `ratelimit-policy`: how often calls may come.
+    /// `ratelimit-policy`: the quota and its window.
     pub(crate) policy: String,
     /// `ratelimit`: the remaining quota, and the seconds until more quota is available.
     pub(crate) state: String,
 }
 
 impl Standing {
-    /// Adds what is told, beside what the application tells of limits of its own: the fields are
-    /// lists (draft-ietf-httpapi-ratelimit-headers).
+    /// Appends the rate-limit headers. Any that the application set are kept, because the fields
+    /// are lists (draft-ietf-httpapi-ratelimit-headers).
     pub(crate) fn tell(&self, fields: &mut Fields) {
         for (name, value) in [("ratelimit-policy", &self.policy), ("ratelimit", &self.state)] {
             if let Err(error) = fields.append(name.as_bytes(), value.as_bytes()) {
@@ -278,31 +280,31 @@ impl Standing {
         }
     }
 }
-/// Why a body ended before its end.
+/// The reason a body ended prematurely.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BodyError {
-    /// The local caller's side.
+    /// Reading from the local caller failed.
     #[error("the caller's body failed: {0}")]
     Caller(mesh_http::BodyError),
-    /// The application's side.
+    /// Reading from the application failed.
     #[error("the application's body failed: {0}")]
     App(mesh_http::BodyError),
-    /// The other agent's side.
+    /// Reading from the other agent failed.
     #[error("the link failed: {0}")]
     Link(LinkError),
-    /// Another length than declared.
+    /// The body's length differs from the declared length.
     #[error("body of the other agent is not of its declared length")]
     Length,
     /// Policy, revocation or identity changed.
     #[error("call is no longer allowed")]
     Withdrawn,
-    /// The request is under way on another connection.
+    /// The request has been retried on another connection.
     #[error("request was sent again elsewhere")]
     SentAgain,
-    /// Nothing moved for too long.
+    /// The idle timeout expired.
     #[error("nothing moved for as long as policy lets an exchange rest")]
     Idle,
-    /// It moved for too long.
+    /// The maximum duration was exceeded.
     #[error("exchange lasted as long as policy lets it")]
     Over,
 }
@@ -325,13 +327,13 @@ pub enum ProxyError {
         "cannot listen on {address} for {purpose}; is another process on it? change {key} in agent.toml or stop that process"
     )]
     Bind {
-        /// The address.
+        /// The address that could not be bound.
         address: SocketAddr,
-        /// For what.
+        /// The purpose of the listener.
         purpose: &'static str,
         /// The key of agent.toml that sets it.
         key: &'static str,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },

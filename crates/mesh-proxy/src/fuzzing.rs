@@ -4,26 +4,26 @@ pub use crate::http::normalize::fuzz_admit;
 pub use crate::listener::mtls::client_hello::fuzz_client_hello;
 pub use crate::outbound::route_actions::fuzz_change;
 
-/// A request that was admitted.
+/// A request that passed normalization.
 #[derive(Debug)]
 pub struct Admitted {
-    /// What is matched, decided on, logged and forwarded.
+    /// The path that is matched, authorized, logged and forwarded.
     pub path: String,
-    /// The same with its query.
+    /// The path with its query.
     pub path_and_query: String,
-    /// What is routed by.
+    /// The host used for routing.
     pub host: String,
-    /// What is forwarded as Host.
+    /// The value forwarded as Host.
     pub authority: String,
 }
 
-/// A ClientHello that was read.
+/// A parsed ClientHello.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// The service asked for.
+    /// The requested service.
     pub name: Option<String>,
     /// The protocols offered.
     pub protocols: Option<Vec<Vec<u8>>>,
-    /// How many bytes were given until it was whole.
+    /// The number of bytes consumed until the ClientHello was complete.
     pub taken: usize,
 }

@@ -1,8 +1,9 @@
-//! The callee's side: accept → verify → decide → send to the application.
+//! The inbound (callee) side of the proxy: accept → verify → authorize → forward to the
+//! application.
 //!
-//! Access is decided here, on the request as received and against the service actually chosen.
-//! Calls from the same host come through [`Proxy::answer`] and [`Proxy::take_tcp`] as well, so
-//! they pass the same stages.
+//! Access is decided here, on the request as received and against the service that was actually
+//! chosen. Requests from the same host also go through `handle_inbound` and `accept_inbound_tcp`,
+//! so they pass the same stages.
 
 mod exchange;
 mod metrics_endpoint;
@@ -61,30 +62,30 @@ use crate::upstream::external::Wire;
 use crate::worker::Worker;
 use crate::worker::task_pool::{Hand, Job};
 
-/// What errors call the local application.
+/// How error messages refer to the local application.
 const APPLICATION: &str = "the application";
 
-/// Room beyond `max_header_size` for the headers that agents add.
+/// The allowance on top of `max_header_size` for the headers that agents add.
 const ADDED_HEADER_BYTES: usize = 4 << 10;
 
-/// How a request arrives at the agent of its service.
+/// Describes how a request arrived at the callee's agent.
 pub(crate) struct Arrival<'a> {
     pub(crate) peer: &'a Peer,
     pub(crate) service: &'a ServiceName,
-    /// The instance that it is for.
+    /// The instance that the request is for.
     pub(crate) target: &'a Target,
-    /// The protocols that its client offers to switch to; empty for none.
+    /// The protocols that the client offers to upgrade to. Empty if there are none.
     pub(crate) upgrade: &'a str,
     pub(crate) interim: &'a dyn Interim,
-    /// The other end, if it came over a link.
+    /// The link stream's responder, if the request came over a link.
     pub(crate) link: Option<&'a Responder>,
 }
 
-/// Which connections to the application an allowed request may use, and how.
+/// Determines which application connections an authorized request may use, and how.
 pub(crate) struct Sending<'a> {
     arrival: &'a Arrival<'a>,
     options: &'a ProxyOptions,
-    /// The client connection that it is bound to.
+    /// The id of the client connection that the request is bound to.
     owner: Option<u128>,
     single_use: bool,
 }
@@ -105,11 +106,11 @@ impl Sending<'_> {
     }
 }
 
-/// What came of a request.
+/// The result of an inbound request.
 pub(crate) enum Answer {
-    /// An answer of HTTP.
+    /// A regular HTTP response.
     Http(Response<ProxyBody>),
-    /// The application left HTTP, under a head with status 101.
+    /// The application upgraded the connection with a 101 response.
     Switched(Response<Taken>),
 }
 
@@ -118,13 +119,14 @@ impl Worker {
         let Job { incoming, peer, service } = job;
         match &incoming.open {
             Open::Http(_) => self.serve_exchange(incoming, &peer, &service).await,
-            // boxed, for calls of HTTP need not carry its state
+            // Boxed, so that HTTP requests do not carry this future's state.
             Open::Tcp(_) => Box::pin(self.serve_tcp(incoming, &peer, &service)).await,
         }
     }
 
-    /// Decides a request, whose Host is among its fields, and has the application answer it. `Err` is a
-    /// call that the application surely never saw, which may be tried elsewhere.
+    /// Authorizes a request, whose headers must include Host, and forwards it to the application.
+    /// `Err` means that the application definitely never saw the request, so it may be retried
+    /// elsewhere.
     pub(crate) async fn answer(
         self: &Arc<Self>, arrival: &Arrival<'_>, mut request: Request<ProxyBody>,
         canonical: Canonical,
@@ -174,7 +176,8 @@ impl Worker {
             Err(refusal) => (Err(refusal), None),
             Ok((place, standing)) => {
                 let declared = access.and_then(|access| access.protocol).unwrap_or_default();
-                // An older agent, or a route that sets `Authorization`, names no client connection.
+                // There is no client connection id if the caller's agent is older, or if a route
+                // sets `Authorization`.
                 let single_use =
                     said.connection.is_none() && authenticates_connection(&request.fields);
                 let owner = said.connection.or_else(|| single_use.then(|| self.ids.unique()));
@@ -222,7 +225,7 @@ impl Worker {
         }
     }
 
-    /// What rules and limits see of `request`.
+    /// Builds the view of `request` that access rules and rate limits match on.
     fn as_policy_sees(
         &self, arrival: &Arrival<'_>, request: &Request<ProxyBody>, canonical: Canonical,
     ) -> Asked {
@@ -246,7 +249,8 @@ impl Worker {
         }
     }
 
-    /// Sends the `rest` of a request whose response has begun, for as long as the call is allowed.
+    /// Sends the `rest` of a request body after the response has started, for as long as the
+    /// request stays authorized.
     fn finish_upload(&self, rest: Uploading, registered: Registered) {
         self.spawn(async move {
             tokio::select! {
@@ -257,7 +261,7 @@ impl Worker {
         });
     }
 
-    /// Has whoever is at `place` answer a request that was allowed, for as long as it stays so.
+    /// Forwards an authorized request to `place`, and aborts it if it loses its authorization.
     async fn ask(
         self: &Arc<Self>, place: Place<'_>, sending: &Sending<'_>, declared: Protocol,
         mut request: Request<ProxyBody>, registered: &Registered,
@@ -272,7 +276,7 @@ impl Worker {
         let address = match place {
             Place::Here(instance) => instance.address,
             Place::Outside(outside, at) => {
-                // Boxed, so that other calls need not carry its state.
+                // Boxed, so that other requests do not carry this future's state.
                 let mut asking =
                     Box::pin(self.ask_outside(service, (outside, at), sending, request));
                 return while_allowed(registered, service, asking.as_mut()).await;
@@ -298,8 +302,9 @@ impl Worker {
         while_allowed(registered, service, asking).await.map(|sent| sent.over(Wire::Plain))
     }
 
-    /// The one place where a call is allowed or denied, by `access`, the rules of `service`. None are
-    /// known of one that is not hosted here, and then nothing is allowed.
+    /// Allows or denies a request or connection according to `access`, the rules of `service`. This
+    /// is the only place that does so. A service that is not hosted here has no rules, so
+    /// everything is rejected.
     fn decide(
         &self, access: Option<&ServiceAccess>, peer: &Peer, service: &ServiceName,
         asked: Option<&Asked>,
@@ -327,8 +332,8 @@ impl Worker {
     }
 }
 
-/// What comes of `asking` for as long as the call stays allowed. It stays where it is: given by value it
-/// would be held twice, and copied with all of a call's state.
+/// Awaits `asking` for as long as the request stays authorized. The future is passed pinned,
+/// because passing it by value would store it twice and copy all of the request's state.
 async fn while_allowed<T>(
     registered: &Registered, service: &ServiceName,
     asking: Pin<&mut impl Future<Output = Result<T, Refusal>>>,
@@ -342,8 +347,8 @@ async fn while_allowed<T>(
     answer.map_err(|_| Refusal::Timeout { what: APPLICATION.to_owned(), ms })?
 }
 
-/// Changes or rejects what in `request` could make the application see something other than what policy
-/// saw, which is `asked`.
+/// Rewrites or rejects anything in `request` that could make the application see something other
+/// than `asked`, which is what policy saw.
 fn prepare(
     arrival: &Arrival<'_>, in_force: &InForce, asked: &Asked, request: &mut Request<ProxyBody>,
 ) -> Result<(), Refusal> {
@@ -393,7 +398,8 @@ fn prepare(
     Ok(())
 }
 
-/// The application's answer as the next hop may have it; `weight` counts the rest of what was asked.
+/// Prepares the application's response for the next hop. `weight` counts the remaining bytes of the
+/// exchange.
 fn answer_of(
     response: Response<RecvBody>, registered: Registered, weight: Option<(Arc<Weight>, Arc<Asked>)>,
 ) -> Response<ProxyBody> {
@@ -408,10 +414,10 @@ fn answer_of(
     response
 }
 
-/// Drops what an application could take for a header that the policy of `inspector` names, although
-/// policy did not see it: other spellings of the name, and trailers.
+/// Drops fields that an application could mistake for a header that the policy of `inspector`
+/// matches on, but that policy did not see: other spellings of the name, and trailers.
 ///
-/// gRPC servers keep `a_b` and `a-b` apart, so the headers of a service that `is_grpc` all stay.
+/// gRPC servers distinguish `a_b` from `a-b`, so no headers are dropped if `is_grpc` is set.
 pub(crate) fn screen(
     fields: &mut Fields, body: &mut ProxyBody, inspector: &Inspector<'_>, is_grpc: bool,
 ) {
@@ -429,7 +435,8 @@ pub(crate) fn screen(
     }
 }
 
-/// How long a connection of `peer` to `service` may last: until a certificate of either ends.
+/// Returns how long a connection from `peer` to `service` may last, which is until either
+/// certificate expires.
 pub(crate) fn life(proxy: &Worker, peer: &PeerIdentity, service: &ServiceName) -> Duration {
     let own_end = proxy.identities.service(service).map(|source| source.current().not_after);
     pool::remaining(own_end.map_or(peer.not_after, |end| end.min(peer.not_after)))

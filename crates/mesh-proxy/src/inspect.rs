@@ -1,4 +1,4 @@
-//! What the proxy does right now, for the people of its host.
+//! Reports the proxy's current state to operators of the host.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,31 +20,31 @@ use crate::telemetry::tap::Taps;
 use crate::upstream::endpoints::balance_of;
 use crate::worker::Worker;
 
-/// Looks at a running proxy.
+/// A handle for inspecting a running proxy.
 #[derive(Clone, Debug)]
 pub struct Viewer(Arc<[Arc<Worker>]>, watch::Receiver<NameStates>);
 
 impl ProxyHandle {
-    /// Who can look at it from elsewhere.
+    /// Returns a handle for inspecting the proxy from other tasks.
     pub fn viewer(&self) -> Viewer {
         Viewer(Arc::clone(&self.workers), self.names())
     }
 }
 
 impl Viewer {
-    /// Whether every worker takes a task `within` that time. One that stands still serves nobody, and only
-    /// a new process helps.
+    /// Returns whether every worker runs a task `within` that time. A stuck worker serves no
+    /// requests, and only a restart helps.
     pub async fn turn(self, within: Duration) -> bool {
         let tasks = self.0.iter().map(|worker| worker.runtime.spawn(async {}));
         timeout(within, join_all(tasks)).await.is_ok()
     }
 
-    /// Where somebody may look at its calls.
+    /// Returns the proxy's taps.
     pub fn taps(&self) -> &Arc<Taps> {
         &self.0[0].taps
     }
 
-    /// What it does now.
+    /// Returns the proxy's current state.
     pub fn view(&self) -> ProxyView {
         let snapshot = self.0[0].load();
         let outside = self.0[0].names.all();
@@ -82,7 +82,7 @@ impl Viewer {
         }
     }
 
-    /// What is left for retries, if policy has any for the service.
+    /// Returns the remaining retry budget, if the service has a retry or hedging policy.
     fn retries(&self, routes: &ServiceRoutes) -> Option<RetriesLeft> {
         let of_routes = routes.routes.iter().map(|route| &route.resilience);
         let mut all = of_routes.chain([&routes.resilience]);
@@ -94,22 +94,23 @@ impl Viewer {
         Some(RetriesLeft { service, left, most: SAVED_RETRIES_MAX })
     }
 
-    /// What each worker counted of its calls since this was asked last.
+    /// Returns the flows that each worker has counted since the last call.
     pub fn take_flows(&self) -> Vec<Flows> {
         self.0.iter().map(|worker| worker.known.take_flows()).collect()
     }
 
-    /// The slowest calls lately that `filter` wants, slowest first.
+    /// Returns the slowest recent requests that match `filter`, slowest first.
     pub fn slow(&self, filter: &SlowFilter) -> Vec<SlowCall> {
         let wanted = |call: &SlowCall| filter.matches(call);
-        // now first: what is past meanwhile would be missed, and is found twice at worst
+        // Read the current window first. In the other order, a request that moves to the past
+        // window in between would be missed; this way it is at worst found twice.
         let now = self.0.iter().flat_map(|worker| worker.slow.seen(wanted));
         let mut calls: Vec<SlowCall> = now.collect();
         calls.extend(self.0[0].slow.past().seen(wanted));
         slowest(calls, SLOW_CALLS_MAX)
     }
 
-    /// How many calls are under way to this host's instance of `service` on `port`.
+    /// Returns the number of requests in flight to the local instance of `service` on `port`.
     pub fn serving(&self, service: &ServiceName, port: u16) -> u64 {
         self.0.iter().map(|worker| worker.connections.serving(service, port) as u64).sum()
     }
@@ -129,7 +130,7 @@ impl Viewer {
             ejected_for = ejected_ms.map(|_| "Retry-After, or out of reach".to_owned());
         }
         let parts = self.0.iter().map(|worker| worker.endpoints.part(service, endpoint, balance));
-        // rounded up, for who gets calls has some weight
+        // Round up, because an endpoint that gets requests has a non-zero weight.
         let weight_now = (f64::from(endpoint.weight) * parts.fold(1.0, f64::min)).ceil() as u32;
         SeenEndpoint {
             service: service.clone(),

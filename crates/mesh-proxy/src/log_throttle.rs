@@ -1,9 +1,9 @@
-//! [`Throttle`]: keeps a warning that any request can cause from flooding the log.
+//! Keeps a warning that any request can cause from flooding the log.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How often refused handshakes are logged.
+/// The minimum interval between log messages about rejected handshakes.
 pub(crate) const REFUSAL_SAID_EVERY: Duration = Duration::from_secs(60);
 
 const WINDOW: Duration = Duration::from_secs(10);
@@ -18,7 +18,7 @@ impl Throttle {
         Self(Mutex::new(None))
     }
 
-    /// Whether one more line may be logged now.
+    /// Returns whether one more line may be logged now.
     pub(crate) fn allows(&self) -> bool {
         let mut window = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         window.take_if(|(start, _)| start.elapsed() >= WINDOW);

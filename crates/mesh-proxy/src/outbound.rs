@@ -1,6 +1,7 @@
-//! The caller's side: accept → identify → route → pick → send.
+//! The outbound (caller) side of the proxy: accept → identify → route → pick → send.
 //!
-//! The caller's agent never decides an allow: it only finds who calls, whom, and where.
+//! The caller's agent never grants access. It only determines who is calling, which service, and
+//! which endpoint.
 
 mod attempt_log;
 mod connect;
@@ -45,14 +46,14 @@ use crate::tcp;
 use crate::upstream::binding::Binding;
 use crate::worker::Worker;
 
-/// Who calls, with the certificate to show.
+/// The identity of a local caller and the certificate to present for it.
 #[derive(Clone, Debug)]
 pub(crate) struct Source {
-    /// The identity.
+    /// The SPIFFE ID.
     id: SpiffeId,
-    /// Its short name, for metrics and logs.
+    /// The short name, for metrics and logs.
     name: Arc<str>,
-    /// Its certificate, while it is valid.
+    /// Provides the current certificate.
     svid: Arc<SvidSource>,
 }
 
@@ -62,19 +63,20 @@ impl Source {
     }
 }
 
-/// Whom a local HTTP connection may call.
+/// How the destination of requests on a local HTTP connection is chosen.
 #[derive(Clone, Debug)]
 pub(crate) enum Targets {
-    /// One service, whatever the Host says.
+    /// Always this service, regardless of the Host header.
     One(ServiceName),
-    /// The one that the Host names.
+    /// The service that the Host header names.
     ByHost,
 }
 
-/// A connection that was opened.
+/// The future that serves a connection once it has been set up.
 struct Serving(Pin<Box<dyn Future<Output = ()> + Send>>);
 
-/// What opens a connection takes no place in one that lasts.
+/// Runs the setup future and then the future that it returns, so that a long-lived connection does
+/// not keep the setup state in memory.
 async fn opened(opening: Pin<Box<impl Future<Output = Serving>>>) {
     opening.await.0.await;
 }
@@ -98,7 +100,7 @@ pub(crate) fn serve_explicit(
     }))
 }
 
-/// Serves one connection to the address that the name of `target` leads to.
+/// Serves one connection to the virtual IP of `target`.
 pub(crate) fn serve_named(
     proxy: Arc<Worker>, stream: TcpStream, target: ServiceName, registered: Registered,
 ) -> impl Future<Output = ()> + Send {
@@ -108,7 +110,7 @@ pub(crate) fn serve_named(
     }))
 }
 
-/// Serves one connection that is for `target`, as what that speaks.
+/// Serves one connection for `target`, using that service's protocol.
 async fn serve_target(
     proxy: Arc<Worker>, stream: TcpStream, source: Result<Source, Refusal>, target: ServiceName,
     registered: Registered,
@@ -123,25 +125,26 @@ async fn serve_target(
     registered.becomes(check(&source));
     Serving(Box::pin(async move {
         let close = &registered.close;
-        // boxed, for an `async fn` holds its arguments twice
+        // Boxed, because an `async fn` stores its arguments twice.
         Box::pin(stream::serve(&proxy, stream, source, target, routes, close)).await;
     }))
 }
 
-/// A connection lasts as long as the host has the service that it acts as.
+/// Returns the check that closes a connection once the service that it acts as leaves this host.
 fn check(source: &Result<Source, Refusal>) -> Check {
     let service = source.as_ref().ok().and_then(|source| source.id.as_service());
     Check::Local(service.map(|(_, service)| service.clone()))
 }
 
-/// Made before it is awaited, for an `async fn` holds its arguments twice.
+/// Serves a local HTTP connection. This is not an `async fn`, because that would store its
+/// arguments twice.
 pub(crate) fn serve_http(
     proxy: Arc<Worker>, stream: TcpStream, source: Result<Source, Refusal>, targets: Targets,
     registered: Registered,
 ) -> impl Future<Output = ()> + Send {
     registered.becomes(check(&source));
     if let Err(error) = stream.set_nodelay(true) {
-        // its other end has left already, which the first read says too
+        // The peer has already disconnected, which the first read reports too.
         tracing::debug!(%error, "local connection ended at once");
     }
     let (stream, moved) = tcp::counted(stream);
@@ -150,13 +153,14 @@ pub(crate) fn serve_http(
         let serving = async {
             let Worker { parting, places, limits, .. } = &*service.proxy;
             let config = http1::Config { rest: limits.rest, head: limits.head, places };
-            // boxed, as what is over once the connection rests
+            // Boxed, so that an idle connection does not keep this state.
             let (spoken, stream) = Box::pin(sniff(stream, &config, parting)).await?;
-            // once the proxy closes, what is in flight finishes and the client comes back elsewhere;
-            // HTTP/1.1 can say so in an answer only, so that one who has none yet is waited for
+            // During shutdown, requests in flight finish and the client reconnects elsewhere.
+            // HTTP/1.1 can only signal this in a response, so the proxy waits for a client that has
+            // not had one yet.
             Some(match spoken {
                 Spoken::Http1 => http1::serve(stream, &service, &config, parting).await,
-                // boxed, for most connections need not carry its state
+                // Boxed, so that HTTP/1.1 connections do not carry this future's state.
                 Spoken::Http2 => {
                     let served =
                         Box::pin(http2::serve(stream, &service, &config, &service.proxy.closing));
@@ -185,19 +189,19 @@ pub(crate) fn serve_http(
     }
 }
 
-/// The short name of who calls, or `unknown`.
+/// Returns the caller's short name, or `unknown`.
 fn name_of(source: &Result<Source, Refusal>) -> &str {
     source.as_ref().map_or("unknown", |source| &source.name)
 }
 
-/// What is done when `route`, one of `routes`, leads to what is slow, fails or is busy.
+/// Returns the resilience policy of `route`, an index into `routes`, or else that of the service.
 fn of_route(routes: &ServiceRoutes, route: Option<usize>) -> &Resilience {
     let route = route.and_then(|at| routes.routes.get(at));
     route.map_or(&routes.resilience, |route| &route.resilience)
 }
 
-/// The routes of `service`, to which one of `routes` leads: mostly these. They say what holds for
-/// everything that goes there.
+/// Returns the routes of the backend `service`, which is usually the service of `routes` itself.
+/// They hold the settings for all traffic to that backend.
 fn called<'a>(
     snapshot: &'a ProxySnapshot, routes: &'a ServiceRoutes, service: &ServiceName,
 ) -> Option<&'a ServiceRoutes> {
@@ -207,7 +211,7 @@ fn called<'a>(
     snapshot.routes.get(service).map(|routes| &**routes)
 }
 
-/// The requests of one local connection.
+/// Handles the requests of one local connection.
 struct Local {
     proxy: Arc<Worker>,
     source: Result<Source, Refusal>,
@@ -216,7 +220,7 @@ struct Local {
 }
 
 impl Local {
-    /// The highest value of a `limit` among the services that this connection may call.
+    /// Returns the highest value of `limit` among the services that this connection may call.
     fn highest(&self, limit: fn(&ProxyOptions) -> usize) -> usize {
         self.proxy.live.read_options(|options| match &self.targets {
             Targets::One(service) => limit(options.of(service)),
@@ -266,16 +270,17 @@ impl Service for Local {
     }
 
     fn refuse_called(&self, reject: &Reject) -> Response<ProxyBody> {
-        // its record was written when the call ended
+        // The request was already recorded when it ended.
         Refusal::Rejected(reject.clone()).response()
     }
 }
 
 impl Worker {
-    /// Who calls on `stream`, asked of the kernel before a byte is read.
+    /// Identifies the caller on `stream` by asking the kernel, before any data is read.
     fn identify(&self, stream: &TcpStream, upstream: Option<&Upstream>) -> Result<Source, Refusal> {
         let identified = match upstream {
-            // the port alone says who calls, for the service names neither unit nor user
+            // The port alone identifies the caller, because the service specifies neither a unit
+            // nor a user.
             Some(upstream) if !upstream.exclusive => self.source(&upstream.source),
             _ => {
                 let caller = self.callers.identify_inline(stream);
@@ -285,7 +290,8 @@ impl Worker {
         self.told(identified)
     }
 
-    /// `identified`, counted if it is a refusal. What the caller asks for is logged as it is refused.
+    /// Counts `identified` if it is an error, and returns it. The caller's requests are logged
+    /// individually as they are rejected.
     fn told(&self, identified: Result<Source, Refusal>) -> Result<Source, Refusal> {
         if let Err(refusal) = &identified {
             self.metrics.caller_refused(refusal.code());
@@ -293,7 +299,8 @@ impl Worker {
         identified
     }
 
-    /// What `caller` acts as, on a port of `owner` if it has one.
+    /// Returns the identity that `caller` acts as. `owner` is the service that owns the port, if
+    /// any.
     fn source_of(&self, caller: Caller, owner: Option<&ServiceName>) -> Result<Source, Refusal> {
         let service = match caller {
             Caller::Service(service) => Some(service),
@@ -322,21 +329,22 @@ impl Worker {
         Ok(Source::new(self.load().host.service_id(service), svid))
     }
 
-    /// The snapshot in force and the routes of `service` in it; asks for them at first use.
+    /// Returns the current snapshot and its routes for `service`. On first use, subscribes to the
+    /// service and waits for them.
     async fn routes(
         &self, service: &ServiceName,
     ) -> Result<(Arc<ProxySnapshot>, Arc<ServiceRoutes>), Refusal> {
         let unknown = || Refusal::NoRoutes(service.to_string());
         let found = |snapshot: Arc<ProxySnapshot>| {
             let routes = snapshot.routes.get(service).cloned();
-            // routes without endpoints are half of what a call needs
+            // A request needs both routes and endpoints.
             let whole = routes.filter(|_| snapshot.endpoints.contains_key(service));
             whole.map(|routes| (snapshot, routes))
         };
         if let Some(both) = found(self.load()) {
             return Ok(both);
         }
-        // before it is asked for, and before it is looked for again
+        // Subscribe to changes before requesting the service and before checking again.
         let mut changed = self.live.changed();
         if !self.live.want(service) {
             return Err(unknown());
@@ -354,15 +362,15 @@ impl Worker {
     }
 }
 
-/// An explicit port: which instance it serves, and whom it calls.
+/// An explicit port: the instance that it belongs to and the service that it connects to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Upstream {
     /// The instance whose file declares the port.
     pub(crate) instance: InstanceId,
-    /// The service that whoever connects acts as.
+    /// The service that connecting clients act as.
     pub(crate) source: ServiceName,
-    /// Whether only callers known as `source` may use it.
+    /// Whether only callers identified as `source` may use the port.
     pub(crate) exclusive: bool,
-    /// The service called.
+    /// The destination service.
     pub(crate) target: ServiceName,
 }

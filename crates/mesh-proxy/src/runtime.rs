@@ -39,48 +39,49 @@ use crate::worker::task_pool::Hands;
 use crate::worker::thread::{self, Thread};
 use crate::worker::{Shared, Worker};
 
-/// What the proxy is given.
+/// The dependencies and settings of the proxy.
 #[derive(Debug)]
 pub struct ProxyDeps {
-    /// The config in force.
+    /// The active config.
     pub live: Arc<Live>,
-    /// Certificates and trust.
+    /// Certificates and the trust bundle.
     pub identities: Arc<Identities>,
-    /// Who is calling on this host.
+    /// Identifies local callers.
     pub callers: Arc<Callers>,
-    /// How often its services were called.
+    /// The rate limiter for this host's services.
     pub limiter: Arc<Limiter>,
-    /// Counters.
+    /// Proxy metrics.
     pub metrics: ProxyMetrics,
-    /// What is logged, and where.
+    /// The access log.
     pub access_log: Arc<AccessLog>,
-    /// What is recorded.
+    /// Records trace spans.
     pub tracer: Arc<Tracer>,
-    /// Where they are read.
+    /// Renders the metrics response.
     pub page: MakePage,
-    /// See [`LocalCallers`].
+    /// How to treat local callers that match no service.
     pub local_callers: LocalCallers,
-    /// Where other agents connect.
+    /// The listen address for connections from other agents.
     pub inbound: SocketAddr,
-    /// Where local callers connect to be routed by Host; `None` for nowhere.
+    /// The listen address for local requests that are routed by Host header. `None` disables the
+    /// listener.
     pub http: Option<SocketAddr>,
-    /// Where redirected connections arrive; `None` for nowhere.
+    /// The transparent listener. `None` disables it.
     pub redirected: Option<Redirected>,
-    /// Which services are called by their names' addresses; `None` for no such listeners.
+    /// The services that get a listener on their virtual IP. `None` disables these listeners.
     pub named: Option<Named>,
     /// The DNS zone whose names the Host header may carry, such as `mesh`.
     pub dns_zone: String,
-    /// Where this host stands, for services that prefer near endpoints.
+    /// This host's zone, used by services that prefer nearby endpoints.
     pub zone: Option<ZoneName>,
-    /// The CA certificates by which hosts outside of the mesh are verified.
+    /// The CA certificates used to verify external hosts.
     pub ca_bundle: PathBuf,
-    /// Bounds.
+    /// Timeouts and connection limits.
     pub limits: ProxyLimits,
-    /// Threads that carry calls, at least one.
+    /// The number of worker threads. At least one is started.
     pub workers: usize,
-    /// Ends the proxy: it drains, then stops.
+    /// When cancelled, the proxy drains and then stops.
     pub shutdown: CancellationToken,
-    /// Where it gets its listening sockets from.
+    /// The source of listening sockets.
     pub listeners: Listeners,
 }
 
@@ -90,17 +91,19 @@ pub struct ProxyHandle {
     pub workers: Arc<[Arc<Worker>]>,
     threads: Vec<crate::Thread>,
     pub states: tokio::sync::watch::Receiver<Vec<ListenerState>>,
-    /// Those that the settings name.
+    /// The listeners whose addresses come from the settings.
     pub fixed: Vec<Listening<TcpListener>>,
     pub names: tokio::sync::watch::Receiver<NameStates>,
     inbound: SocketAddr,
     http: Option<SocketAddr>,
 }
 
-/// Binds the fixed listeners and starts serving; explicit ports follow the snapshot.
+/// Binds the fixed listeners and starts serving. Explicit upstream ports are opened and closed as
+/// the snapshot changes.
 ///
 /// # Errors
-/// [`ProxyError`] if a fixed listener cannot be had.
+/// Returns `ProxyError` if a fixed listener cannot be bound, or if TLS or a worker cannot be set
+/// up.
 pub async fn start(deps: ProxyDeps) -> Result<ProxyHandle, ProxyError> {
     let open = |address, purpose, key| {
         let failed = |source| ProxyError::Bind { address, purpose, key, source };
@@ -144,22 +147,22 @@ pub async fn start(deps: ProxyDeps) -> Result<ProxyHandle, ProxyError> {
 }
 
 impl ProxyHandle {
-    /// Where other agents connect.
+    /// Returns the address that other agents connect to.
     pub fn inbound(&self) -> SocketAddr {
         self.inbound
     }
 
-    /// Where local callers connect to be routed by Host.
+    /// Returns the address of the local listener that routes by Host header.
     pub fn http(&self) -> Option<SocketAddr> {
         self.http
     }
 
-    /// The explicit ports, bound or with the reason why not.
+    /// Returns the state of each explicit port: bound, or the reason it is not.
     pub fn listeners(&self) -> Vec<ListenerState> {
         self.states.borrow().clone()
     }
 
-    /// What listens for services that are called by name, as it changes.
+    /// Returns a receiver for the state of the virtual IP listeners.
     pub fn names(&self) -> tokio::sync::watch::Receiver<NameStates> {
         self.names.clone()
     }

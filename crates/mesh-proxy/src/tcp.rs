@@ -1,4 +1,5 @@
-//! Copying bytes both ways, until both sides ended, nothing moves, or the connection must close.
+//! Relays bytes in both directions until both sides have finished, a timeout expires, or the
+//! connection must close.
 
 mod half;
 pub(crate) mod throttle;
@@ -24,10 +25,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::connection::close_signal::Close;
 
-/// For what came on a connection before its other end broke off to be taken.
+/// How long data that arrived on a connection before its peer aborted may take to be delivered.
 const LAST_WORDS: Duration = Duration::from_secs(5);
 
-/// Bytes in each direction.
+/// The bytes relayed in each direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Copied {
     /// From the caller.
@@ -43,17 +44,17 @@ impl From<Option<Copied>> for Sizes {
     }
 }
 
-/// How long a connection, or an exchange whose answer began, may last.
+/// The timeouts of a connection, or of an exchange whose response has started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Lasting {
-    /// While nothing moves either way.
+    /// The maximum time without traffic in either direction.
     pub(crate) idle: Duration,
-    /// Whatever moves; `None` is without end.
+    /// The maximum total duration, or `None` for no limit.
     whole: Option<Duration>,
 }
 
 impl Lasting {
-    /// As `policy` says; `usual` is how long nothing may move where it is silent.
+    /// Reads the timeouts from `policy`. `usual` is the idle timeout if policy sets none.
     pub(crate) fn of(policy: &Resilience, usual: Duration) -> Self {
         let idle = policy.idle_timeout_ms.map_or(usual, Duration::from_millis);
         Self { idle, whole: policy.stream_timeout_ms.map(Duration::from_millis) }
@@ -69,20 +70,20 @@ impl From<Duration> for Lasting {
 /// How a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ended {
-    /// Both sides were done.
+    /// Both sides finished normally.
     Done,
-    /// One side broke off.
+    /// One side reset the connection or failed.
     Broken,
-    /// Nothing moved for too long.
+    /// The idle timeout expired.
     Idle,
-    /// It lasted as long as policy lets it.
+    /// The maximum duration was exceeded.
     Over,
     /// Policy or shutdown closed it.
     Closed,
 }
 
 impl Ended {
-    /// Stable, for logs and metrics.
+    /// Returns the stable name used in logs and metrics.
     pub(crate) fn as_str(&self) -> &'static str {
         match self {
             Self::Done => "done",
@@ -94,8 +95,8 @@ impl Ended {
     }
 }
 
-/// Copies between `caller` and `callee`, with half-close, until the end, or as long as it may last.
-/// What passes is counted in `weight` at once.
+/// Relays between `caller` and `callee`, with half-close, until both finish or a timeout expires.
+/// Bytes are added to `weight` as they pass.
 pub(crate) fn copy<A, B>(
     mut caller: A, mut callee: B, (lasting, weight): (Lasting, Option<Arc<Weight>>), close: &Close,
 ) -> impl Future<Output = (Copied, Ended)>
@@ -103,7 +104,8 @@ where
     A: End,
     B: End,
 {
-    // here and below no `async fn`, which holds its arguments twice
+    // This and the functions below are not `async fn`, because that would store their arguments
+    // twice.
     let (sent, received) = (Counter::default(), Counter::default());
     let (mut there, mut back) = (Way::new(), Way::new());
     let (mut turn, mut weighed) = (false, (0, 0));
@@ -117,7 +119,7 @@ where
         };
         let both = async {
             let copying = poll_fn(|cx| {
-                // in turns, or a direction that always has something to copy would starve the other
+                // Alternate the order, or a direction that always has data would starve the other.
                 turn = !turn;
                 let mut done = true;
                 for is_there in [turn, !turn] {
@@ -135,14 +137,16 @@ where
                 if done { Poll::Ready(Ok(())) } else { Poll::Pending }
             });
             let Err((is_there, error)) = copying.await else { return Ok(()) };
-            // What had come the other way may say why it broke off. Reads go by what the event loop said last,
-            // which may be older than that.
+            // Data that has already arrived in the other direction may explain the failure. Yield
+            // first, because reads rely on the event loop's last readiness report, which may
+            // predate that data.
             yield_now().await;
             let left = poll_fn(|cx| match is_there {
                 true => back.poll_left(cx, &mut callee, &mut caller, &received),
                 false => there.poll_left(cx, &mut caller, &mut callee, &sent),
             });
-            // boxed, for most connections need no timer of this; who takes nothing may itself wait to be read
+            // Boxed, because most connections never need this timer. It is needed because a peer
+            // that does not read may itself be waiting to be read.
             let _late = Box::pin(timeout(LAST_WORDS, left)).await;
             Err(error)
         };
@@ -156,49 +160,49 @@ where
     }
 }
 
-/// A transport whose bytes are counted, and the count.
+/// Wraps a transport to count its bytes, and returns it with the counter.
 pub(crate) fn counted<T>(io: T) -> (Counted<T>, Moved) {
     let moved = Moved::default();
     (Counted { io, moved: moved.clone() }, moved)
 }
 
-/// See [`counted`].
+/// A transport that counts the bytes passing through it.
 #[derive(Debug)]
 pub(crate) struct Counted<T> {
     io: T,
     moved: Moved,
 }
 
-/// What passed in either direction so far: bytes, or parts of messages.
+/// Counts activity in either direction, as bytes or message parts.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Moved(Arc<Passed>);
 
 #[derive(Debug, Default)]
 struct Passed {
     count: Counter,
-    /// When the request's body had passed.
+    /// When the request body finished.
     sent: OnceLock<Instant>,
-    /// Whether the proxy waits for the client to send more of that body.
+    /// Whether the proxy is waiting for the client to send more of the request body.
     awaits_client: AtomicBool,
 }
 
 impl Moved {
-    /// Counts more.
+    /// Adds to the count.
     pub(crate) fn add(&self, more: usize) {
         self.0.count.add(more);
     }
 
-    /// What was counted so far.
+    /// Returns the count.
     pub(crate) fn get(&self) -> u64 {
         self.0.count.get()
     }
 
-    /// The request's body has passed.
+    /// Records that the request body has finished.
     pub(crate) fn sent(&self) {
         self.0.sent.get_or_init(Instant::now);
     }
 
-    /// Notes whether the proxy now waits for the client to send more of the request's body.
+    /// Records whether the proxy is waiting for the client to send more of the request body.
     pub(crate) fn set_awaits_client(&self, awaits: bool) {
         self.0.awaits_client.store(awaits, Ordering::Relaxed);
     }
@@ -207,17 +211,18 @@ impl Moved {
         self.0.awaits_client.load(Ordering::Relaxed)
     }
 
-    /// Since when the request's body has passed.
+    /// Returns when the request body finished.
     pub(crate) fn sent_at(&self) -> Option<Instant> {
         self.0.sent.get().copied()
     }
 
-    /// Returns once nothing moved for `idle`, and at most twice that.
+    /// Completes after at least `idle`, and at most twice that, without activity.
     pub(crate) fn stalled(&self, idle: Duration) -> impl Future<Output = ()> {
         stalled(&self.0.count, &self.0.count, idle)
     }
 
-    /// Returns once this lasted too long: if nothing moves, after at most twice the time for that.
+    /// Completes when a timeout expires. The idle timeout may take up to twice its duration to be
+    /// detected.
     pub(crate) fn outlasted(&self, lasting: Lasting) -> impl Future<Output = Ended> {
         outlasted(&self.0.count, &self.0.count, lasting)
     }
@@ -286,7 +291,7 @@ fn broken(error: io::Error) -> Ended {
     Ended::Broken
 }
 
-/// Bytes so far; one task, so a cell would do but for `Send`.
+/// A byte count. Only one task uses it, so a `Cell` would do if it did not have to be `Send`.
 #[derive(Debug, Default)]
 struct Counter(AtomicU64);
 
@@ -300,7 +305,7 @@ impl Counter {
     }
 }
 
-/// Returns once nothing moved either way for as long as that may be, or all of its time is over.
+/// Completes when the idle timeout or the maximum duration expires.
 async fn outlasted(sent: &Counter, received: &Counter, Lasting { idle, whole }: Lasting) -> Ended {
     let stalled = stalled(sent, received, idle);
     match whole {
@@ -310,7 +315,7 @@ async fn outlasted(sent: &Counter, received: &Counter, Lasting { idle, whole }: 
     Ended::Idle
 }
 
-/// Returns once nothing moved either way for `idle`.
+/// Completes once there has been no traffic in either direction for `idle`.
 fn stalled(sent: &Counter, received: &Counter, idle: Duration) -> impl Future<Output = ()> {
     let mut before = 0;
     async move {
@@ -357,7 +362,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_server_said_before_it_broke_off_arrives_though_its_caller_sends_on() {
+    async fn server_data_before_reset_reaches_a_caller_that_keeps_sending() {
         for turns in 0..2 {
             let (mut app, caller) = tokio::io::duplex(1024);
             let (callee, mut server) = tokio::io::duplex(64);
@@ -387,7 +392,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn b_slow_what_moves_no_byte_is_seen_and_what_drips_is_not() {
+    async fn idle_timeout_detects_stalls_but_not_slow_traffic() {
         let idle = Duration::from_secs(5);
         let (mut client, io) = tokio::io::duplex(64);
         let (mut io, moved) = counted(io);
@@ -402,7 +407,7 @@ mod tests {
             () = dripping => {}
             _ = moved.outlasted(idle.into()) => panic!("it was not silent"),
         }
-        // a reader that takes nothing: what cannot be written moves nothing either
+        // A peer that does not read counts as idle, because a blocked write makes no progress.
         let writing = async { drop(io.write_all(&[0; 100]).await) };
         let began = Instant::now();
         tokio::select! {
@@ -413,7 +418,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_silent_connection_ends() {
+    async fn idle_connection_times_out() {
         let (_app, caller) = tokio::io::duplex(64);
         let (callee, _server) = tokio::io::duplex(64);
         let close = Close::default();
@@ -422,7 +427,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_that_always_moves_ends_when_its_time_is_over() {
+    async fn active_connection_ends_at_maximum_duration() {
         let (mut app, caller) = tokio::io::duplex(64);
         let (callee, mut server) = tokio::io::duplex(64);
         let (close, began) = (Close::default(), Instant::now());

@@ -1,4 +1,5 @@
-//! Two agents in one process over real sockets and real mTLS, with snapshots made by hand.
+//! Proxy tests with two agents in one process, over real sockets and real mTLS, using hand-built
+//! snapshots.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
 mod balancing;

@@ -86,35 +86,35 @@ impl Worker {
         self.live.load()
     }
 
-    /// Runs `work` as a task of this worker, which ends with the worker at the latest.
+    /// Spawns `work` on this worker. The task does not outlive the worker.
     pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.runtime.spawn(work);
     }
 
-    /// [`Self::spawn`] for a loop that accepts connections until [`Proxy::closing`].
+    /// Like `spawn`, for an accept loop that runs until `closing` is cancelled.
     pub(crate) fn spawn_accepting(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.spawn(self.accepting.track_future(work));
     }
 
-    /// Enters a call, and only then loads the snapshot that it is decided by: a change is in that
-    /// snapshot, or is seen by the next check.
+    /// Registers a request and only then loads the config that it is authorized against. Any change
+    /// is therefore either in that config or caught by the next check.
     pub(crate) fn enter(&self, check: Check) -> (Registered, Arc<InForce>) {
         let registered = self.connections.register(check);
         (registered, self.live.in_force())
     }
 
-    /// Picks one that was not `tried`, and if possible none that is left out.
+    /// Picks an endpoint that is not in `tried`, avoiding ejected ones if possible.
     pub(crate) fn pick<'a>(
         &self, choice: &Choice<'a>, tried: &[&Endpoint],
     ) -> Option<&'a Endpoint> {
         let ejected =
             |endpoint: &Endpoint| self.guards.ejected(&choice.endpoints.service, endpoint);
         let ejected: Ejected<'_> = &ejected;
-        // while there is none nobody looks for one
+        // Skip the ejection lookups while no endpoint is ejected.
         self.endpoints.pick(choice, tried, self.guards.ejects().then_some(ejected))
     }
 
-    /// Whether nobody is left among `choice` who may be expected to take a call.
+    /// Returns whether no endpoint in `choice` can be expected to accept a request.
     pub(crate) fn all_refuse(&self, choice: &Choice<'_>) -> bool {
         let service = &choice.endpoints.service;
         self.endpoints.all_refuse(choice, &|endpoint| self.guards.ejected(service, endpoint))

@@ -1,15 +1,16 @@
-//! Long work that gives way to writes.
+//! Runs long jobs at a low priority, so that they do not delay writes.
 
 use std::{panic, thread};
 
 use rustix::process::{getpriority_process, setpriority_process};
 
-/// The niceness at which a checkpoint is written: a tenth of a core that Raft would take whole.
+/// The nice value for writing a checkpoint, which gets a tenth of a core when it competes with
+/// Raft.
 const CHECKPOINT_NICE: i32 = 10;
 
-/// Does `work` at a low priority, and blocks until it is done: on a thread of its own, for no thread
-/// gets its priority back (setpriority(2); on Linux each thread has its own).
-/// Where none can be started, it does it itself.
+/// Runs `work` at a low priority and blocks until it is done. It uses a new thread, because a
+/// thread cannot raise its priority again (setpriority(2); on Linux the priority is per thread). If
+/// no thread can be started, the work runs on the calling thread.
 pub(crate) fn run<T: Send>(work: impl Fn() -> T + Sync) -> T {
     let nicely = || {
         let me = Some(rustix::thread::gettid());
@@ -36,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_work_gives_way_and_who_asked_for_it_does_not() {
+    fn work_runs_at_low_priority_and_caller_does_not() {
         let nice = || getpriority_process(Some(rustix::thread::gettid())).unwrap();
         let before = nice();
         assert_eq!(run(nice), before.max(CHECKPOINT_NICE));

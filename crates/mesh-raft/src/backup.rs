@@ -1,12 +1,12 @@
-//! A state as one stream of bytes: what `mesh snapshot save` writes, and what a leader sends to a
-//! member that is too far behind for the log.
+//! Encodes a state as one byte stream. `mesh snapshot save` writes this format, and the leader
+//! sends it to a member that is too far behind for the log.
 //!
 //! ```text
 //! "MESHSNAP" | version u16 | header length u32 | header | state length u64 | state | SHA-256
 //! ```
 //!
-//! Integers are big-endian, header and state MessagePack; the SHA-256 covers all before it. Private
-//! keys are in the state sealed only.
+//! Integers are big-endian, and the header and state are MessagePack. The SHA-256 covers everything
+//! before it. The state only contains private keys in sealed form.
 
 use mesh_core::identity::TrustDomain;
 use mesh_core::limits::RESTORE_BYTES_MAX;
@@ -18,93 +18,94 @@ use serde::{Deserialize, Serialize};
 use crate::codec::{self, CodecError};
 use crate::state_hash::Fold;
 
-/// Why bytes are not a backup that can be used.
+/// The reason why data is not a usable backup.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
-    /// Another kind of file.
+    /// The data is not a backup file.
     #[error("this is not a mesh backup: it does not start with MESHSNAP")]
     Magic,
-    /// Another release's format.
+    /// The backup has another release's format.
     #[error("backup has format version {found}, expected {expected}")]
     Version {
-        /// As found.
+        /// The version in the file.
         found: u16,
-        /// What this release writes and reads.
+        /// The version that this release reads and writes.
         expected: u16,
     },
-    /// Over the bound.
+    /// The backup exceeds the size limit.
     #[error("backup has {found} bytes, expected at most {max}")]
     TooLarge {
-        /// As found.
+        /// The size in bytes.
         found: u64,
-        /// The bound.
+        /// The size limit.
         max: u64,
     },
-    /// Cut short, or with something behind it.
+    /// The backup is truncated or has trailing data.
     #[error("backup has {found} bytes, expected {expected}: it was cut or added to")]
     Length {
-        /// As found.
+        /// The actual size.
         found: u64,
-        /// By its own account; a lower bound if cut within the header.
+        /// The size that the backup declares, or a lower bound if the header is truncated.
         expected: u64,
     },
-    /// Damaged.
+    /// The checksum does not match.
     #[error("backup does not match its SHA-256: it is damaged")]
     Damaged,
-    /// Whole, but not understood.
+    /// The backup is intact but cannot be decoded.
     #[error("backup's {part} cannot be read by this release")]
     Content {
-        /// Header or state.
+        /// `header` or `state`.
         part: &'static str,
-        /// Why.
+        /// The decoding error.
         #[source]
         source: CodecError,
     },
-    /// Whole and understood, but not as a server writes it.
+    /// The backup decodes, but is not what a server would have written.
     #[error("backup's header does not fit its state")]
     Inconsistent,
 }
 
-/// What a backup says about itself.
+/// The metadata of a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Header {
-    /// When it was made, by the clock of the server that made it.
+    /// The creation time, by the clock of the server that created it.
     pub made_at: UnixMillis,
-    /// The release that made it.
+    /// The release that created it.
     pub release: String,
-    /// The mesh it is of; `None` before `mesh init`.
+    /// The trust domain of its mesh, or `None` before `mesh init`.
     pub trust_domain: Option<TrustDomain>,
-    /// The state it holds.
+    /// The revision of its state.
     pub revision: Revision,
-    /// SHA-256 of the state as it is written here.
+    /// The SHA-256 of the encoded state.
     pub state_hash: [u8; 32],
 }
 
-/// A backup at a glance.
+/// A summary of a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Inspection {
-    /// What it says about itself.
+    /// The backup's header.
     pub header: Header,
-    /// The state's hash, as servers tell theirs at that revision.
+    /// The state hash, comparable to the one that servers report at that revision.
     pub state_hash: [u8; 32],
-    /// Bytes of the whole.
+    /// The total size in bytes.
     pub bytes: u64,
-    /// Control servers in it.
+    /// The number of control servers.
     pub servers: usize,
-    /// Nodes in it.
+    /// The number of nodes.
     pub nodes: usize,
-    /// Services with instances.
+    /// The number of services with instances.
     pub services: usize,
-    /// Policy version in force.
+    /// The active policy version.
     pub policy_version: u64,
 }
 
-/// Writes `state` as a backup made at `made_at`.
+/// Encodes `state` as a backup created at `made_at`.
 ///
 /// # Errors
-/// [`BackupError::TooLarge`] over [`RESTORE_BYTES_MAX`]; `Content` if serde refuses it.
+/// `BackupError::TooLarge` above `RESTORE_BYTES_MAX`, or `BackupError::Content` if serialization
+/// fails.
 pub fn encode_backup(state: &MeshState, made_at: UnixMillis) -> Result<Vec<u8>, BackupError> {
     let body = codec::encode(state).map_err(|source| content("state", source))?;
     let header = Header {
@@ -131,27 +132,28 @@ pub fn encode_backup(state: &MeshState, made_at: UnixMillis) -> Result<Vec<u8>, 
     Ok(bytes)
 }
 
-/// Reads a backup: whole, undamaged and exactly what [`encode_backup`] writes for its state.
+/// Decodes a backup. It must be complete, undamaged, and exactly what `encode_backup` writes for
+/// its state.
 ///
 /// # Errors
-/// [`BackupError`], by what is wrong first.
+/// `BackupError` for the first problem found.
 pub fn decode_backup(bytes: &[u8]) -> Result<MeshState, BackupError> {
     open(bytes).map(|(_, state)| state)
 }
 
-/// What the backup that begins with `start` says about itself; nothing of it is checked.
+/// Decodes the header from the first bytes of a backup, without verifying anything.
 ///
 /// # Errors
-/// [`BackupError`] if the header is not whole, or not understood.
+/// `BackupError` if the header is incomplete or cannot be decoded.
 pub fn peek(start: &[u8]) -> Result<Header, BackupError> {
     let (header, _) = split_header(start)?;
     codec::decode(header).map_err(|source| content("header", source))
 }
 
-/// Reads a backup and says what is in it; checks it as [`decode_backup`] does.
+/// Verifies a backup like `decode_backup` and summarizes its content.
 ///
 /// # Errors
-/// As [`decode_backup`].
+/// The errors of `decode_backup`.
 pub fn inspect(bytes: &[u8]) -> Result<Inspection, BackupError> {
     let (header, state) = open(bytes)?;
     Ok(Inspection {
@@ -178,7 +180,7 @@ fn open(bytes: &[u8]) -> Result<(Header, MeshState), BackupError> {
     if fits { Ok((header, state)) } else { Err(BackupError::Inconsistent) }
 }
 
-/// The header's and the state's bytes, once lengths and hash are right.
+/// Verifies the lengths and the hash, and returns the encoded header and state.
 fn split(bytes: &[u8]) -> Result<(&[u8], &[u8]), BackupError> {
     let found = bytes.len() as u64;
     if bytes.len() > RESTORE_BYTES_MAX {
@@ -201,7 +203,7 @@ fn split(bytes: &[u8]) -> Result<(&[u8], &[u8]), BackupError> {
     Ok((header, body))
 }
 
-/// The header's bytes, and what follows them.
+/// Returns the encoded header and the bytes after it.
 fn split_header(bytes: &[u8]) -> Result<(&[u8], &[u8]), BackupError> {
     let cut = |expected: u64| BackupError::Length { found: bytes.len() as u64, expected };
     let rest = bytes.strip_prefix(MAGIC).ok_or_else(|| {
@@ -231,7 +233,7 @@ fn too_large(found: usize) -> BackupError {
 
 const MAGIC: &[u8; 8] = b"MESHSNAP";
 const VERSION: u16 = 1;
-/// Bytes of everything but header and state.
+/// The size of everything except the header and the state.
 const FRAME: usize = MAGIC.len() + 2 + 4 + 8 + 32;
 
 #[cfg(test)]
@@ -243,7 +245,7 @@ mod tests {
         MeshState { revision: Revision::new(1, 42), clock: UnixMillis(7), ..MeshState::default() }
     }
 
-    /// What [`encode_backup`] writes, but with any parts.
+    /// Frames arbitrary parts in the same way as `encode_backup`.
     fn frame(version: u16, header: &[u8], body: &[u8]) -> Vec<u8> {
         let mut bytes = MAGIC.to_vec();
         bytes.extend(version.to_be_bytes());
@@ -257,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn backups_come_back_as_they_were() {
+    fn backup_round_trips() {
         let bytes = encode_backup(&state(), UnixMillis(9)).unwrap();
         assert_eq!(decode_backup(&bytes).unwrap(), state());
         let seen = inspect(&bytes).unwrap();
@@ -269,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn no_part_of_a_backup_is_a_backup() {
+    fn truncated_or_extended_backup_is_rejected() {
         let bytes = encode_backup(&state(), UnixMillis(9)).unwrap();
         for len in 0..bytes.len() {
             let error = decode_backup(&bytes[..len]).unwrap_err();
@@ -280,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_found() {
+    fn every_flipped_bit_is_detected() {
         let bytes = encode_backup(&state(), UnixMillis(9)).unwrap();
         for at in 0..bytes.len() {
             for bit in 0..8 {

@@ -1,9 +1,11 @@
-//! Checkpoints: the state on disk, so that the log need not reach back to its beginning.
+//! Checkpoints store the state on disk, so that the log does not have to be kept from its
+//! beginning.
 //!
-//! `<root>/<index>-<term>/` holds a `MANIFEST` and the files it lists, each with size and SHA-256;
-//! the manifest ends with a line of its own SHA-256. Histories lie beside the state, in [`segments`].
-//! One is written as `*.tmp`, synced, read back and only then renamed; two are kept. A corrupt one is
-//! set aside as `*.corrupt` and the older one used, if the log reaches back that far.
+//! `<root>/<index>-<term>/` holds a `MANIFEST` and the files that it lists, each with its size and
+//! SHA-256. The manifest ends with a line containing its own SHA-256. Histories are stored next to
+//! the state in segment files. A checkpoint is written as `*.tmp`, synced, read back and only then
+//! renamed, and two are kept. A corrupt one is set aside as `*.corrupt`, and the older one is used
+//! if the log reaches back that far.
 
 mod segments;
 
@@ -25,56 +27,56 @@ use crate::wal::{Vfs, Wal};
 pub(crate) const CHECKPOINTS_KEPT: usize = 2;
 const MANIFEST_BYTES_MAX: u64 = 1 << 20;
 
-/// Why a checkpoint could not be written, or read.
+/// The reason why a checkpoint could not be written or read.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CheckpointError {
-    /// The disk refused.
+    /// A file operation failed.
     #[error("cannot {op} {path:?}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         op: &'static str,
-        /// On which file.
+        /// The affected path.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// The bytes are not what was written.
+    /// A file does not have the content that was written.
     #[error("checkpoint file {path:?} is corrupt: {what}")]
     Corrupt {
-        /// Which file.
+        /// The path of the file.
         path: PathBuf,
         /// What is wrong with it.
         what: String,
     },
-    /// Another release's format.
+    /// The checkpoint has another release's format.
     #[error("checkpoint {path:?} has format version {found}, expected {expected}")]
     Version {
-        /// Which.
+        /// The path of the manifest.
         path: PathBuf,
-        /// As found.
+        /// The version in the manifest.
         found: u32,
-        /// What this release reads.
+        /// The version that this release reads.
         expected: u32,
     },
-    /// Whole, but not understood.
+    /// A file is intact but cannot be decoded.
     #[error("checkpoint file {path:?} cannot be read by this release")]
     Content {
-        /// Which file.
+        /// The path of the file.
         path: PathBuf,
-        /// Why.
+        /// The decoding error.
         #[source]
         source: CodecError,
     },
-    /// The state in memory is not what its changes made of it.
+    /// The state in memory does not match its incrementally computed hash.
     #[error(
         "the state in memory is not the sum of its changes, and was not written: the memory of \
         this host fails, or this release is at fault; started again, this server goes by its log, \
         which is whole"
     )]
     Parted,
-    /// The log was purged up to `purged`, and no sound checkpoint reaches that far.
+    /// The log was purged up to `purged`, and no valid checkpoint reaches that far.
     #[error(
         "the log starts after entry {purged} and no sound checkpoint in {root:?} reaches it \
         (newest sound: {newest:?}); keep a copy of the data directory, remove this server from \
@@ -82,16 +84,16 @@ pub enum CheckpointError {
         is left, restore a backup"
     )]
     NotCovered {
-        /// Where checkpoints are.
+        /// The checkpoint directory.
         root: PathBuf,
-        /// The last entry that the log dropped.
+        /// The last entry that was purged from the log.
         purged: u64,
-        /// The index of the newest sound checkpoint.
+        /// The index of the newest valid checkpoint.
         newest: Option<u64>,
     },
 }
 
-/// A state with its place in the log.
+/// A state with its position in the log.
 #[derive(Clone, Debug)]
 pub(crate) struct Checkpoint {
     pub(crate) meta: SnapshotMeta,
@@ -105,7 +107,7 @@ struct Manifest {
     last_log_id: Option<LogId>,
     membership: Membership,
     revision: Revision,
-    /// SHA-256 of the state's file, as hex.
+    /// The SHA-256 of the state file, in hex.
     state_hash: String,
     files: Vec<FileEntry>,
 }
@@ -118,11 +120,11 @@ struct FileEntry {
     sha256: String,
 }
 
-/// Writes `checkpoint` below `root` and drops all but the newest two; returns once it is on disk
-/// and was read back. Writing one that is there already does nothing. Blocks.
+/// Writes `checkpoint` below `root` and deletes all but the newest two. Returns once it is on disk
+/// and has been read back. Does nothing if the checkpoint already exists. Blocks the thread.
 ///
 /// # Errors
-/// [`CheckpointError`]; then what was there before still is.
+/// `CheckpointError`, in which case the existing checkpoints are unchanged.
 pub(crate) fn write(root: &Path, checkpoint: &Checkpoint) -> Result<(), CheckpointError> {
     let name = name(&checkpoint.meta);
     let (path, tmp) = (root.join(&name), root.join(format!("{name}.tmp")));
@@ -137,7 +139,7 @@ pub(crate) fn write(root: &Path, checkpoint: &Checkpoint) -> Result<(), Checkpoi
     let made = write_new(root, &tmp, checkpoint)
         .and_then(|()| fs::rename(&tmp, &path).map_err(|e| failed("rename", &tmp, e)));
     if let Err(error) = made {
-        // On a full disk, the log needs the room that this takes. The first error counts.
+        // On a full disk, the log needs this space. Report the original error, not this one.
         let _ = remove(&tmp);
         return Err(error);
     }
@@ -165,22 +167,23 @@ fn write_new(root: &Path, dir: &Path, checkpoint: &Checkpoint) -> Result<(), Che
     verify(dir)
 }
 
-/// Removes what a crash left half written below `dir`, which is `<data>/raft`: on a full disk, the
-/// log needs that room to open. Not while somebody has the log: he may be writing. Blocks.
+/// Removes checkpoints that a crash left half-written below `dir`, which is `<data>/raft`, because
+/// on a full disk the log needs that space to open. Does nothing while another process holds the
+/// log, because it may be writing one. Blocks the thread.
 ///
 /// # Errors
-/// `Io` if it cannot be removed.
+/// `CheckpointError::Io` if they cannot be removed.
 pub(crate) fn sweep(dir: &Path, disk: &dyn Vfs) -> Result<(), CheckpointError> {
     let (root, held) = (dir.join(DIR), Wal::hold(disk, &dir.join(LOG)));
     if held.is_ok() && root.exists() { list(&root).map(drop) } else { Ok(()) }
 }
 
-/// The newest sound checkpoint below `root` that the log still continues, if there is one;
-/// `purged` is the last entry that the log dropped. Blocks.
+/// Returns the newest valid checkpoint below `root` that the log continues from, if any. `purged`
+/// is the last entry that was purged from the log. Blocks the thread.
 ///
 /// # Errors
-/// [`CheckpointError::NotCovered`] if entries between checkpoint and log are lost; `Io` if the
-/// directory cannot be read.
+/// `CheckpointError::NotCovered` if entries between the checkpoint and the log are missing, or
+/// `CheckpointError::Io` if the directory cannot be read.
 pub(crate) fn newest(
     root: &Path, purged: Option<u64>,
 ) -> Result<Option<Checkpoint>, CheckpointError> {
@@ -211,7 +214,7 @@ pub(crate) fn newest(
     }
 }
 
-/// Reads the checkpoint at `path` and checks all of it.
+/// Reads and fully verifies the checkpoint at `path`.
 fn read(path: &Path) -> Result<Checkpoint, CheckpointError> {
     let manifest = read_manifest(path)?;
     let Some((entry, segments)) =
@@ -239,7 +242,7 @@ fn read(path: &Path) -> Result<Checkpoint, CheckpointError> {
     Ok(Checkpoint { meta, state: Arc::new(state) })
 }
 
-/// Checks sizes and hashes of the checkpoint at `path`.
+/// Verifies the file sizes and hashes of the checkpoint at `path`.
 fn verify(path: &Path) -> Result<(), CheckpointError> {
     let manifest = read_manifest(path)?;
     manifest
@@ -248,7 +251,7 @@ fn verify(path: &Path) -> Result<(), CheckpointError> {
         .try_for_each(|entry| read_checked(&path.join(file_name(path, entry)?), entry).map(drop))
 }
 
-/// The name of `entry`, which must lead nowhere else.
+/// Returns the file name of `entry`, which must not point outside the checkpoint.
 fn file_name<'a>(path: &Path, entry: &'a FileEntry) -> Result<&'a Path, CheckpointError> {
     let name = Path::new(&entry.name);
     if name.components().count() != 1 || name.file_name().is_none() {
@@ -257,9 +260,9 @@ fn file_name<'a>(path: &Path, entry: &'a FileEntry) -> Result<&'a Path, Checkpoi
     Ok(name)
 }
 
-/// Writes the files of `state` into `dir`, the state first. A segment that the older checkpoint below
-/// `root` has too is taken over from there: so the two that are kept share no file, and what
-/// befalls one does not befall the other.
+/// Writes the files of `state` into `dir`, starting with the state itself. A segment that the older
+/// checkpoint below `root` also has is hard-linked from there. That checkpoint is deleted next, so
+/// the two that remain share no file and damage to one does not affect the other.
 fn write_files(
     root: &Path, dir: &Path, state: &MeshState,
 ) -> Result<Vec<FileEntry>, CheckpointError> {
@@ -281,7 +284,8 @@ fn write_files(
     Ok(files)
 }
 
-/// Whether `dir` has the file of `entry` now, out of the sound one in `older`.
+/// Hard-links the file of `entry` from `older` into `dir` if it is intact, and returns whether that
+/// worked.
 fn take_over(older: &Path, dir: &Path, entry: &FileEntry) -> bool {
     let from = older.join(&entry.name);
     read_checked(&from, entry).is_ok() && fs::hard_link(&from, dir.join(&entry.name)).is_ok()
@@ -345,8 +349,8 @@ fn read_manifest(dir: &Path) -> Result<Manifest, CheckpointError> {
     serde_json::from_str(body).map_err(what)
 }
 
-/// The bytes of a file that is as the manifest says. That alone bounds it: a server that could not
-/// read back what it wrote would never start again.
+/// Reads a file and verifies it against the manifest. The manifest is the only size limit, because
+/// a server that could not read back what it wrote would never start again.
 fn read_checked(path: &Path, entry: &FileEntry) -> Result<Vec<u8>, CheckpointError> {
     let bytes = read_bounded(path, entry.bytes)?;
     if bytes.len() as u64 != entry.bytes {
@@ -359,7 +363,7 @@ fn read_checked(path: &Path, entry: &FileEntry) -> Result<Vec<u8>, CheckpointErr
     Ok(bytes)
 }
 
-/// The file's bytes, at most one more than `max`.
+/// Reads the file, up to one byte more than `max`.
 fn read_bounded(path: &Path, max: u64) -> Result<Vec<u8>, CheckpointError> {
     let file = match File::open(path) {
         Ok(file) => file,
@@ -373,34 +377,36 @@ fn read_bounded(path: &Path, max: u64) -> Result<Vec<u8>, CheckpointError> {
     Ok(bytes)
 }
 
-/// Indices of the checkpoints below `root`, newest first. Changes nothing. Blocks.
+/// Returns the indices of the checkpoints below `root`, newest first. Changes nothing. Blocks the
+/// thread.
 ///
 /// # Errors
-/// `Io` if the directory cannot be read.
+/// `CheckpointError::Io` if the directory cannot be read.
 pub(crate) fn indices(root: &Path) -> Result<Vec<u64>, CheckpointError> {
     Ok(scan(root)?.0.into_iter().map(|(index, _, _)| index).collect())
 }
 
-/// Bytes of the newest checkpoint below `root`, as its manifest says; 0 if there is none. Blocks.
+/// Returns the size of the newest checkpoint below `root` according to its manifest, or 0 if there
+/// is none. Blocks the thread.
 ///
 /// # Errors
-/// [`CheckpointError`] if that cannot be read.
+/// `CheckpointError` if the manifest cannot be read.
 pub(crate) fn bytes(root: &Path) -> Result<u64, CheckpointError> {
     let Some((_, _, newest)) = scan(root)?.0.into_iter().next() else { return Ok(0) };
     Ok(read_manifest(&newest)?.files.iter().map(|entry| entry.bytes).sum())
 }
 
-/// Checkpoints below `root` as (index, term, path), newest first; leftovers of a crash are removed.
+/// Lists the checkpoints below `root`, newest first, and removes the leftovers of a crash.
 fn list(root: &Path) -> Result<Vec<Found>, CheckpointError> {
     let (found, leftovers) = scan(root)?;
     leftovers.iter().try_for_each(|path| remove(path))?;
     Ok(found)
 }
 
-/// Index, term and path of a checkpoint.
+/// The index, term and path of a checkpoint.
 type Found = (u64, u64, PathBuf);
 
-/// Checkpoints below `root`, newest first, and what a crash left half written.
+/// Returns the checkpoints below `root`, newest first, and those that a crash left half-written.
 fn scan(root: &Path) -> Result<(Vec<Found>, Vec<PathBuf>), CheckpointError> {
     let (mut found, mut leftovers) = (Vec::new(), Vec::new());
     for entry in fs::read_dir(root).map_err(|e| failed("read", root, e))? {
@@ -424,7 +430,8 @@ fn prune(root: &Path) -> Result<(), CheckpointError> {
     list(root)?.iter().skip(CHECKPOINTS_KEPT).try_for_each(|(_, _, path)| remove(path))
 }
 
-/// Keeps a corrupt checkpoint for people to look at, under a name that is never read; one at most.
+/// Keeps a corrupt checkpoint for inspection, under a name that is never read. Only the latest one
+/// is kept.
 fn set_aside(path: &Path) -> Result<(), CheckpointError> {
     let root = path.parent().unwrap_or(path);
     let aside = root.join("last.corrupt");
@@ -449,7 +456,7 @@ fn name(meta: &SnapshotMeta) -> String {
     format!("{index}-{term}")
 }
 
-/// The term in which the entry was made.
+/// Returns the term in which the entry was created.
 pub(crate) fn term(id: &LogId) -> u64 {
     id.committed_leader_id().term
 }
@@ -462,7 +469,7 @@ fn corrupt(path: &Path, what: impl Into<String>) -> CheckpointError {
     CheckpointError::Corrupt { path: path.to_owned(), what: what.into() }
 }
 
-/// Counts and hashes what passes on its way to the file.
+/// A writer that counts and hashes the bytes on their way to the file.
 struct Hashing {
     out: BufWriter<File>,
     context: aws_lc_rs::digest::Context,
@@ -482,7 +489,7 @@ impl Write for Hashing {
     }
 }
 
-/// The directory of checkpoints, beside the log's.
+/// The name of the checkpoint directory, which is next to the log's.
 pub(crate) const DIR: &str = "checkpoints";
 const FORMAT: u32 = 1;
 const MANIFEST: &str = "MANIFEST";

@@ -1,4 +1,5 @@
-//! What all parts of a node share: proposals, reads and the way to the leader.
+//! The state shared by all parts of a Raft node: proposals, linearizable reads and forwarding to
+//! the leader.
 
 use std::fmt;
 use std::sync::Arc;
@@ -27,37 +28,37 @@ use crate::wire::{self, Change, ChangeReply, Propose, ProposeReply, ReadIndex, R
 
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Why a write has no outcome.
+/// The reason why a write has no outcome.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProposeError {
-    /// Surely not applied: there is no leader, or none within reach.
+    /// Not applied, because there is no leader or it is unreachable.
     #[error("no leader within {0:?}")]
     NoLeader(Duration),
-    /// Surely not applied.
+    /// Not applied, because the write was not accepted.
     #[error("the write was not accepted: {0}")]
     Unavailable(String),
-    /// Perhaps applied, now or later: read before trying again.
+    /// The write may have been applied, or may still be. Read the state before retrying.
     #[error("it is not known whether the write was applied: {0}")]
     Unknown(String),
-    /// Surely not applied: the command is larger than the log takes.
+    /// Not applied, because the command is too large for the log.
     #[error("command has {found} bytes, expected at most {max}")]
     TooLarge {
-        /// As found.
+        /// The size in bytes.
         found: usize,
-        /// The bound.
+        /// The size limit.
         max: usize,
     },
-    /// In the log, and refused the same by every replica.
+    /// The command is in the log, and every replica rejected it in the same way.
     #[error(transparent)]
     Rejected(#[from] Rejected),
 }
 
-/// Why a read cannot be linearizable now.
+/// The reason why a linearizable read is not possible right now.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// No leader, or it could not reach a majority.
+    /// There is no leader, or it could not reach a majority.
     #[error("no leader with a majority within {0:?}")]
     NoLeader(Duration),
     /// This server has not caught up.
@@ -65,7 +66,7 @@ pub enum ReadError {
     Behind(Duration),
 }
 
-/// See the module.
+/// The Raft handle and everything needed to propose, read and forward to the leader.
 pub(crate) struct Cluster {
     pub(crate) raft: openraft::Raft<TypeConfig, Machine>,
     pub(crate) published: Arc<Published>,
@@ -74,14 +75,14 @@ pub(crate) struct Cluster {
     pub(crate) commits: Arc<Commits>,
     pub(crate) clock: Clock,
     pub(crate) changes: mpsc::Sender<(Change, oneshot::Sender<ChangeReply>)>,
-    /// The highest feature level that this server speaks.
+    /// The highest feature level that this server supports.
     pub(crate) level: u32,
 }
 
-/// Tells the time that commands are stamped with.
+/// The clock that timestamps commands.
 pub type Clock = Arc<dyn Fn() -> UnixMillis + Send + Sync>;
 
-/// Where the leader is.
+/// The location of the leader.
 enum Leader {
     Me,
     Other(Arc<Peer>),
@@ -89,7 +90,7 @@ enum Leader {
 }
 
 impl Cluster {
-    /// See `Node::propose_within`.
+    /// Implements `Node::propose_within`.
     pub(crate) async fn propose(
         &self, by: Principal, kind: CommandKind, limit: Duration,
     ) -> Result<Outcome, ProposeError> {
@@ -126,22 +127,22 @@ impl Cluster {
         Err(last)
     }
 
-    /// Writes as the leader; never forwards, so that requests do not go in circles.
+    /// Writes as the leader. Never forwards, so that requests cannot loop.
     pub(crate) async fn propose_here(
         &self, by: Principal, kind: CommandKind, limit: Duration,
     ) -> ProposeReply {
         self.write(&mut Arc::new(Command { at: UnixMillis::default(), by, kind }), limit).await
     }
 
-    /// Stamps `command` with the time, and has it written.
+    /// Timestamps `command` and appends it to the log.
     async fn write(&self, command: &mut Arc<Command>, limit: Duration) -> ProposeReply {
-        // before the log: a server that could not read the entry would have to stop
+        // Check this before appending, because a server that cannot read an entry has to halt.
         let state = self.published.load();
         let (now, found) = (state.feature_level, command.kind.level());
         if state.mesh.is_some() && found > now {
             return ProposeReply::Done(Outcome::Rejected(Rejected::FeatureLevel { now, found }));
         }
-        // or each write that waits would keep a state alive
+        // Otherwise every pending write would keep an old state alive.
         drop(state);
         Arc::make_mut(command).at = (self.clock)();
         match timeout(limit, self.raft.client_write(Request(Arc::clone(command)))).await {
@@ -162,7 +163,7 @@ impl Cluster {
         }
     }
 
-    /// See `Node::linearizable`.
+    /// Implements `Node::linearizable`.
     pub(crate) async fn linearizable(&self, limit: Duration) -> Result<(), ReadError> {
         let end = Instant::now() + limit;
         let index = loop {
@@ -191,8 +192,8 @@ impl Cluster {
         applied.map(drop).map_err(|_| ReadError::Behind(limit))
     }
 
-    /// The index up to which somebody must have applied the log for a linearizable read, if we
-    /// lead.
+    /// Returns the log index that must be applied for a linearizable read, if this server is the
+    /// leader.
     pub(crate) async fn read_index_here(&self, limit: Duration) -> ReadReply {
         match timeout(limit, self.raft.get_read_log_id(ReadPolicy::ReadIndex)).await {
             Ok(Ok((id, _))) => ReadReply::Index(id.index()),
@@ -204,7 +205,7 @@ impl Cluster {
         }
     }
 
-    /// Has the leader change the membership; tries again while there is no leader.
+    /// Asks the leader to change the membership, retrying while there is no leader.
     pub(crate) async fn change(&self, change: Change, limit: Duration) -> Result<(), String> {
         let end = Instant::now() + limit;
         let mut last = format!("no leader within {limit:?}");
@@ -233,7 +234,7 @@ impl Cluster {
         Err(last)
     }
 
-    /// Queues a change for the one task that makes them.
+    /// Queues a change for the single task that makes membership changes.
     pub(crate) async fn change_here(&self, change: Change) -> ChangeReply {
         let (tx, rx) = oneshot::channel();
         if self.changes.try_send((change, tx)).is_err() {
@@ -246,7 +247,7 @@ impl Cluster {
         }
     }
 
-    /// POSTs to one member by name.
+    /// Sends an RPC to the member with the given name.
     pub(crate) async fn call(
         &self, to: &ServerName, name: &str, body: Bytes, limit: Duration,
     ) -> Result<Bytes, CallError> {
@@ -259,7 +260,7 @@ impl Cluster {
         self.peers.get(id, &node).call(&route, body, wire::CALL_BYTES_MAX, limit).await
     }
 
-    /// The leader this server knows of, while a majority is behind it: id and node.
+    /// Returns the ID and node of the known leader, as long as it has a quorum.
     pub(crate) fn leader_node(&self) -> Option<(u64, ServerNode)> {
         let id = self.quorum.leader()?;
         let metrics = self.raft.metrics();
@@ -267,12 +268,12 @@ impl Cluster {
         Some((id, metrics.membership_config.get_node(&id)?.clone()))
     }
 
-    /// Whether this server leads, and a majority is behind it.
+    /// Returns whether this server is the leader and has a quorum.
     pub(crate) fn is_leader(&self) -> bool {
         self.quorum.leader() == Some(self.peers.me().id)
     }
 
-    /// All members, voters and learners.
+    /// Returns all members, both voters and learners.
     pub(crate) fn nodes(&self) -> Vec<(u64, ServerNode)> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -287,13 +288,15 @@ impl Cluster {
         }
     }
 
-    /// Waits for news of the cluster, a moment at most.
+    /// Waits briefly for a change in the cluster's state.
     async fn pause(&self, end: Instant) {
         let mut metrics = self.raft.server_metrics();
-        // what was known before is news to a new receiver, for which nobody would ever wait
+        // A new receiver treats the current value as unseen. Mark it as seen, or this would never
+        // wait.
         drop(metrics.borrow_and_update());
         let moment = end.min(Instant::now() + RETRY_PAUSE);
-        // Cancel safe; an error means that Raft stopped, which the next attempt says better.
+        // Cancel safe. An error means that Raft has stopped, which the next attempt reports more
+        // clearly.
         if !matches!(timeout_at(moment, metrics.changed()).await, Ok(Ok(()))) {
             sleep_until(moment).await;
         }
@@ -306,7 +309,7 @@ impl fmt::Debug for Cluster {
     }
 }
 
-/// Refuses a command that the log would not take.
+/// Rejects a command that is too large for the log.
 pub(crate) fn check_size(kind: &CommandKind) -> Result<(), ProposeError> {
     let found =
         mesh_net::msgpack::len(kind).map_err(|e| ProposeError::Unavailable(e.to_string()))?;
@@ -324,5 +327,5 @@ async fn ask<A: Serialize, B: DeserializeOwned>(
     codec::decode(&answer).map_err(|e| CallError::Lost { peer: peer_name(), why: describe(&e) })
 }
 
-/// For what is around a command in a log entry and in a request.
+/// Headroom for the envelope around a command in a log entry and in a request.
 const SLACK: usize = 4096;

@@ -1,36 +1,38 @@
-//! While writes follow each other closely, a follower hears of their commits in batches.
+//! Batches commit notifications to a follower while writes follow each other closely.
 //!
-//! It has one message under way at a time. Sent by itself, the news of a commit would make each write
-//! of a busy client wait for two round trips; sent with each entry, it would have the follower apply,
-//! hash and publish a state for each while the leader waits for it.
+//! A follower has one message in flight at a time. A separate message for each commit would make
+//! every write of a busy client wait for two round trips. Sending the commit index with every entry
+//! would make the follower apply, hash and publish a state for each one while the leader waits.
 
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, stream};
 use tokio::time::{Instant, timeout_at};
 
-/// A follower is busy after so many messages in a row ...
+/// A follower counts as busy after this many consecutive messages.
 pub(crate) const BUSY_MESSAGES: u32 = 32;
-/// ... for each of which it waited less than this.
+/// A message only counts towards `BUSY_MESSAGES` if the follower waited less than this for it.
 const BUSY_GAP: Duration = Duration::from_millis(5);
-/// It then hears of commits so far apart ...
+/// The minimum interval between commit notifications to a busy follower.
 const COMMITS_APART: Duration = Duration::from_millis(5);
-/// ... or so much later, if there are no entries for the news to go with.
+/// How long a commit notification to a busy follower waits for entries that it can be sent with.
 const COMMIT_WAIT: Duration = Duration::from_millis(2);
 
-/// What a leader sends: entries, and how far its log is committed.
+/// A replication message, with entries and the leader's commit index.
 pub(crate) trait Message {
-    /// Whether it has no entries.
+    /// Returns whether the message has no entries.
     fn is_bare(&self) -> bool;
-    /// Whether it has an entry that is not committed yet: then more news of commits follows it.
+    /// Returns whether the message has an uncommitted entry, in which case another commit
+    /// notification will follow.
     fn awaits_commit(&self) -> bool;
-    /// Has it say nothing of commits.
+    /// Removes the commit index from the message.
     fn forget_commit(&mut self);
 }
 
-/// `messages`, of which a busy follower gets news of commits with entries after [`COMMITS_APART`], and
-/// by itself after [`COMMIT_WAIT`] more. A bare one is left out if another follows by then: openraft
-/// takes an answer for all before it too.
+/// Filters `messages` so that a busy follower gets the commit index along with entries every
+/// `COMMITS_APART`, or in a separate message after another `COMMIT_WAIT`. A message without entries
+/// is dropped if another follows within that time, because openraft treats a response as covering
+/// all earlier messages too.
 pub(crate) fn coalesce<T: Message>(
     messages: impl Stream<Item = T> + Unpin,
 ) -> impl Stream<Item = T> {
@@ -40,13 +42,14 @@ pub(crate) fn coalesce<T: Message>(
         let mut message = messages.next().await?;
         let mut close = if asked.elapsed() < BUSY_GAP { close.saturating_add(1) } else { 0 };
         if close >= BUSY_MESSAGES {
-            // from now at the earliest: the last round trip may have taken all that time
+            // Wait from now at the earliest, because the last round trip may have used up the
+            // interval.
             let end = due.max(Instant::now()) + COMMIT_WAIT;
             while message.is_bare() && close > 0 {
-                // Cancel safe: a stream keeps what it has begun.
+                // Cancel safe, because the stream keeps its own progress.
                 match timeout_at(end, messages.next()).await {
                     Ok(Some(next)) => message = next,
-                    // the next write may be waiting for this very news
+                    // The next write may be waiting for exactly this commit.
                     Ok(None) | Err(_) => close = 0,
                 }
             }
@@ -88,7 +91,7 @@ mod tests {
         }
     }
 
-    /// Each entry, and then its commit.
+    /// Returns each entry followed by its commit.
     fn writes() -> Vec<Said> {
         let write = |index| {
             let entry = Said { entry: Some(index), commit: Some(index - 1) };
@@ -97,7 +100,8 @@ mod tests {
         (1..=WRITES).flat_map(write).collect()
     }
 
-    /// What is sent of `said` and when, if its entries lie `apart`. The leader goes on leading.
+    /// Returns the messages of `said` that are sent, with their times, if entries arrive at
+    /// intervals of `apart`. The input stream stays open.
     async fn sent(said: &[Said], apart: Duration) -> Vec<(Duration, Said)> {
         let began = Instant::now();
         let messages = stream::iter(said).then(async |said| {
@@ -112,7 +116,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_quiet_follower_hears_everything_at_once() {
+    async fn idle_follower_gets_everything_immediately() {
         let apart = BUSY_GAP * 2;
         let found = sent(&writes(), apart).await;
         let times = (1..=WRITES).flat_map(|index| [apart * index; 2]);
@@ -120,7 +124,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_busy_one_gets_each_entry_at_once_and_each_commit_soon() {
+    async fn busy_follower_gets_entries_at_once_and_commits_soon() {
         for apart in [MS, 2 * MS, 4 * MS] {
             let found = sent(&writes(), apart).await;
             let entries = found.iter().filter_map(|(at, said)| Some((*at, said.entry?)));
@@ -134,7 +138,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn commits_come_in_batches_and_with_entries_but_for_the_last() {
+    async fn commits_are_batched_with_entries_except_the_last() {
         let found = sent(&writes(), MS).await;
         let busy = &found[BUSY_MESSAGES as usize..found.len() - 1];
         assert!(busy.iter().all(|(_, said)| !said.is_bare()), "{busy:?}");
@@ -143,9 +147,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_write_takes_one_round_trip_however_long_that_is() {
+    async fn write_takes_one_round_trip_at_any_latency() {
         for trip in [MS, 4 * MS, 30 * MS] {
-            // the client's next write comes a moment after its last was committed
+            // The client sends its next write shortly after the previous one is committed.
             let messages = stream::iter(writes()).then(async |said| {
                 tokio::time::sleep(MS * u32::from(!said.is_bare())).await;
                 said
@@ -155,9 +159,9 @@ mod tests {
         }
     }
 
-    /// No news follows an entry that was committed before it was sent.
+    /// No separate notification follows an entry that was committed before it was sent.
     #[tokio::test(start_paused = true)]
-    async fn who_lags_hears_of_each_commit() {
+    async fn lagging_follower_gets_every_commit() {
         let said =
             Vec::from_iter((1..=WRITES).map(|at| Said { entry: Some(at), commit: Some(at) }));
         let found = sent(&said, MS).await;

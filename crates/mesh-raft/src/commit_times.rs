@@ -1,21 +1,22 @@
-//! [`Commits`]: when entries were committed, by this server's own clock. State kind: *ephemeral*.
+//! Records when entries were committed, on this server's own clock. State kind: *ephemeral*.
 //!
-//! The leader knows; it tells its followers how long ago that was, so that no wall clocks are compared.
+//! Only the leader knows the commit time. It tells its followers how long ago that was, so that
+//! wall clocks are never compared.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::time::Instant;
 
-/// Commits of which the time is kept.
+/// The number of commits whose time is retained.
 const COMMITS_KEPT: usize = 4096;
 
-/// The last rises of the commit index, each with its time.
+/// The most recent advances of the commit index, each with its time.
 #[derive(Debug, Default)]
 pub(crate) struct Commits(Mutex<VecDeque<(u64, Instant)>>);
 
 impl Commits {
-    /// All up to `index` were committed `at` that time. What is heard of first counts.
+    /// Records that all entries up to `index` were committed at `at`. The first report wins.
     pub(crate) fn note(&self, index: u64, at: Instant) {
         let mut kept = self.lock();
         if kept.back().is_some_and(|(last, _)| *last >= index) {
@@ -27,7 +28,8 @@ impl Commits {
         kept.push_back((index, at));
     }
 
-    /// When the entry `index` was committed; of one that is older than all that are kept, the oldest time.
+    /// Returns when the entry `index` was committed. For an entry older than all records, returns
+    /// the oldest time.
     pub(crate) fn at(&self, index: u64) -> Option<Instant> {
         let kept = self.lock();
         kept.get(kept.partition_point(|(up_to, _)| *up_to < index)).map(|(_, at)| *at)
@@ -38,19 +40,20 @@ impl Commits {
     }
 }
 
-/// What one follower was told of commits.
+/// The commit index that one follower was last sent.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Told {
     Nothing,
-    /// All that there were, up to this entry.
+    /// The follower was sent all commits so far, up to this entry.
     All(u64),
-    /// Those up to this entry; later ones were kept back (`coalesce`).
+    /// The follower was sent commits up to this entry, and `coalesce` held back later ones.
     Only(u64),
 }
 
 impl Told {
-    /// The next message names `commit`: the entry whose time goes with it. Of several that were kept
-    /// back it is the first, so that their wait is measured too.
+    /// Records that the next message carries `commit`, and returns the entry whose commit time to
+    /// send with it. If several commits were held back, that is the first one, so that their delay
+    /// is measured too.
     pub(crate) fn next(&mut self, commit: Option<u64>) -> Option<u64> {
         let (told, timed) = match (*self, commit) {
             (Self::Nothing, None) => (Self::Nothing, None),
@@ -70,16 +73,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commits_that_were_kept_back_are_timed_by_the_first() {
+    fn delayed_commits_are_timed_by_the_first() {
         let mut told = Told::Nothing;
-        // a new leader knows of none at first
+        // A new leader knows of no commits at first.
         let said = [None, Some(90), Some(95), None, None, Some(99), None, Some(99)];
         let timed = [None, Some(90), Some(95), None, None, Some(96), None, Some(99)];
         assert_eq!(said.map(|commit| told.next(commit)), timed);
     }
 
     #[test]
-    fn an_entry_has_the_time_of_the_first_commit_that_took_it_in() {
+    fn entry_has_time_of_first_covering_commit() {
         let (commits, began) = (Commits::default(), Instant::now());
         let ms = |ms| began + Duration::from_millis(ms);
         for (index, at) in [(3, 10), (3, 15), (7, 20), (5, 30)] {

@@ -1,5 +1,5 @@
-//! Keeps the log short, in entries and in bytes: its entries are in memory, and a policy of 1 MiB is an
-//! entry like any other.
+//! Keeps the log short, in both entries and bytes. Entries are held in memory, and a single one can
+//! be a policy of 1 MiB.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,35 +15,36 @@ use crate::cluster::Cluster;
 use crate::options::Options;
 use crate::wal::{Wal, WalState};
 
-/// How often the log's bytes are looked at.
+/// How often the size of the log is checked.
 const COMPACT_EVERY: Duration = Duration::from_secs(1);
 
-/// How long the log is.
+/// The size of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Sizes {
-    /// Bytes of all entries.
+    /// The total size of all entries in bytes.
     live: usize,
-    /// Bytes of the entries after the newest checkpoint.
+    /// The size of the entries after the newest checkpoint.
     since_checkpoint: usize,
-    /// The last entry that the log dropped.
+    /// The last entry that was purged.
     purged: Option<u64>,
-    /// Indices of the checkpoints on disk, newest first.
+    /// The indices of the checkpoints on disk, newest first.
     checkpoints: Vec<u64>,
 }
 
-/// What makes it shorter.
+/// The actions that shorten the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Steps {
     /// Write a checkpoint.
     checkpoint: bool,
-    /// Drop the entries up to and with this one.
+    /// Purge the entries up to and including this one.
     purge: Option<u64>,
 }
 
-/// A checkpoint every `bytes`; openraft has one written `every` so many entries. The log is never cut past
-/// the older of two, which is so still of use when the newer turns out corrupt. It holds about three
-/// times `bytes` at most, and else twice `every` entries before the newer, so that a member that was away
-/// briefly catches up by it.
+/// Plans a checkpoint every `bytes`; openraft itself triggers one every `every` entries. The log is
+/// never purged past the older of the two checkpoints, so that it stays usable if the newer one is
+/// corrupt. The log holds at most about three times `bytes`. Within that limit it keeps twice
+/// `every` entries before the newer checkpoint, so that a member that was briefly down can catch up
+/// from the log.
 fn steps(sizes: &Sizes, (every, bytes): (u64, usize)) -> Steps {
     let older = sizes.checkpoints.get(CHECKPOINTS_KEPT - 1).copied();
     let spare = sizes.checkpoints.first().and_then(|at| at.checked_sub(every.saturating_mul(2)));
@@ -54,7 +55,7 @@ fn steps(sizes: &Sizes, (every, bytes): (u64, usize)) -> Steps {
     }
 }
 
-/// Looks at the log's size until `stop`; `root` is where checkpoints are.
+/// Monitors the size of the log until `stop`. `root` is the checkpoint directory.
 pub(crate) async fn run(
     cluster: Arc<Cluster>, wal: Wal, root: PathBuf, options: Options, stop: CancellationToken,
 ) {
@@ -64,14 +65,14 @@ pub(crate) async fn run(
         let mut look = tokio::time::interval(COMPACT_EVERY);
         look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            // Both are cancel safe.
+            // Both branches are cancel safe.
             let is_new = tokio::select! {
                 biased;
                 Ok(()) = checkpointed.changed() => true,
                 _ = look.tick() => false,
             };
             if let Err(error) = turn(&cluster, &wal, &root, bounds, is_new).await {
-                // a log or a Raft that failed is told of where the server ends for it
+                // A failure of the log or of Raft is reported where it makes the server exit.
                 tracing::warn!(%error, "the log's size could not be looked at");
             }
         }
@@ -79,7 +80,7 @@ pub(crate) async fn run(
     stop.run_until_cancelled(work).await;
 }
 
-/// One look; `is_new` if a checkpoint was just written.
+/// Runs one check. `is_new` is set if a checkpoint was just written.
 async fn turn(
     cluster: &Cluster, wal: &Wal, root: &Path, (every, bytes): (u64, usize), is_new: bool,
 ) -> io::Result<()> {
@@ -98,9 +99,9 @@ async fn turn(
     };
     let sizes = tokio::task::spawn_blocking(measure).await.map_err(io::Error::other)??;
     let Steps { checkpoint, purge } = steps(&sizes, (every, bytes));
-    // openraft may not have heard of a new one yet
+    // openraft may not know about a new checkpoint yet.
     if checkpoint && !is_new {
-        // one that is being written already is not begun anew
+        // This does not restart a checkpoint that is already being written.
         cluster.raft.trigger().snapshot().await.map_err(io::Error::other)?;
     }
     if let Some(upto) = purge {
@@ -115,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_log_gets_a_checkpoint_and_is_cut_at_the_older_one() {
+    fn long_log_is_checkpointed_and_purged_to_older_checkpoint() {
         let none = Steps::default();
         let write = Steps { checkpoint: true, purge: None };
         let cut = |upto| Steps { checkpoint: false, purge: Some(upto) };

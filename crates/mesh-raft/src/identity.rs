@@ -1,5 +1,5 @@
-//! Who a data directory belongs to: a file beside the log, so that neither is used without the
-//! other.
+//! Records which server a data directory belongs to, in a file next to the log. Neither is ever
+//! used without the other.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -11,17 +11,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::wal::{Vfs, Wal};
 
-/// A server's lasting identity.
+/// A server's permanent identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ServerIdentity {
-    /// Its Raft id, never used twice.
+    /// The server's Raft ID, which is never reused.
     pub id: u64,
-    /// Its name.
+    /// The server's name.
     pub name: ServerName,
-    /// The cluster it belongs to.
+    /// The trust domain of its cluster.
     pub trust_domain: TrustDomain,
-    /// Where it stands.
+    /// The server's datacenter.
     pub datacenter: Datacenter,
 }
 
@@ -29,68 +29,69 @@ pub struct ServerIdentity {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum IdentityError {
-    /// The disk refused.
+    /// A file operation failed.
     #[error("cannot {op} {path:?}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         op: &'static str,
-        /// On which file.
+        /// The affected path.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// Not an identity file.
+    /// The identity file is malformed.
     #[error("identity file {path:?} cannot be read: {what}")]
     Content {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// What is wrong.
+        /// What is wrong with it.
         what: String,
     },
-    /// The log is gone: the server may have voted and does not know it.
+    /// The log is missing, so the server may have cast a vote that it no longer knows about.
     #[error(
         "disk lost: this is server {name} with id {id}, but its log {log:?} is missing; a \
         server without its log must not vote: remove it from the cluster (`mesh server remove {name}`), \
         empty its data directory and let it join again under a new id"
     )]
     DiskLost {
-        /// Who it was.
+        /// The server's name.
         name: ServerName,
-        /// Its id.
+        /// The server's Raft ID.
         id: u64,
-        /// Where the log should be.
+        /// The expected path of the log.
         log: PathBuf,
     },
-    /// A log of nobody known.
+    /// There is a log but no identity file.
     #[error(
         "log {log:?} has entries but there is no identity file {path:?}: restore it from the \
         same backup as the log, or remove this server from the cluster, empty its data directory and \
         let it join again"
     )]
     Missing {
-        /// The file.
+        /// The expected path of the identity file.
         path: PathBuf,
-        /// The log.
+        /// The path of the log.
         log: PathBuf,
     },
-    /// Another server's directory.
+    /// The directory belongs to another server.
     #[error("data directory {path:?} belongs to server {found}, expected {expected}")]
     Other {
-        /// The directory.
+        /// The path of the directory.
         path: PathBuf,
-        /// Whose it is.
+        /// The identity stored in it.
         found: String,
-        /// Who wants it.
+        /// The identity of this server.
         expected: String,
     },
 }
 
 impl ServerIdentity {
-    /// The identity kept in `dir`, which is `<data>/raft`; `None` if there is none. Blocks.
+    /// Reads the identity stored in `dir`, which is `<data>/raft`. Returns `None` if there is none.
+    /// Blocks the thread.
     ///
     /// # Errors
-    /// [`IdentityError::Io`] or `Content`.
+    /// `IdentityError::Io` or `IdentityError::Content` if the file cannot be read or parsed.
     pub fn read(dir: &Path) -> Result<Option<Self>, IdentityError> {
         let path = dir.join(FILE);
         let text = match fs::read_to_string(&path) {
@@ -102,8 +103,8 @@ impl ServerIdentity {
         parsed.map(Some).map_err(|e| IdentityError::Content { path, what: e.to_string() })
     }
 
-    /// Before the log on `disk` is opened: refuses a directory whose log is lost, or that is not
-    /// ours.
+    /// Rejects a directory whose log is lost or that belongs to another server. Called before the
+    /// log on `disk` is opened.
     pub(crate) fn check(&self, dir: &Path, disk: &dyn Vfs) -> Result<(), IdentityError> {
         let Some(found) = Self::read(dir)? else {
             return Ok(());
@@ -116,12 +117,13 @@ impl ServerIdentity {
         match Wal::is_at(disk, &log) {
             Ok(true) => Ok(()),
             Ok(false) => Err(IdentityError::DiskLost { name: found.name, id: found.id, log }),
-            // it may well be there: nobody must be told to empty the directory
+            // The log may well exist, so do not advise the operator to empty the directory.
             Err(source) => Err(IdentityError::Io { op: "list", path: log, source }),
         }
     }
 
-    /// After the log is opened: keeps the identity, if it is new. A log with content must have one.
+    /// Stores the identity if it is new. Called after the log is opened. A log that is not empty
+    /// must already have one.
     pub(crate) fn keep(&self, dir: &Path, log_is_empty: bool) -> Result<(), IdentityError> {
         let path = dir.join(FILE);
         if path.exists() {
@@ -146,5 +148,5 @@ impl ServerIdentity {
 }
 
 const FILE: &str = "id";
-/// The log's directory, beside the file.
+/// The name of the log directory, which is next to the identity file.
 pub(crate) const LOG: &str = "wal";

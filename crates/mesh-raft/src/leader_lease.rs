@@ -1,9 +1,9 @@
-//! [`Quorum`]: whether the leader that this server knows of has a majority behind it.
+//! Tracks whether the leader that this server knows of still has a quorum.
 //!
-//! State kind: *ephemeral*. openraft names a leader until there is another one: one whose followers
-//! are all dead goes on leading, and a follower goes on naming one that died. So a leader counts
-//! only while a majority has answered it lately. It measures that itself and tells its followers
-//! with all that it appends.
+//! State kind: *ephemeral*. openraft reports a leader until there is a new one: a leader whose
+//! followers are all dead keeps leading, and a follower keeps reporting a leader that has died. A
+//! leader therefore only counts while a majority has responded to it recently. The leader measures
+//! that itself and sends it to its followers with every append.
 
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
@@ -15,45 +15,47 @@ use tokio::time::Instant;
 
 use crate::types::TypeConfig;
 
-/// See the module.
+/// Tracks when the current leader was last acknowledged by a majority.
 pub(crate) struct Quorum {
-    /// How long one answer of a majority counts.
+    /// How long one acknowledgement by a majority stays valid.
     lease: Duration,
     metrics: OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>,
     told: Mutex<Option<Told>>,
 }
 
-/// What a leader told this server.
+/// The quorum status that a leader last reported to this server.
 #[derive(Clone, Copy)]
 struct Told {
     leader: u64,
-    /// When a majority stood behind it last.
+    /// When a majority last acknowledged that leader.
     backed: Instant,
 }
 
 impl Quorum {
-    /// Knows no leader before [`Quorum::follow`].
+    /// Creates a tracker that knows no leader until `Quorum::follow` is called.
     pub(crate) fn new(lease: Duration) -> Self {
         Self { lease, metrics: OnceLock::new(), told: Mutex::default() }
     }
 
-    /// How long one answer of a majority counts.
+    /// Returns how long one acknowledgement by a majority stays valid.
     pub(crate) fn lease(&self) -> Duration {
         self.lease
     }
 
-    /// Goes by what `raft` says from now on; only the first counts.
+    /// Starts following the metrics of `raft`. Only the first call has an effect.
     pub(crate) fn follow(&self, raft: &openraft::Raft<TypeConfig, crate::state_machine::Machine>) {
         self.metrics.get_or_init(|| raft.metrics());
     }
 
-    /// How long ago a majority stood behind this server, if it leads and one ever did.
+    /// Returns the time since a majority last acknowledged this server, if it is the leader and one
+    /// ever did.
     pub(crate) fn age(&self) -> Option<Duration> {
         let metrics = self.metrics.get()?.borrow_watched();
         own_age(&metrics)
     }
 
-    /// `leader` tells, in a message that came at `at`, that a majority stood behind it `age` ago.
+    /// Records that `leader` reported, in a message received at `at`, an acknowledgement by a
+    /// majority `age` ago.
     pub(crate) fn hear(&self, leader: u64, at: Instant, age: Duration) {
         let Some(backed) = at.checked_sub(age) else { return };
         let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
@@ -63,7 +65,7 @@ impl Quorum {
         }
     }
 
-    /// The leader that this server knows of, by Raft id, while a majority is behind it.
+    /// Returns the Raft ID of the known leader, as long as it has a quorum.
     pub(crate) fn leader(&self) -> Option<u64> {
         let metrics = self.metrics.get()?.borrow_watched();
         let leader = metrics.current_leader?;
@@ -81,7 +83,7 @@ fn own_age(metrics: &RaftMetrics<TypeConfig>) -> Option<Duration> {
     if !metrics.state.is_leader() {
         return None;
     }
-    // Nobody answers a leader that is the only voter: it is the majority.
+    // A leader that is the only voter gets no responses, because it is the majority itself.
     if metrics.membership_config.voter_ids().eq([metrics.id]) {
         return Some(Duration::ZERO);
     }

@@ -1,7 +1,7 @@
-//! openraft's view of the write-ahead log.
+//! Adapts the write-ahead log to openraft's log storage traits.
 //!
-//! State kind: *ground*. Entries, votes and log ids are encoded here (MessagePack with field names)
-//! and live in [`Wal`].
+//! State kind: *durable*. Entries, votes and log IDs are encoded here (MessagePack with field
+//! names) and stored in `Wal`.
 
 mod arena;
 mod entry_cache;
@@ -27,10 +27,10 @@ use crate::TypeConfig;
 use crate::commit_times::Commits;
 use crate::wal::{Mark, Wal, WalError};
 
-/// Entries for one replication message stop at this many bytes; one entry always goes.
+/// The size limit for the entries of one replication message. At least one entry is always sent.
 const REPLICATE_BYTES: usize = 1 << 20;
 
-/// Raft's log store; also its reader. Clones share the log.
+/// The Raft log store, which is also its own reader. Clones share the log.
 #[derive(Clone, Debug)]
 pub struct LogStore {
     wal: Wal,
@@ -40,17 +40,17 @@ pub struct LogStore {
 }
 
 impl LogStore {
-    /// A store over an open log.
+    /// Creates a store over an open log.
     pub fn new(wal: Wal) -> Self {
         Self { wal, recent: Arc::default(), chunks: Chunks::default(), commits: Arc::default() }
     }
 
-    /// Becomes `Some` once, when the log has failed: the server must end.
+    /// Returns a channel that becomes `Some` when the log fails, after which the server must exit.
     pub fn failed(&self) -> watch::Receiver<Option<WalError>> {
         self.wal.failed()
     }
 
-    /// The log below.
+    /// Returns the underlying write-ahead log.
     pub fn wal(&self) -> &Wal {
         &self.wal
     }
@@ -111,12 +111,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.clone()
     }
 
-    /// Returns once the vote, and all calls before, are on disk. Not cancel safe in openraft's sense: a
-    /// dropped call may still save the vote, which Raft allows.
+    /// Returns once the vote and all earlier writes are on disk. This is not cancel safe in
+    /// openraft's sense: a dropped call may still save the vote, which Raft allows.
     async fn save_vote(&mut self, vote: &VoteOf<TypeConfig>) -> Result<(), io::Error> {
         let (tx, rx) = oneshot::channel();
         let done = move |outcome| {
-            // The caller may be gone: a server that is ending.
+            // The caller may be gone if the server is shutting down.
             let _ = tx.send(outcome);
         };
         self.wal.save_vote(encode(vote)?, Box::new(done))?;
@@ -155,7 +155,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             let body =
                 mesh_net::msgpack::to_buffer(&mut buffer, &entry).map_err(io::Error::other)?;
             let (index, body) = (entry.index(), self.chunks.keep(body));
-            // the leader applies the entry as it is, and its followers what they decode
+            // The leader applies the original entry and its followers the decoded one, so they must
+            // be equal.
             debug_assert!(decode_entry(index, &body).is_ok_and(|decoded| decoded == entry));
             self.recent().put(index, &body, entry);
             Ok((index, body))
@@ -167,8 +168,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         };
         let has_company = entries.len() > 1 || self.wal.is_busy();
         self.wal.append(entries, Box::new(done))?;
-        // Each caller wakes openraft's task, which would run next and append for that one alone. So
-        // those that are ready come together, for one sync. One that is alone would only wait.
+        // Each caller wakes openraft's task, which would run next and append that caller's entry
+        // alone. Yielding lets all ready callers share one sync. A lone caller would only be
+        // delayed.
         if has_company {
             tokio::task::yield_now().await;
         }
@@ -186,7 +188,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
-/// Most entries fit.
+/// Large enough for most entries.
 const ENTRY_SIZE: usize = 1 << 10;
 
 fn encode(value: &impl Serialize) -> io::Result<Bytes> {
@@ -215,7 +217,7 @@ fn same_index(expected: u64, found: u64) -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::InvalidData, text))
 }
 
-/// The bytes passed their checksum, so a failure here means another release wrote them.
+/// The bytes passed their checksum, so a failure here means that another release wrote them.
 fn decode<T: DeserializeOwned>(what: impl Display, bytes: &[u8]) -> io::Result<T> {
     rmp_serde::from_slice(bytes).map_err(|error| {
         let text = format!("{what} in the log cannot be decoded by this release: {error}");

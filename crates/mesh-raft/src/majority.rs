@@ -1,18 +1,18 @@
-//! Whether a cluster can go on: the arithmetic of majorities. Pure.
+//! Quorum arithmetic: whether a cluster can commit writes. This module is pure.
 
-/// A voter, and whether it answers.
+/// A voter and whether it responds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Vote {
     pub id: u64,
     pub answers: bool,
 }
 
-/// How many of `voters` decide.
+/// Returns the quorum size for `voters` voters.
 pub fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// Voters, those of them that answer, and those that must.
+/// The number of voters, how many of them respond, and how many a quorum needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Count {
     pub voters: usize,
@@ -21,7 +21,7 @@ pub struct Count {
 }
 
 impl Count {
-    /// Of `votes`, but for `without`.
+    /// Counts `votes`, excluding the voter `without`.
     pub fn of(votes: &[Vote], without: Option<u64>) -> Self {
         let left = || votes.iter().filter(|vote| Some(vote.id) != without);
         let voters = left().count();
@@ -29,7 +29,7 @@ impl Count {
         Self { voters, answer, needed: majority(voters) }
     }
 
-    /// Whether these can write.
+    /// Returns whether the responding voters form a quorum.
     pub fn is_enough(self) -> bool {
         self.voters > 0 && self.answer >= self.needed
     }
@@ -40,8 +40,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn enough_is_more_than_half_of_those_who_are_left() {
-        // (who answers of voters 1, 2, ...; without; enough)
+    fn quorum_is_more_than_half_of_remaining_voters() {
+        // Each case lists which of voters 1, 2, ... respond, the excluded voter, and whether there
+        // is a quorum.
         let cases: &[(&[bool], Option<u64>, bool)] = &[
             (&[], None, false),
             (&[true], None, true),

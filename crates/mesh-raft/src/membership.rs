@@ -1,7 +1,7 @@
-//! Changes of membership, one at a time, by the leader.
+//! Makes membership changes on the leader, one at a time.
 //!
-//! Two changes at once may leave a joint configuration behind; so one task makes them all, and
-//! looks at what came of each.
+//! Concurrent changes could leave a joint configuration behind, so a single task makes all of them
+//! and checks the result of each.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,20 +22,20 @@ use crate::peers::describe;
 use crate::types::{ServerNode, TypeConfig};
 use crate::wire::{Change, ChangeReply, ProposeReply, Removal};
 
-/// A newcomer has this long to catch up.
+/// How long a new member has to catch up.
 const MEMBERS_CHANGE_MAX: Duration = Duration::from_secs(90);
 const MEMBERS_WRITE_MAX: Duration = Duration::from_secs(10);
 
-/// A change and who waits for it.
+/// A requested change and the channel for its result.
 pub(crate) type Asked = (Change, oneshot::Sender<ChangeReply>);
 
-/// Makes changes until `stop`.
+/// Makes the requested changes until `stop`.
 pub(crate) async fn run(
     cluster: Arc<Cluster>, mut changes: mpsc::Receiver<Asked>, transfer_max: Duration,
     stop: CancellationToken,
 ) {
-    // `recv` is cancel safe; a change under way when the server stops is cut off, and its caller
-    // told.
+    // `recv` is cancel safe. A change in progress at shutdown is aborted, and its caller gets an
+    // error.
     let work = async {
         while let Some((change, reply)) = changes.recv().await {
             let done = timeout(MEMBERS_CHANGE_MAX, make(&cluster, change, transfer_max)).await;
@@ -76,7 +76,7 @@ async fn make(cluster: &Cluster, change: Change, transfer_max: Duration) -> Resu
     }
 }
 
-/// Takes the server in as a learner.
+/// Adds the server as a learner.
 async fn admit(cluster: &Cluster, record: ServerRecord) -> Result<(), Failure> {
     let ServerRecord { name, id, api_address, raft_address, .. } = record;
     let node = ServerNode { name, raft_address, api_address };
@@ -97,7 +97,7 @@ async fn admit(cluster: &Cluster, record: ServerRecord) -> Result<(), Failure> {
     cluster.raft.add_learner(id, node, false).await.map(drop).map_err(refused)
 }
 
-/// Takes a member out of the membership, if those who are left can go on.
+/// Removes a member from the membership if the remaining voters can form a quorum.
 async fn expel(cluster: &Cluster, id: u64, transfer_max: Duration) -> Result<(), Failure> {
     let now = metrics(cluster);
     let Some(node) = now.membership_config.get_node(&id) else { return Ok(()) };
@@ -117,7 +117,7 @@ async fn expel(cluster: &Cluster, id: u64, transfer_max: Duration) -> Result<(),
     settle(cluster).await
 }
 
-/// Takes the server out of the membership, then out of the state.
+/// Removes the server from the membership, and then from the state.
 async fn remove(
     cluster: &Cluster, removal: Removal, transfer_max: Duration,
 ) -> Result<(), Failure> {
@@ -143,7 +143,7 @@ async fn remove(
     }
 }
 
-/// The voters, each with whether it answered within `within`.
+/// Returns the voters, each with whether it responded within `within`.
 fn votes(now: &RaftMetrics<TypeConfig>, within: Duration) -> Vec<Vote> {
     let vote = |id| {
         let heard = now.heartbeat.as_ref().and_then(|all| all.get(&id).copied().flatten());
@@ -153,7 +153,8 @@ fn votes(now: &RaftMetrics<TypeConfig>, within: Duration) -> Vec<Vote> {
     now.membership_config.voter_ids().map(vote).collect()
 }
 
-/// Refuses to take a voter away if those who are left could not write, and says what to do.
+/// Rejects the removal of a voter if the remaining ones could not commit writes. The error says
+/// what to do.
 fn check_removal(
     votes: &[Vote], id: u64, name: &ServerName, name_of: impl Fn(u64) -> String,
 ) -> Result<(), String> {
@@ -179,7 +180,8 @@ fn name_of(now: &RaftMetrics<TypeConfig>, id: u64) -> String {
     node.map_or_else(|| id.to_string(), |node| node.name.to_string())
 }
 
-/// Hands leadership to `to`, or to the voter that is furthest along; returns once it is gone.
+/// Transfers leadership to `to`, or to the most up-to-date voter. Returns once another server is
+/// leader.
 pub(crate) async fn hand_over(
     cluster: &Cluster, to: Option<&ServerName>, limit: Duration,
 ) -> Result<(), String> {
@@ -225,20 +227,20 @@ fn successor_named(
     }
 }
 
-/// The voter besides `me` that answers and is furthest along, by what `matched` says.
+/// Returns the responsive voter other than `me` that is most up to date according to `matched`.
 fn successor<T: Ord>(votes: &[Vote], me: u64, matched: impl Fn(u64) -> T) -> Option<u64> {
     let able = votes.iter().filter(|vote| vote.answers && vote.id != me);
     able.map(|vote| vote.id).max_by_key(|id| matched(*id))
 }
 
-/// Makes one step of membership and waits until it is committed.
+/// Makes one membership change and waits until it is committed.
 async fn commit(
     cluster: &Cluster, change: ChangeMembers<u64, ServerNode>, retain: bool,
 ) -> Result<(), Failure> {
     cluster.raft.change_membership(change, retain).await.map(drop).map_err(refused)
 }
 
-/// Leaves a joint configuration, should one have stayed.
+/// Leaves a joint configuration, if one was left behind.
 async fn settle(cluster: &Cluster) -> Result<(), Failure> {
     if metrics(cluster).membership_config.get_joint_config().len() > 1 {
         commit(cluster, ChangeMembers::AddVoterIds(BTreeSet::new()), true).await?;
@@ -246,8 +248,8 @@ async fn settle(cluster: &Cluster) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Whether a joint configuration has stayed: its entry is committed, and none follows it. Until one
-/// does, nothing can be written unless the voters of before and those of now each have a majority.
+/// Returns whether a joint configuration was left behind: its entry is committed and no other
+/// follows it. Until one does, a write needs a majority of both the old and the new voters.
 pub(crate) fn is_joint(now: &RaftMetrics<TypeConfig>) -> bool {
     let committed = &now.committed_membership_config;
     *committed == now.membership_config && committed.get_joint_config().len() > 1
@@ -269,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leadership_goes_to_who_answers_and_is_furthest_along() {
+    fn successor_is_the_most_up_to_date_responsive_voter() {
         let votes = |answers: [bool; 3]| {
             (1..).zip(answers).map(|(id, answers)| Vote { id, answers }).collect::<Vec<_>>()
         };
@@ -281,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removal_that_would_stop_the_cluster_is_refused_with_what_to_do() {
+    fn removal_that_loses_quorum_is_rejected_with_advice() {
         let name: ServerName = "ctl-1".parse().unwrap();
         let votes = |answers: &[bool]| -> Vec<Vote> {
             (1..).zip(answers).map(|(id, answers)| Vote { id, answers: *answers }).collect()

@@ -1,4 +1,4 @@
-//! openraft's calls to the other members.
+//! Implements openraft's network traits for RPCs to the other members.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -30,16 +30,16 @@ use crate::replication_stream::Lane;
 use crate::types::{ServerNode, TypeConfig};
 use crate::wire::{self, Append, SnapshotHead, millis};
 
-/// At least this long from one snapshot to the next for the same member.
+/// The minimum interval between snapshots to the same member.
 const SNAPSHOTS_APART: Duration = Duration::from_secs(2);
 
-/// Makes a [`Network`] for each peer.
+/// Creates a `Network` for each peer.
 pub(crate) struct Factory {
     peers: Arc<Peers>,
     quorum: Arc<Quorum>,
     commits: Arc<Commits>,
-    /// How long a message with entries may take. openraft's own figure, one heartbeat, is less than
-    /// a disk may need to sync, or a link for a large entry; heartbeats go another way.
+    /// The timeout of a message with entries. openraft's default of one heartbeat is less than a
+    /// disk may need to sync, or a link to carry a large entry. Heartbeats use a separate client.
     append_max: Duration,
 }
 
@@ -49,7 +49,7 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
     async fn new_client(&mut self, target: u64, node: &ServerNode) -> Network {
         let peer = self.peers.get(target, node);
         let lane = Some(Lane::new(Arc::clone(&peer)));
-        // a simulation carries requests, and has no sockets
+        // The simulation carries requests itself and has no sockets.
         #[cfg(test)]
         let lane = lane.filter(|_| peer.me().port.is_none());
         Network { lane, ..self.network(peer, Some(self.append_max)) }
@@ -59,7 +59,7 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
         self.network(self.peers.get(target, node), None)
     }
 
-    /// On a connection of its own, so that bulk never stands before heartbeats.
+    /// Uses a separate connection, so that bulk data never delays heartbeats.
     async fn new_snapshot_client(&mut self, target: u64, node: &ServerNode) -> Network {
         self.network(self.peers.another(target, node), None)
     }
@@ -87,16 +87,16 @@ impl Factory {
     }
 }
 
-/// Calls one peer for openraft.
+/// The openraft client for one peer.
 pub(crate) struct Network {
     peer: Arc<Peer>,
     quorum: Arc<Quorum>,
     commits: Arc<Commits>,
     append_max: Option<Duration>,
-    /// For the one that sends entries.
+    /// Only set on the client that sends entries.
     lane: Option<Lane>,
     told: Told,
-    /// When it began to send the last snapshot.
+    /// When the last snapshot transfer started.
     snapshot_at: Option<Instant>,
 }
 
@@ -108,7 +108,8 @@ impl Network {
         self.send(route, body.into(), limit).await
     }
 
-    /// Dead, slow and unwilling peers are all "unreachable" to openraft: it then backs off.
+    /// Dead, slow and rejecting peers are all reported to openraft as unreachable, which makes it
+    /// back off.
     async fn send<B: DeserializeOwned>(
         &self, route: &str, body: Bytes, limit: Duration,
     ) -> Result<B, Unreachable<TypeConfig>> {
@@ -117,9 +118,9 @@ impl Network {
         codec::decode(&answer).map_err(|e| Unreachable::new(&e))
     }
 
-    /// A snapshot costs a pass over the whole state, and openraft asks for one five times a second while it
-    /// fails: so this connects first, and sends the next one to who refuses them only after a pause. Cancel
-    /// safe: one that is half sent is never installed.
+    /// Sends a snapshot. Encoding one takes a pass over the whole state, and openraft retries five
+    /// times a second on failure. This therefore connects first, and pauses between snapshots to a
+    /// peer that rejects them. Cancel safe, because a partial snapshot is never installed.
     async fn send_snapshot(
         &mut self, vote: VoteOf<TypeConfig>, snapshot: SnapshotOf<TypeConfig, Arc<MeshState>>,
         limit: Duration,
@@ -152,10 +153,10 @@ impl Message for AppendEntriesRequest<TypeConfig> {
     }
 }
 
-/// Most entries fit.
+/// Large enough for most entries.
 const ENTRY_SIZE: usize = 640;
 
-/// What a follower says to one message after the other.
+/// The stream of a follower's responses, one per message.
 type Appended<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
 impl RaftNetworkV2<TypeConfig> for Network {
@@ -208,7 +209,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         &mut self, vote: VoteOf<TypeConfig>, snapshot: SnapshotOf<TypeConfig, Self::SnapshotData>,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static, option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        // Both are cancel safe.
+        // Both branches are cancel safe.
         tokio::select! {
             answer = self.send_snapshot(vote, snapshot, option.hard_ttl()) => Ok(answer?),
             closed = cancel => Err(closed.into()),
@@ -259,7 +260,7 @@ mod tests {
     use crate::tests::replication_streams::stale;
     use crate::types::{SnapshotMeta, Vote};
 
-    /// The calls of `s1`.
+    /// Returns the network factory of server `s1`.
     fn factory() -> Factory {
         let ca = TestCa::new("abc.mesh.internal");
         let me = Me {
@@ -281,13 +282,14 @@ mod tests {
         }
     }
 
-    /// A server at whose address nobody listens.
+    /// Returns a server with an address on which nothing listens.
     fn down() -> ServerNode {
         let (raft_address, api_address) = ("127.0.0.1:1".to_owned(), String::new());
         ServerNode { name: "s2".parse().unwrap(), raft_address, api_address }
     }
 
-    /// Whether a message to the one server of `world`, at `address`, goes by a lane.
+    /// Returns whether a message to the only server of `world`, at `address`, uses a replication
+    /// stream.
     async fn takes_the_lane(world: &World, address: SocketAddr) -> bool {
         let mut factory = factory();
         let identity = world.ca.source(&world.ca.server_id("s1"));
@@ -301,7 +303,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn entries_go_by_a_lane_and_by_http_while_no_new_connection_can_be_made() {
+    async fn entries_fall_back_to_http2_when_connect_fails() {
         let world = World::new(Options::default()).await;
         let address = world.machines[&1].address;
         assert!(takes_the_lane(&world, address).await);
@@ -316,9 +318,9 @@ mod tests {
         world.end().await;
     }
 
-    /// The one thread that could encode a snapshot is taken.
+    /// The only thread that could encode a snapshot is kept busy.
     #[test]
-    fn no_snapshot_is_made_for_a_member_that_is_down() {
+    fn no_snapshot_is_encoded_for_unreachable_member() {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder.enable_all().max_blocking_threads(1).build().unwrap();
         runtime.block_on(async {

@@ -1,4 +1,4 @@
-//! [`Node`]: the handle of this server's part in the cluster.
+//! `Node`, the handle to this server's Raft instance.
 
 use std::fmt;
 use std::future::Future;
@@ -41,10 +41,10 @@ const PROPOSE_MAX: Duration = Duration::from_secs(10);
 const TRANSFER_MAX: Duration = Duration::from_secs(20);
 const MEMBERS_MAX: Duration = Duration::from_secs(100);
 const STOP_MAX: Duration = Duration::from_secs(5);
-/// Changes of membership that may wait.
+/// The maximum number of queued membership changes.
 const CHANGES_MAX: usize = 16;
 
-/// This server's part in the cluster. Clones share it; end it with [`Node::shutdown`].
+/// This server's Raft instance. Clones share it. Stop it with `Node::shutdown`.
 #[derive(Clone)]
 pub struct Node {
     cluster: Arc<Cluster>,
@@ -56,11 +56,11 @@ pub struct Node {
 }
 
 impl Node {
-    /// Opens the data directory and takes part. Returns once the state is as far as the log on
-    /// disk is known to be committed.
+    /// Opens the data directory and starts Raft. Returns once the state includes everything that
+    /// the log on disk shows as committed.
     ///
     /// # Errors
-    /// [`OpenError`]; nothing runs then.
+    /// `OpenError`, in which case nothing is left running.
     pub async fn open(start: Start, parts: Parts) -> Result<Self, OpenError> {
         let (wal, machine) = {
             let (dir, identity) = (parts.dir.clone(), parts.identity.clone());
@@ -110,7 +110,8 @@ impl Node {
             let (raft_address, api_address) = (parts.raft_address, parts.api_address);
             let first = ServerNode { name, raft_address, api_address };
             if let Err(error) = node.initialise(first).await {
-                // What is wrong with the log, if anything, is what made this fail.
+                // If the log has an error, it is the cause of this failure, which is returned
+                // below.
                 let _ = node.shutdown().await;
                 return Err(error);
             }
@@ -141,12 +142,12 @@ impl Node {
         tasks.spawn(compact);
     }
 
-    /// Whether this server ever began a cluster, or heard from one.
+    /// Returns whether this server has ever started a cluster or been contacted by one.
     pub async fn is_initialised(&self) -> Result<bool, OpenError> {
         self.cluster.raft.is_initialized().await.map_err(|e| OpenError::Raft(describe(&e)))
     }
 
-    /// Makes this server the only voter of a cluster of one, unless it is in one.
+    /// Makes this server the only voter of a new cluster, unless it is already in one.
     async fn initialise(&self, node: ServerNode) -> Result<(), OpenError> {
         if self.is_initialised().await? {
             return Ok(());
@@ -155,72 +156,75 @@ impl Node {
         self.cluster.raft.initialize(members).await.map_err(|e| OpenError::Raft(describe(&e)))
     }
 
-    /// Says who answers generic calls; only the first counts. Until then callers are told to wait.
+    /// Sets the handler for generic RPCs. Only the first call has an effect. Until then, callers
+    /// are asked to retry.
     pub fn set_app(&self, app: Arc<dyn AppHandler>) {
         if self.app.set(app).is_err() {
             tracing::warn!("the handler of calls was set before");
         }
     }
 
-    /// This server's Raft id.
+    /// Returns this server's Raft ID.
     pub fn id(&self) -> u64 {
         self.cluster.peers.me().id
     }
 
-    /// This server's name.
+    /// Returns this server's name.
     pub fn name(&self) -> &ServerName {
         &self.cluster.peers.me().name
     }
 
-    /// Whom this server trusts: the cell it was opened with.
+    /// Returns the trust store that this node was opened with.
     pub fn trust(&self) -> &Arc<TrustStore> {
         &self.cluster.peers.me().trust
     }
 
-    /// The state in force here: never waits, may be behind the leader's.
+    /// Returns the local state. This never waits, and may lag behind the leader.
     pub fn state(&self) -> Arc<MeshState> {
         self.cluster.published.load()
     }
 
-    /// The state in force here with its place in the log, and its hash.
+    /// Returns the local state with its position in the log and its hash.
     pub fn in_force(&self) -> Arc<InForce> {
         self.cluster.published.in_force()
     }
 
-    /// The hash of the state after the entry `index`, if that was in force not long ago.
+    /// Returns the state hash after entry `index`, if that state was published recently.
     pub fn hash_at(&self, index: u64) -> Option<[u8; 32]> {
         self.cluster.published.hashes().at(index)
     }
 
-    /// When the leader committed the entry `index`, by this server's clock; later for one of long ago.
+    /// Returns when the leader committed entry `index`, on this server's clock. For very old
+    /// entries the result is too late.
     pub fn committed_at(&self, index: u64) -> Option<tokio::time::Instant> {
         self.cluster.commits.at(index)
     }
 
-    /// Tells of each new revision of [`Node::state`], or of the newest of several.
+    /// Returns a channel that receives each new revision of `Node::state`, or the newest of
+    /// several.
     pub fn changed(&self) -> watch::Receiver<Revision> {
         self.cluster.published.changed()
     }
 
-    /// The same of those that change the bundle or the deny list.
+    /// Like `changed`, for revisions that change the trust bundle or the deny list.
     pub fn trust_changed(&self) -> watch::Receiver<Revision> {
         self.cluster.published.trust_changed()
     }
 
-    /// Writes with a deadline of 10 s; see [`Node::propose_within`].
+    /// Calls `Node::propose_within` with a deadline of 10 s.
     ///
     /// # Errors
-    /// As [`Node::propose_within`].
+    /// The errors of `Node::propose_within`.
     pub async fn propose(&self, by: Principal, kind: CommandKind) -> Result<Outcome, ProposeError> {
         self.propose_within(by, kind, PROPOSE_MAX).await
     }
 
-    /// Writes through the leader, wherever it is, on behalf of `by`; the leader stamps the time.
-    /// Waits for a leader within `limit`. On the leader, [`Node::state`] has the write when this
+    /// Proposes a command on behalf of `by`, forwarding it to the leader, which timestamps it.
+    /// Waits up to `limit` for a leader. On the leader, `Node::state` includes the write when this
     /// returns.
     ///
     /// # Errors
-    /// [`ProposeError`]: only `Unknown` leaves open whether the write was or will be applied.
+    /// `ProposeError`. Only `Unknown` leaves open whether the write was or will be applied.
     pub async fn propose_within(
         &self, by: Principal, kind: CommandKind, limit: Duration,
     ) -> Result<Outcome, ProposeError> {
@@ -228,10 +232,12 @@ impl Node {
         self.cluster.propose(by, kind, limit).await
     }
 
-    /// Writes if this server leads, and never forwards: for what only a leader can know.
+    /// Proposes a command only if this server is the leader, and never forwards it. Use this for
+    /// decisions based on what only the leader knows.
     ///
     /// # Errors
-    /// As [`Node::propose_within`]; `NoLeader` at once if another server leads.
+    /// The errors of `Node::propose_within`, and `NoLeader` immediately if another server is
+    /// leader.
     pub async fn propose_as_leader(
         &self, by: Principal, kind: CommandKind, limit: Duration,
     ) -> Result<Outcome, ProposeError> {
@@ -245,27 +251,27 @@ impl Node {
         }
     }
 
-    /// Returns once [`Node::state`] has every write that was acknowledged before the call,
-    /// anywhere.
+    /// Waits until `Node::state` includes every write that any server acknowledged before this
+    /// call.
     ///
     /// # Errors
-    /// [`ReadError`] after `limit`.
+    /// `ReadError` after `limit`.
     pub async fn linearizable(&self, limit: Duration) -> Result<(), ReadError> {
         self.cluster.linearizable(limit).await
     }
 
-    /// The leader this server knows of, while it has a majority behind it.
+    /// Returns the known leader, as long as it has a quorum.
     pub fn leader(&self) -> Option<ServerName> {
         self.cluster.leader_node().map(|(_, node)| node.name)
     }
 
-    /// Whether this server leads, as far as it knows: a majority answered it within a lease, but
-    /// another may have been elected since.
+    /// Returns whether this server believes that it is the leader. A majority responded within the
+    /// last lease, but another leader may have been elected since.
     pub fn is_leader(&self) -> bool {
         self.cluster.is_leader()
     }
 
-    /// All members, by id.
+    /// Returns all members, ordered by ID.
     pub fn members(&self) -> Vec<Member> {
         let leader = self.cluster.quorum.leader();
         let metrics = self.cluster.raft.metrics();
@@ -292,44 +298,44 @@ impl Node {
         membership.nodes().map(member).collect()
     }
 
-    /// Moves leadership to `to`, or to the voter that is furthest along.
+    /// Transfers leadership to `to`, or to the most up-to-date voter.
     ///
     /// # Errors
-    /// Why not, for people.
+    /// A human-readable reason.
     pub async fn transfer(&self, to: Option<ServerName>) -> Result<(), String> {
         self.cluster.change(Change::Transfer(to), TRANSFER_MAX).await
     }
 
-    /// Has an enrolled server follow. Its node must run, opened with [`Start::Join`]. May be
-    /// repeated.
+    /// Adds an enrolled server as a learner. Its node must be running, opened with `Start::Join`.
+    /// Idempotent.
     ///
     /// # Errors
-    /// Why not, for people.
+    /// A human-readable reason.
     pub async fn admit(&self, record: ServerRecord) -> Result<(), String> {
         self.cluster.change(Change::Admit(record), MEMBERS_MAX).await
     }
 
-    /// Has a follower vote, by Raft id.
+    /// Promotes the learner with this Raft ID to voter.
     ///
     /// # Errors
-    /// Why not, for people.
+    /// A human-readable reason.
     pub async fn promote(&self, id: u64) -> Result<(), String> {
         self.cluster.change(Change::Promote(id), MEMBERS_MAX).await
     }
 
-    /// Takes a member out of the cluster by its Raft id, and leaves the state as it is.
+    /// Removes the member with this Raft ID from the cluster, without changing the state.
     ///
     /// # Errors
-    /// Why not, for people.
+    /// A human-readable reason.
     pub async fn expel(&self, id: u64) -> Result<(), String> {
         self.cluster.change(Change::Expel(id), MEMBERS_MAX).await
     }
 
-    /// Takes a server out of the cluster and out of the state, on behalf of `by`, as the API
-    /// request `request` asked for it. A leader hands over first.
+    /// Removes a server from the cluster and from the state, on behalf of `by` and the API request
+    /// `request`. A leader transfers leadership first.
     ///
     /// # Errors
-    /// Why not, for people.
+    /// A human-readable reason.
     pub async fn remove_server(
         &self, server: ServerName, by: Principal, request: Option<RequestId>,
     ) -> Result<(), String> {
@@ -337,12 +343,13 @@ impl Node {
         self.cluster.change(Change::Remove(removal), MEMBERS_MAX).await
     }
 
-    /// Ends a change of who votes that was cut off half-way, if this server leads.
+    /// Completes a membership change that was interrupted halfway, if this server is the leader.
     ///
     /// # Errors
-    /// Why not, for people.
+    /// A human-readable reason.
     pub async fn settle(&self) -> Result<(), String> {
-        // never forwarded: who leads by now looks for itself, and may not know this change
+        // Never forward this. A new leader checks for itself, and its release may not know this
+        // change.
         match self.cluster.change_here(Change::Settle).await {
             ChangeReply::Done => Ok(()),
             ChangeReply::NotLeader => Err("this server leads no more".to_owned()),
@@ -350,40 +357,40 @@ impl Node {
         }
     }
 
-    /// The time by which this server stamps commands.
+    /// Returns the time on the clock that timestamps commands.
     pub fn now(&self) -> UnixMillis {
         (self.cluster.clock)()
     }
 
-    /// Asks the member `to` by [`AppHandler`]; bodies are bounded at 4 MiB.
+    /// Sends an RPC to the `AppHandler` of member `to`. Bodies are limited to 4 MiB.
     ///
     /// # Errors
-    /// [`CallError`], which says whether the other side may have acted.
+    /// `CallError`, which says whether the other side may have acted.
     pub async fn call(
         &self, to: &ServerName, name: &str, body: Bytes, limit: Duration,
     ) -> Result<Bytes, CallError> {
         self.cluster.call(to, name, body, limit).await
     }
 
-    /// The state as a backup. Costs a pass over the whole state, on a thread for blocking work.
+    /// Encodes the state as a backup. This takes a pass over the whole state, on a blocking thread.
     ///
     /// # Errors
-    /// [`BackupError`] if the state is over the bound.
+    /// `BackupError` if the state exceeds the size limit.
     pub async fn checkpoint_bytes(&self) -> Result<Vec<u8>, BackupError> {
         let (state, now) = (self.state(), (self.cluster.clock)());
         let encoded = tokio::task::spawn_blocking(move || encode_backup(&state, now)).await;
         encoded.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
     }
 
-    /// Has a checkpoint written soon.
+    /// Triggers a checkpoint, which is written in the background.
     ///
     /// # Errors
-    /// [`NodeFailed`].
+    /// `NodeFailed` if Raft has stopped.
     pub async fn checkpoint(&self) -> Result<(), NodeFailed> {
         self.cluster.raft.trigger().snapshot().await.map_err(|e| NodeFailed::Raft(describe(&e)))
     }
 
-    /// Raft at this moment.
+    /// Returns the current Raft metrics.
     pub fn metrics(&self) -> Metrics {
         let leads = self.is_leader();
         let metrics = self.cluster.raft.metrics();
@@ -402,24 +409,25 @@ impl Node {
             checkpoint: metrics.snapshot.map(|id| id.index),
             checkpoint_bytes: self.cluster.published.checkpoint_bytes(),
             purged: metrics.purged.map(|id| id.index),
-            // a log that failed holds nothing that counts
+            // A failed log is reported as empty.
             log_bytes: self.wal.state().map_or(0, |state| state.live_bytes),
             joint: membership::is_joint(&metrics),
         }
     }
 
-    /// Waits until this node fails; the server must end then. Cancel safe; never ends otherwise,
-    /// but by
-    /// [`Node::shutdown`].
+    /// Waits until this node fails, after which the server must exit. Cancel safe. Otherwise it
+    /// only completes after `Node::shutdown`.
     pub fn failed(&self) -> impl Future<Output = NodeFailed> + Send + use<> {
-        // the first change with each write, the second seldom; both end with the core
+        // `metrics` changes with every write and `role` only rarely. Both close when the Raft core
+        // stops.
         let (metrics, mut role) = (self.cluster.raft.metrics(), self.cluster.raft.server_metrics());
         let mut log = self.wal.failed();
         let mut halted = self.cluster.published.halted();
         async move {
             let mut ended = false;
             loop {
-                // Raft may have stopped because of it, and says less.
+                // Check this first: Raft may have stopped because of the halt, and its error says
+                // less.
                 if let Some(why) = &*halted.borrow() {
                     return NodeFailed::Halted(why.clone());
                 }
@@ -435,17 +443,17 @@ impl Node {
                         let text = error.map_or_else(String::new, |error| describe(&error));
                         return NodeFailed::Raft(text);
                     }
-                    // the sender lives as long as the state
+                    // The sender lives as long as the state.
                     _ = halted.changed() => {}
                 }
             }
         }
     }
 
-    /// Hands leadership over if this server has it, then stops everything and closes the log.
+    /// Transfers leadership if this server has it, then stops all tasks and closes the log.
     ///
     /// # Errors
-    /// [`WalError`] if the log had failed.
+    /// `WalError` if the log had failed.
     pub async fn shutdown(&self) -> Result<(), WalError> {
         if self.is_leader() && self.members().iter().filter(|member| member.voter).count() > 1 {
             let limit = self.options.timing.transfer_deadline();
@@ -467,7 +475,8 @@ impl Node {
         }
         self.cluster.peers.close();
         let (wal, published) = (self.wal.clone(), Arc::clone(&self.cluster.published));
-        // whoever takes the log next finds nobody at the checkpoints
+        // Finish checkpoint writes before the log is unlocked, so that its next owner has the
+        // directory to itself.
         let close = move || {
             published.close();
             wal.close()
@@ -483,9 +492,9 @@ impl fmt::Debug for Node {
     }
 }
 
-/// Opens log and state. The identity is checked before the log is opened, which would make a new
-/// one, and kept after, so that a crash in between leaves an empty log without a name: a fresh
-/// start.
+/// Opens the log and the state. The identity is checked before the log is opened, because opening
+/// creates a missing log. It is stored afterwards, so that a crash in between leaves an empty log
+/// without an identity, which counts as a fresh start.
 fn open_disk(
     start: Start, dir: PathBuf, identity: &ServerIdentity, options: &Options, disk: Arc<dyn Vfs>,
 ) -> Result<(Wal, Machine), OpenError> {

@@ -1,4 +1,4 @@
-//! How the cluster beats: timings and sizes.
+//! The timing and size options of Raft.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,13 +9,13 @@ use openraft::{Config, ConfigError, SnapshotPolicy};
 
 use crate::{peers, replication_stream, wal};
 
-/// How far servers are from each other.
+/// The timing profile, which depends on the latency between servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Timing {
     /// One site: heartbeats every 100 ms, elections after 500 to 1000 ms.
     #[default]
     Lan,
-    /// Several sites: four times that.
+    /// Several sites: four times the LAN timings.
     Wan,
 }
 
@@ -27,39 +27,41 @@ impl Timing {
         }
     }
 
-    /// How long a leader counts after a majority has answered it last: openraft's lease.
+    /// Returns how long a leader stays valid after a majority last responded to it. This is
+    /// openraft's lease.
     pub(crate) fn lease(self) -> Duration {
         Duration::from_millis(1000 * self.factor())
     }
 
-    /// How long one data message to a member may take.
+    /// Returns the timeout of one replication message to a member.
     pub(crate) fn append_deadline(self) -> Duration {
         Duration::from_secs(3 * self.factor())
     }
 
-    /// How long a change of leader may take before it counts as failed.
+    /// Returns the timeout of a leadership transfer.
     pub(crate) fn transfer_deadline(self) -> Duration {
         Duration::from_secs(2 * self.factor())
     }
 }
 
-/// Sizes and timings of one server's Raft.
+/// The sizes and timings of one server's Raft instance.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// See [`Timing`].
+    /// The timing profile.
     pub timing: Timing,
     /// Log entries between two checkpoints. Default 50,000.
     pub checkpoint_every: u64,
     /// Bytes of log entries between two checkpoints. Default 32 MiB.
     pub checkpoint_bytes: usize,
-    /// The highest feature level that this server speaks.
+    /// The highest feature level that this server supports.
     pub level: u32,
-    /// The log's.
+    /// The options of the write-ahead log.
     pub wal: wal::Options,
-    /// openraft's default for a leader that restarts, which a simulation must find to be wrong.
+    /// Enables openraft's default behavior for a restarted leader, which the simulation must detect
+    /// as wrong.
     #[cfg(test)]
     pub(crate) leader_restore: bool,
-    /// Has the Raft port be that of a release which knows no lane.
+    /// Makes the Raft port behave like a release without replication streams.
     #[cfg(test)]
     pub(crate) without_lane: bool,
 }
@@ -82,7 +84,8 @@ impl Default for Options {
 }
 
 impl Options {
-    /// What is spoken on the Raft port, by ALPN; the first that a caller offers counts.
+    /// Returns the ALPN protocols of the Raft port. The first one that the caller also offers is
+    /// used.
     pub(crate) fn protocols(&self) -> &'static [&'static [u8]] {
         #[cfg(test)]
         if self.without_lane {
@@ -91,10 +94,10 @@ impl Options {
         &[replication_stream::ALPN, peers::ALPN]
     }
 
-    /// What openraft is told.
+    /// Builds the openraft configuration.
     ///
     /// # Errors
-    /// [`ConfigError`] if openraft finds the values at odds with each other.
+    /// `ConfigError` if openraft finds the values inconsistent.
     pub(crate) fn config(&self, trust_domain: &TrustDomain) -> Result<Arc<Config>, ConfigError> {
         let factor = self.timing.factor();
         let lease = self.timing.lease().as_millis();
@@ -107,16 +110,17 @@ impl Options {
             enable_pre_vote: Some(true),
             quorum_loss_probe_interval: Some(3 * election_timeout_max),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.checkpoint_every),
-            // `compact` cuts the log: openraft would do so past the older checkpoint if one came late.
+            // `compact` purges the log. openraft would purge past the older checkpoint if a
+            // checkpoint is late.
             max_in_snapshot_log_to_keep: u64::MAX,
             max_payload_entries: 300,
-            // for a small one: see `wire::bulk`
+            // This covers a small snapshot. `wire::bulk` adds time for larger ones.
             install_snapshot_timeout: 10_000 * factor,
             api_channel_size: Some(4096),
             allow_log_reversion: None,
-            // A leader sends entries before its own disk has them. Restarted, it must not go on in
-            // its term: it would give the same log ids to other entries, and read from a state that
-            // lacks what was acknowledged. openraft's default lets it.
+            // A leader sends entries before its own disk has them, so after a restart it must not
+            // resume its term. It would assign the same log IDs to different entries, and serve
+            // reads from a state that lacks acknowledged writes. openraft's default allows that.
             #[cfg(not(test))]
             enable_leader_restore: Some(false),
             #[cfg(test)]
@@ -133,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_profiles_are_sound() {
+    fn both_profiles_are_valid() {
         let domain: TrustDomain = "abc.mesh.internal".parse().expect("a trust domain");
         for (timing, heartbeat) in [(Timing::Lan, 100), (Timing::Wan, 400)] {
             let options = Options { timing, ..Options::default() };

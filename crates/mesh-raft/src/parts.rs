@@ -1,4 +1,4 @@
-//! What a [`Node`](super::Node) is made of, and what it says about itself.
+//! The inputs needed to open a `Node`, and the types that describe its status.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,44 +15,45 @@ use crate::state_machine::LevelUnknown;
 use crate::types::ServerNode;
 use crate::wal::{Vfs, WalError};
 
-/// How a server begins.
+/// How a server starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// As the first server of a new cluster. If the directory holds one already, as
-    /// [`Start::Resume`].
+    /// As the first server of a new cluster. If the directory already holds a cluster, this acts
+    /// like `Start::Resume`.
     Init,
-    /// As a newcomer that waits to be added by the leader, or from its directory if it was.
+    /// As a new server that waits for the leader to add it, or from its directory if it has been
+    /// added.
     Join,
-    /// From its directory.
+    /// From its existing directory.
     Resume,
 }
 
-/// What a node is made of.
+/// The inputs needed to open a node.
 pub struct Parts {
-    /// `<data>/raft`: made if missing.
+    /// The directory `<data>/raft`, which is created if missing.
     pub dir: PathBuf,
-    /// Who this server is.
+    /// This server's identity.
     pub identity: ServerIdentity,
-    /// Where members reach `listener`, as `host:port`.
+    /// The address at which members reach `listener`, as `host:port`.
     pub raft_address: String,
-    /// Where agents and operators reach the API, as `host:port`.
+    /// The address at which agents and operators reach the API, as `host:port`.
     pub api_address: String,
     /// The Raft port.
     pub listener: TcpListener,
-    /// This server's certificate, kept fresh by its owner.
+    /// This server's certificate, which the caller keeps up to date.
     pub svid: Arc<SvidSource>,
-    /// Whom to trust, kept fresh by its owner.
+    /// The trust store, which the caller keeps up to date.
     pub trust: Arc<TrustStore>,
-    /// Stamps commands.
+    /// The clock that timestamps commands.
     pub clock: Clock,
     /// Timings and sizes.
     pub options: Options,
-    /// Where the log is written: [`RealVfs`](super::wal::RealVfs), but in tests of bad disks.
+    /// The file system for the log: `RealVfs`, except in tests of faulty disks.
     pub disk: Arc<dyn Vfs>,
-    /// Cuts this server off, in tests.
+    /// Partitions this server from the others, in tests.
     #[cfg(test)]
     pub(crate) cut: Arc<std::sync::atomic::AtomicBool>,
-    /// Its place in a simulated network.
+    /// This server's port in a simulated network.
     #[cfg(test)]
     pub(crate) port: Option<crate::tests::simulation::Port>,
 }
@@ -61,79 +62,80 @@ pub struct Parts {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// The directory is not this server's, or is incomplete.
+    /// The directory belongs to another server or is incomplete.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// [`Start::Resume`] without anything to resume.
+    /// `Start::Resume` was requested, but there is nothing to resume.
     #[error("data directory {0:?} is empty, expected a server that was initialised or has joined")]
     Empty(PathBuf),
     /// The log cannot be used.
     #[error("cannot open the log")]
     Wal(#[from] WalError),
-    /// No checkpoint fits the log.
+    /// No checkpoint matches the log.
     #[error(transparent)]
     Checkpoint(#[from] CheckpointError),
-    /// The state on disk is of a newer release.
+    /// The state on disk was written by a newer release.
     #[error(transparent)]
     Level(#[from] LevelUnknown),
-    /// The Raft port cannot be secured.
+    /// TLS cannot be set up on the Raft port.
     #[error("cannot set up TLS on the Raft port")]
     Tls(#[from] TlsError),
-    /// Anything of Raft itself.
+    /// Any error from Raft itself.
     #[error("cannot start Raft: {0}")]
     Raft(String),
 }
 
-/// Why a running node must end: what it holds may no longer be what the others hold.
+/// The reason why a running node must exit. Its state may no longer match that of the others.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeFailed {
-    /// Raft or its log ended, mostly because the disk did.
+    /// Raft or its log stopped, usually because the disk failed.
     #[error("Raft stopped: {0}")]
     Raft(String),
-    /// The disk is well, but what this server was given or has must not be gone on with.
+    /// The disk is fine, but the server has received or holds data that it must not continue with.
     #[error("this server must not go on: {0}")]
     Halted(String),
 }
 
-/// A member of the cluster, as seen from here.
+/// A member of the cluster, as this server sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Its Raft id.
+    /// The member's Raft ID.
     pub id: u64,
-    /// Its name and addresses.
+    /// The member's name and addresses.
     pub node: ServerNode,
-    /// Whether it votes; a learner only follows.
+    /// Whether the member votes. A learner only replicates the log.
     pub voter: bool,
-    /// Whether it leads.
+    /// Whether the member is the leader.
     pub leader: bool,
-    /// The last log index it is known to have; only the leader knows others'.
+    /// The last log index that the member is known to have. Only the leader knows this for other
+    /// members.
     pub matched: Option<u64>,
-    /// How long ago it answered last; only the leader knows others'.
+    /// The time since the member last responded. Only the leader knows this for other members.
     pub heard: Option<Duration>,
 }
 
-/// What part a server plays.
+/// A server's Raft role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// It takes writes: a majority is behind it.
+    /// The server accepts writes and has a quorum.
     Leader,
-    /// It votes and follows.
+    /// The server votes and replicates the log.
     Follower,
-    /// It asks to lead, or leads nobody: no majority answers it.
+    /// The server is standing for election, or is a leader without a quorum.
     Candidate,
-    /// It follows without a vote, or is no member.
+    /// The server replicates without voting, or is not a member.
     Learner,
-    /// It is stopping.
+    /// The server is stopping.
     Stopped,
 }
 
-/// Raft at one moment.
+/// A snapshot of the Raft metrics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Metrics {
-    /// The term.
+    /// The current term.
     pub term: u64,
-    /// What this server is.
+    /// This server's role.
     pub role: Role,
     /// The last index in the log.
     pub last_log: Option<u64>,
@@ -141,13 +143,12 @@ pub struct Metrics {
     pub applied: Option<u64>,
     /// The last index in a checkpoint.
     pub checkpoint: Option<u64>,
-    /// Bytes of the newest checkpoint; 0 before the first.
+    /// The size of the newest checkpoint in bytes, or 0 before the first.
     pub checkpoint_bytes: u64,
-    /// The last index the log dropped.
+    /// The last index purged from the log.
     pub purged: Option<u64>,
-    /// Bytes of the log's entries.
+    /// The total size of the log's entries in bytes.
     pub log_bytes: usize,
-    /// Whether a change of who votes was cut off half-way, which
-    /// [`Node::settle`](super::Node::settle) ends.
+    /// Whether a membership change was interrupted halfway. `Node::settle` completes it.
     pub joint: bool,
 }

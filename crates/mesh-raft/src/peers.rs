@@ -1,7 +1,7 @@
-//! Connections to the other members: one kept-alive HTTP/2 connection over mutual TLS for each.
+//! Connections to the other members: one persistent HTTP/2 connection over mutual TLS for each.
 //!
-//! State kind: *ephemeral*. A connection is made on first use, by a task of its own, so that a
-//! short deadline of one call does not keep it from ever standing; any error drops it.
+//! State kind: *ephemeral*. A connection is opened on first use by a separate task, so that one
+//! call's short deadline cannot keep it from ever being established. Any error drops it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -31,12 +31,12 @@ use crate::wire;
 const PEERS_CONNECT_MAX: Duration = Duration::from_secs(3);
 pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(1);
 pub(crate) const KEEP_ALIVE_MAX: Duration = Duration::from_secs(2);
-/// Bytes under way before the receiver says it took them.
+/// The flow-control window: the bytes in flight before the receiver acknowledges them.
 pub(crate) const WINDOW: u32 = 4 << 20;
-/// Bytes kept of a peer's refusal.
+/// The number of bytes kept of a peer's error message.
 const PEERS_TEXT_MAX: usize = 1024;
 
-/// Who this server is among its peers.
+/// This server's identity towards its peers.
 #[derive(Clone, Debug)]
 pub(crate) struct Me {
     pub(crate) id: u64,
@@ -45,16 +45,16 @@ pub(crate) struct Me {
     pub(crate) datacenter: Datacenter,
     pub(crate) identity: Arc<SvidSource>,
     pub(crate) trust: Arc<TrustStore>,
-    /// Cuts this server off, in tests.
+    /// Partitions this server from the others, in tests.
     #[cfg(test)]
     pub(crate) cut: Arc<std::sync::atomic::AtomicBool>,
-    /// Carries its calls in place of a real network, in simulations.
+    /// Carries this server's RPCs instead of a real network, in simulations.
     #[cfg(test)]
     pub(crate) port: Option<crate::tests::simulation::Port>,
 }
 
 impl Me {
-    /// Whether a test cut this server off.
+    /// Returns whether a test has partitioned this server.
     pub(crate) fn is_cut(&self) -> bool {
         #[cfg(test)]
         return self.cut.load(std::sync::atomic::Ordering::Relaxed);
@@ -63,38 +63,38 @@ impl Me {
     }
 }
 
-/// Why a call has no answer.
+/// The reason why an RPC failed.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
-    /// Nothing was sent: the peer has not seen the request.
+    /// Nothing was sent, so the peer has not seen the request.
     #[error("cannot reach server {peer}: {why}")]
     Unreachable {
-        /// Whom.
+        /// The name of the peer.
         peer: ServerName,
-        /// Why.
+        /// The cause.
         why: String,
     },
-    /// The peer refused before it did anything.
+    /// The peer rejected the request without acting on it.
     #[error("server {peer} refused: {why}")]
     Refused {
-        /// Who.
+        /// The name of the peer.
         peer: ServerName,
-        /// Its words.
+        /// The peer's error message.
         why: String,
     },
-    /// The request was sent; what came of it is not known.
+    /// The request was sent, but its outcome is unknown.
     #[error("no answer from server {peer}: {why}")]
     Lost {
-        /// Whose.
+        /// The name of the peer.
         peer: ServerName,
-        /// Why.
+        /// The cause.
         why: String,
     },
 }
 
 impl CallError {
-    /// Whether the peer surely did nothing.
+    /// Returns whether the peer certainly did not act on the request.
     pub fn was_not_done(&self) -> bool {
         match self {
             Self::Unreachable { .. } | Self::Refused { .. } => true,
@@ -103,7 +103,7 @@ impl CallError {
     }
 }
 
-/// All peers, by Raft id.
+/// All peers, by Raft ID.
 #[derive(Debug)]
 pub(crate) struct Peers {
     me: Me,
@@ -119,7 +119,7 @@ impl Peers {
         &self.me
     }
 
-    /// The peer with this id, as `node` names it now.
+    /// Returns the peer with this ID, replacing it if `node` has changed.
     pub(crate) fn get(&self, id: u64, node: &ServerNode) -> Arc<Peer> {
         let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
         match peers.get(&id) {
@@ -132,7 +132,7 @@ impl Peers {
         }
     }
 
-    /// A connection of its own to that peer, for bulk.
+    /// Returns a peer with its own connection, for bulk transfers.
     pub(crate) fn another(&self, id: u64, node: &ServerNode) -> Arc<Peer> {
         let (state, _) = watch::channel(State::Down(None));
         let connecting = Mutex::default();
@@ -157,7 +157,7 @@ pub(crate) struct Peer {
 
 #[derive(Clone)]
 enum State {
-    /// Not connected; the last attempt failed with this.
+    /// Not connected, with the error of the last attempt if it failed.
     Down(Option<String>),
     Connecting,
     Up(Arc<Connection>),
@@ -165,7 +165,8 @@ enum State {
 
 struct Connection {
     sender: SendRequest<Full<Bytes>>,
-    /// With what we proved who we are: a renewed certificate needs a new connection.
+    /// The certificate that the connection was authenticated with. A renewed certificate needs a
+    /// new connection.
     svid: Arc<Svid>,
     _driver: AbortOnDropHandle<()>,
 }
@@ -187,10 +188,10 @@ impl Peer {
         &self.node
     }
 
-    /// Returns once there is a connection, or one attempt to make it has failed. Cancel safe.
+    /// Waits until there is a connection or one connection attempt has failed. Cancel safe.
     ///
     /// # Errors
-    /// [`CallError::Unreachable`].
+    /// `CallError::Unreachable` if the attempt failed.
     pub(crate) async fn ready(&self) -> Result<(), CallError> {
         #[cfg(test)]
         if self.me.port.is_some() {
@@ -199,10 +200,10 @@ impl Peer {
         self.connection().await.map(drop).map_err(|why| self.unreachable(why))
     }
 
-    /// POSTs `body` and returns the answer's body of at most `max` bytes, within `limit`.
+    /// POSTs `body` and returns the response body of at most `max` bytes, within `limit`.
     ///
     /// # Errors
-    /// [`CallError`], which says whether the peer may have acted.
+    /// `CallError`, which says whether the peer may have acted.
     pub(crate) async fn call(
         &self, route: &str, body: Bytes, max: usize, limit: Duration,
     ) -> Result<Bytes, CallError> {
@@ -221,7 +222,8 @@ impl Peer {
             .await
             .map_err(|_| self.unreachable(format!("no connection within {limit:?}")))?
             .map_err(|why| self.unreachable(why))?;
-        // The connection may be sound and the peer only slow; its own keep-alive finds out.
+        // A timeout keeps the connection, because the peer may only be slow. Keep-alives detect a
+        // dead one.
         let answer = timeout_at(end, exchange(&connection, request, max)).await;
         let told = self.told(answer.map_err(|_| self.late(limit))?);
         if told.is_err() {
@@ -230,7 +232,7 @@ impl Peer {
         told
     }
 
-    /// What an answer says of the call.
+    /// Converts an HTTP response to the result of the RPC.
     fn told(&self, answer: Result<(StatusCode, Bytes), String>) -> Result<Bytes, CallError> {
         match answer {
             Ok((StatusCode::OK, body)) => Ok(body),
@@ -244,7 +246,7 @@ impl Peer {
         self.lost(format!("none within {limit:?}"))
     }
 
-    /// The connection, made if there is none. Cancel safe.
+    /// Returns the connection, opening one if needed. Cancel safe.
     async fn connection(&self) -> Result<Arc<Connection>, String> {
         let mut state = self.state.subscribe();
         let mut waited = false;
@@ -265,7 +267,7 @@ impl Peer {
         !connection.sender.is_closed() && Arc::ptr_eq(&connection.svid, &self.me.identity.current())
     }
 
-    /// Starts one attempt, unless one is under way.
+    /// Starts a connection attempt, unless one is in progress.
     fn connect(&self) {
         let mut connecting = self.connecting.lock().unwrap_or_else(PoisonError::into_inner);
         let started = self.state.send_if_modified(|state| match state {
@@ -338,7 +340,7 @@ async fn exchange(
     Ok((head.status, body))
 }
 
-/// Connects and proves both ends; refuses anybody but the server meant.
+/// Connects with mutual TLS, and rejects any peer other than the intended server.
 pub(crate) async fn secure(
     me: &Me, node: &ServerNode, protocols: &[&[u8]],
 ) -> Result<TlsStream<TcpStream>, String> {
@@ -369,27 +371,27 @@ async fn dial(me: &Me, node: &ServerNode) -> Result<Connection, String> {
         .await
         .map_err(|e| describe(&e))?;
     let driver = tokio::spawn(async move {
-        // How it ended is told to those who wait for answers.
+        // Callers that are waiting for responses see the connection error.
         let _ = connection.await;
     });
     Ok(Connection { sender, svid, _driver: AbortOnDropHandle::new(driver) })
 }
 
-/// Whether somebody listens at a Raft port: who it is, is not asked.
+/// Returns whether anything accepts connections on a Raft port, without checking its identity.
 pub async fn listens(raft_address: &str, limit: Duration) -> bool {
     matches!(timeout(limit, TcpStream::connect(raft_address)).await, Ok(Ok(_)))
 }
 
-/// An error and all its causes, in one line.
+/// Formats an error and all of its causes on one line.
 pub(crate) fn describe(error: &(dyn std::error::Error + 'static)) -> String {
     mesh_net::tls::describe(error)
 }
 
-/// A peer's words, as far as they are kept.
+/// Decodes a peer's error message, truncated to the size limit.
 pub(crate) fn text(body: &[u8]) -> String {
     String::from_utf8_lossy(&body[..body.len().min(PEERS_TEXT_MAX)]).into_owned()
 }
 
 pub(crate) const ALPN: &[u8] = b"h2";
-/// Servers are told apart by their SPIFFE ID; this name stands where TLS and HTTP want one.
+/// A placeholder for the name that TLS and HTTP require. Servers are identified by their SPIFFE ID.
 const TLS_NAME: &str = "raft.mesh.internal";

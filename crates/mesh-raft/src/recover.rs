@@ -1,9 +1,10 @@
-//! Going on with one server when a majority is lost for good. Offline: nothing runs meanwhile.
+//! Offline recovery with a single server, after a majority has been lost permanently. Nothing else
+//! may run in the meantime.
 //!
-//! Raft gives no answer then: a majority may have acknowledged what this server never saw. So an
-//! operator decides, and what comes of it is a cluster of one in a higher epoch. The one file that
-//! decides is the checkpoint: before it is renamed to its place nothing has happened, afterwards
-//! all has.
+//! Raft has no safe way forward then, because a majority may have acknowledged writes that this
+//! server never saw. An operator therefore decides, and the result is a single-node cluster in a
+//! higher epoch. The checkpoint is the commit point: nothing has changed before it is renamed into
+//! place, and everything has afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -25,55 +26,56 @@ use crate::state_machine::LevelUnknown;
 use crate::types::{LogId, Membership, Request, ServerNode, SnapshotMeta, TypeConfig, Vote};
 use crate::wal::{Mark, Options, RealVfs, Wal, WalError, WalState};
 
-/// Why a server cannot go on alone.
+/// The reason why a server cannot be recovered.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoverError {
-    /// The directory is not this server's, or its log is lost.
+    /// The directory belongs to another server, or its log is lost.
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// The log is in use, or must not be used.
     #[error("cannot open the log: is meshd stopped on this host?")]
     Wal(#[from] WalError),
-    /// No checkpoint fits the log.
+    /// No checkpoint matches the log.
     #[error(transparent)]
     Checkpoint(#[from] CheckpointError),
-    /// The log is of a newer release.
+    /// The log was written by a newer release.
     #[error(transparent)]
     Level(#[from] LevelUnknown),
-    /// An entry that this release does not understand.
+    /// This release cannot decode an entry.
     #[error("entry {index} of the log cannot be read by this release")]
     Entry {
-        /// Which.
+        /// The index of the entry.
         index: u64,
-        /// Why.
+        /// The decoding error.
         #[source]
         source: CodecError,
     },
-    /// Nothing to go on with.
+    /// There is no state to recover.
     #[error("this server was never a member of a mesh: there is nothing to go on with")]
     Empty,
-    /// The state cannot begin anew.
+    /// The state cannot start a new epoch.
     #[error("the state cannot be gone on with: {0}")]
     State(#[from] Rejected),
-    /// What would be written cannot be.
+    /// A log record cannot be encoded.
     #[error("cannot write what a log holds")]
     Encode(#[from] CodecError),
-    /// The membership would not be sound.
+    /// The resulting membership would be invalid.
     #[error("the membership would not be sound: {0}")]
     Membership(String),
-    /// The disk refused.
+    /// A directory cannot be created.
     #[error("cannot make {path:?}")]
     Io {
-        /// What.
+        /// The path of the directory.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
 }
 
-/// A server's disk, opened to go on with it alone; nobody else can use it meanwhile. Blocks.
+/// A server's data, opened for recovery and locked against other processes. Its methods block the
+/// thread.
 #[derive(Debug)]
 pub struct Recovery {
     dir: PathBuf,
@@ -87,11 +89,11 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Opens `dir`, which is `<data>/raft` of the server `me`, which speaks `level`, and folds its
-    /// log to the end: also entries of which it does not know whether a majority has them.
+    /// Opens `dir`, which is `<data>/raft` of the server `me` that supports `level`, and applies
+    /// its whole log, including entries that are not known to be committed.
     ///
     /// # Errors
-    /// [`RecoverError`]; nothing is changed.
+    /// `RecoverError`, in which case nothing has been changed.
     pub fn open(dir: &Path, me: ServerIdentity, level: u32) -> Result<Self, RecoverError> {
         me.check(dir, &RealVfs)?;
         checkpoint::sweep(dir, &RealVfs)?;
@@ -127,11 +129,11 @@ impl Recovery {
         Ok(Self { dir, me, wal, term, last, committed, voters, state })
     }
 
-    /// Takes the empty `dir`, which is to be `<data>/raft` of the new server `me`, for a cluster that
-    /// begins with `state`, in which `me` is on record. Blocks.
+    /// Prepares the empty `dir` as `<data>/raft` of the new server `me`, for a cluster that starts
+    /// with `state`. `me` must be recorded in `state`. Blocks the thread.
     ///
     /// # Errors
-    /// [`RecoverError`].
+    /// `RecoverError` if the directory or the log cannot be set up.
     pub fn anew(dir: &Path, me: ServerIdentity, state: MeshState) -> Result<Self, RecoverError> {
         let checkpoints = dir.join(checkpoint::DIR);
         std::fs::create_dir_all(&checkpoints)
@@ -144,43 +146,43 @@ impl Recovery {
         Ok(Self { dir, me, wal, term, last, committed, voters, state })
     }
 
-    /// The state to go on with.
+    /// Returns the state that recovery would continue with.
     pub fn state(&self) -> &MeshState {
         &self.state
     }
 
-    /// The last entry on this disk.
+    /// Returns the index of the last entry on this disk.
     pub fn last(&self) -> u64 {
         self.last
     }
 
-    /// How many of the last entries this server does not know a majority to have: each may have
-    /// been acknowledged to somebody, or refused.
+    /// Returns the number of trailing entries that are not known to be committed. Each may have
+    /// been reported to a client as either successful or failed.
     pub fn uncertain(&self) -> u64 {
         self.last.saturating_sub(self.committed.unwrap_or(0))
     }
 
-    /// The term this server knows.
+    /// Returns the latest term that this server knows.
     pub fn term(&self) -> u64 {
         self.term
     }
 
-    /// The other voters that this server knows of.
+    /// Returns the other voters that this server knows of.
     pub fn others(&self) -> impl Iterator<Item = &ServerNode> {
         self.voters.iter().filter(|(id, _)| *id != self.me.id).map(|(_, node)| node)
     }
 
-    /// How many voters there are, this server among them or not.
+    /// Returns the number of voters, whether or not this server is one of them.
     pub fn voters(&self) -> usize {
         self.voters.len()
     }
 
-    /// Makes this server the only one of its cluster, in `epoch`; what others have is given up.
-    /// From now on it is reached as `node` says: it may have moved. Returns the state's revision.
-    /// Blocks.
+    /// Makes this server the only member of its cluster in `epoch`, abandoning whatever the others
+    /// hold. Its addresses are taken from `node`, because it may have moved. Returns the state's
+    /// revision. Blocks the thread.
     ///
     /// # Errors
-    /// [`RecoverError`]; then all is as it was, but for a vote of a higher term.
+    /// `RecoverError`, in which case nothing has changed except for a vote in a higher term.
     pub fn carry_out(self, epoch: u64, node: ServerNode) -> Result<Revision, RecoverError> {
         let (term, index) = (self.term + 1, self.last + 1);
         let mut state = self.state.recovered(&self.me.name, epoch, index)?;
@@ -189,7 +191,8 @@ impl Recovery {
         record.raft_address.clone_from(&node.raft_address);
         record.api_address.clone_from(&node.api_address);
         let leader = LeaderIdOf::<TypeConfig>::new(term, self.me.id);
-        // before the checkpoint: in this term nobody else may ever have led
+        // Save the vote before the checkpoint, because no other server may ever have led in this
+        // term.
         self.wal.save_vote_blocking(encode(&Vote::from_leader_id(leader, false))?)?;
         let log_id = LogId::new(leader.to_committed(), index);
         let alone = vec![BTreeSet::from([self.me.id])];
@@ -203,8 +206,8 @@ impl Recovery {
         let revision = state.revision;
         let checkpoint = Checkpoint { meta, state: Arc::new(state) };
         checkpoint::write(&self.dir.join(checkpoint::DIR), &checkpoint)?;
-        // From here on it is done: a crash now leaves a log that ends before the checkpoint, which
-        // the next start makes good.
+        // Recovery is complete from here on. A crash now leaves a log that ends before the
+        // checkpoint, which the next start repairs.
         let mark = Mark { index, body: encode(&log_id)? };
         self.wal.purge(mark.clone())?;
         self.wal.save_committed(Some(mark))?;
@@ -213,7 +216,7 @@ impl Recovery {
     }
 }
 
-/// A log, folded so far.
+/// The result of replaying the log so far.
 struct Folded {
     state: MeshState,
     membership: Membership,
@@ -229,7 +232,7 @@ impl Folded {
             EntryPayload::Normal(Request(command)) => {
                 let what = format_args!("entry {index} of the log");
                 LevelUnknown::check(level, command.kind.level(), &what)?;
-                // what it did was told to whoever asked for it, if anybody waited
+                // The outcome was already reported to the original caller, if one was waiting.
                 let _outcome = self.state.apply(index, &command);
             }
             EntryPayload::Membership(membership) => {

@@ -1,9 +1,11 @@
-//! The lane: a connection of its own on which a leader sends its entries to one follower.
+//! The replication stream: a dedicated connection on which the leader sends log entries to one
+//! follower.
 //!
-//! State kind: *ephemeral*. A follower has one message under way at a time, so streams and headers of
-//! HTTP/2 would only cost (docs/decisions/0020-durable-writes.md). Within mutual TLS, chosen by
-//! [`ALPN`], go frames: a length as u32 (big-endian) and that much MessagePack. The first is the
-//! leader's [`Caller`]; each further one is a [`wire::Append`], and is answered by one [`Reply`].
+//! State kind: *ephemeral*. A follower has one message in flight at a time, so HTTP/2 streams and
+//! headers would only add overhead (docs/internals/decisions/0020-durable-writes.md). The protocol runs
+//! inside mutual TLS and is selected by `ALPN`. Each frame is a big-endian u32 length followed by
+//! that much MessagePack. The first frame is the leader's `Caller`. Every further one is a
+//! `wire::Append`, which gets one `Reply`.
 
 use std::io;
 use std::sync::Arc;
@@ -25,54 +27,55 @@ use crate::service::{Refusal, SERVICE_BODY_MAX, Service};
 use crate::types::TypeConfig;
 use crate::wire::{self, Caller, SERVER_HANDSHAKE_MAX};
 
-/// A lane ends once the other host has acknowledged nothing for so long.
+/// A replication stream is closed once the other host has acknowledged nothing for this long.
 const LANE_SILENT_MS_MAX: u32 = 4_000;
-/// How long after a lane could not be made it is tried again.
+/// The delay before a replication stream that could not be opened is tried again.
 const LANE_AGAIN: Duration = Duration::from_secs(60);
 pub(crate) const CALLER_BYTES_MAX: usize = 1 << 10;
 
-/// Names the protocol, and its version, in the handshake.
+/// The ALPN identifier of the protocol and its version.
 pub(crate) const ALPN: &[u8] = b"mesh-append/1";
 
 type Appended = AppendEntriesResponse<TypeConfig>;
 
-/// What a follower says to one message. After all but `Done` it closes the lane.
+/// A follower's response to one message. The follower closes the stream after anything but `Done`.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 enum Reply {
     Done(Appended),
-    /// Nothing was done.
+    /// The message had no effect.
     Refused(String),
-    /// Perhaps something was.
+    /// The message may have had an effect.
     Failed(String),
 }
 
-/// The leader's end.
+/// The leader's end of a replication stream.
 pub(crate) struct Lane {
     peer: Arc<Peer>,
-    /// None during a call, so that one which is cancelled leaves no half frame behind.
+    /// `None` during a call, so that a cancelled call leaves no partial frame behind.
     open: Option<Box<Open>>,
-    /// None could be made: there is no further try before this.
+    /// After a failed connect, the time before which no new attempt is made.
     absent_until: Option<Instant>,
 }
 
 struct Open {
     stream: TlsStream<TcpStream>,
-    /// With what we proved who we are: a renewed certificate needs a new connection.
+    /// The certificate that the connection was authenticated with. A renewed certificate needs a
+    /// new connection.
     svid: Arc<Svid>,
 }
 
 impl Lane {
-    /// Connects when it is first used.
+    /// Creates a stream that connects on first use.
     pub(crate) fn new(peer: Arc<Peer>) -> Self {
         Self { peer, open: None, absent_until: None }
     }
 
-    /// Sends an encoded [`wire::Append`], and waits for the answer until `end`. None if there is no
-    /// lane to the peer: then it is to go by HTTP/2. Cancel safe.
+    /// Sends an encoded `wire::Append` and waits for the response until `end`. Returns `None` if no
+    /// stream to the peer is available, in which case the caller uses HTTP/2. Cancel safe.
     ///
     /// # Errors
-    /// [`CallError`]; the next call connects anew.
+    /// `CallError`, after which the next call reconnects.
     pub(crate) async fn append(
         &mut self, message: &[u8], end: Instant,
     ) -> Result<Option<Appended>, CallError> {
@@ -88,8 +91,8 @@ impl Lane {
         &mut self, message: &[u8], dial_max: Duration,
     ) -> Result<Option<Appended>, CallError> {
         let svid = self.peer.me().identity.current();
-        // Nobody reads a lane at rest: that its peer restarted is found only now. To append twice is
-        // harmless, and to fail would have openraft pause.
+        // An idle stream is not read, so a restart of the peer is only noticed here. Retry on a new
+        // connection: appending twice is harmless, whereas an error would make openraft back off.
         if let Some(mut open) = self.open.take().filter(|open| Arc::ptr_eq(&open.svid, &svid))
             && let Ok(reply) = open.exchange(message).await
         {
@@ -115,10 +118,11 @@ impl Lane {
         if self.absent_until.is_some_and(|until| Instant::now() < until) {
             return Ok(None);
         }
-        // who is down or paused gets one attempt at a time, not two
+        // A peer that is down or paused gets one connection attempt at a time, not two.
         self.peer.ready().await?;
-        // Names may not resolve, or ports be full, while the connection that stands carries
-        // heartbeats: nobody would elect another leader, so entries must go that way too.
+        // New connections may fail (DNS errors, exhausted ports) while the existing one still
+        // carries heartbeats. No new leader would be elected then, so entries must fall back to
+        // that connection too.
         let open = timeout(limit, dial(&self.peer)).await;
         let open = open.unwrap_or_else(|_| Err(format!("no connection within {limit:?}")));
         let open = open.inspect_err(|why| {
@@ -142,7 +146,8 @@ impl Open {
     }
 }
 
-/// Offers HTTP/2 as well, so that to a release without a lane this is no failed handshake.
+/// Also offers HTTP/2, so that the handshake does not fail with a release that has no replication
+/// streams.
 async fn dial(peer: &Peer) -> Result<Box<Open>, String> {
     let me = peer.me();
     let svid = me.identity.current();
@@ -158,17 +163,18 @@ async fn dial(peer: &Peer) -> Result<Box<Open>, String> {
     Ok(Box::new(Open { stream, svid }))
 }
 
-/// The follower's end: answers until the leader goes, or is refused.
+/// The follower's end: serves the stream until the leader disconnects or is rejected.
 ///
 /// # Errors
-/// Why it ended, for the log.
+/// The reason why the stream ended, for the log.
 pub(crate) async fn serve(
     mut stream: impl AsyncRead + AsyncWrite + Unpin, peer: &PeerIdentity, service: &Service,
 ) -> io::Result<()> {
     let caller = timeout(SERVER_HANDSHAKE_MAX, receive(&mut stream, CALLER_BYTES_MAX)).await??;
     let caller: Caller = codec::decode(&caller).map_err(io::Error::other)?;
     loop {
-        // without a deadline: a cluster may rest for long, and `keep_alive` finds a leader that is gone
+        // There is no deadline, because a cluster may be idle for a long time and `keep_alive`
+        // detects a dead leader.
         let len = length(&mut stream, wire::APPEND_BYTES_MAX).await?;
         let appended = match service.admit(peer, &caller, true) {
             Ok(_) => append(&mut stream, len, service).await?,
@@ -191,8 +197,8 @@ async fn append(
     stream: &mut (impl AsyncRead + Unpin), len: usize, service: &Service,
 ) -> io::Result<Result<Appended, Refusal>> {
     let message = timeout(SERVICE_BODY_MAX + wire::bulk(len), body(stream, len)).await??;
-    // A leader that waits says nothing. One that gave up must not leave a lane behind at each try
-    // while the disk stalls. Both branches are cancel safe.
+    // A waiting leader sends nothing, so any read result means that it gave up. Without this, each
+    // retry during a disk stall would leave a stream behind. Both branches are cancel safe.
     tokio::select! {
         biased;
         appended = service.append(&message) => Ok(appended),
@@ -200,7 +206,7 @@ async fn append(
     }
 }
 
-/// Has the kernel end a lane whose other end is gone without a word.
+/// Makes the kernel close a stream whose other end has silently disappeared.
 pub(crate) fn keep_alive(tcp: &TcpStream) -> io::Result<()> {
     sockopt::set_tcp_keepidle(tcp, KEEP_ALIVE)?;
     sockopt::set_tcp_keepintvl(tcp, KEEP_ALIVE)?;
@@ -210,7 +216,7 @@ pub(crate) fn keep_alive(tcp: &TcpStream) -> io::Result<()> {
 
 async fn send(stream: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -> io::Result<()> {
     let len = u32::try_from(frame.len()).map_err(io::Error::other)?.to_be_bytes();
-    // together, for one record of TLS and one packet
+    // Write both together, so that they share one TLS record and one packet.
     stream.write_all_buf(&mut Buf::chain(&len[..], frame)).await?;
     stream.flush().await
 }
@@ -239,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replies_keep_their_bytes() {
+    fn reply_encoding_is_stable() {
         let bytes = |reply| codec::encode(&reply).unwrap();
         assert_eq!(bytes(Reply::Done(Appended::Success)), b"\x81\xa4Done\xa7Success");
         assert_eq!(bytes(Reply::Failed("x".to_owned())), b"\x81\xa6Failed\xa1x");

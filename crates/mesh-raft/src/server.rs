@@ -1,4 +1,4 @@
-//! The Raft port: accepts control servers and nobody else.
+//! The Raft port's listener, which only accepts control servers.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -25,17 +25,17 @@ use crate::replication_stream;
 use crate::service::Service;
 use crate::wire::SERVER_HANDSHAKE_MAX;
 
-/// A cluster has five members at most; the rest is room for reconnects.
+/// A cluster has at most five members. The rest is headroom for reconnects.
 pub(crate) const SERVER_CONNECTIONS_MAX: usize = 64;
 const SERVER_STREAMS_MAX: u32 = 256;
 const HEADER_BYTES_MAX: u32 = 8 << 10;
-/// Handshakes under way, of anybody ...
+/// The maximum number of handshakes in progress in total.
 const SERVER_HANDSHAKES_MAX: usize = 256;
-/// ... and of one address: a member makes one or two.
+/// The maximum number of handshakes in progress per address. A member makes one or two.
 const SERVER_HANDSHAKES_EACH_MAX: usize = 8;
 const SERVER_ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Who may even finish a handshake here.
+/// Returns a TLS acceptor that only completes handshakes with servers.
 pub(crate) fn acceptor(me: &Me, protocols: &[&[u8]]) -> Result<TlsAcceptor, TlsError> {
     let identity = Resolver::One(Arc::clone(&me.identity));
     let roles = ClientAuth::Required(&[CaRole::Server]);
@@ -43,7 +43,7 @@ pub(crate) fn acceptor(me: &Me, protocols: &[&[u8]]) -> Result<TlsAcceptor, TlsE
     Ok(TlsAcceptor::from(config))
 }
 
-/// Serves until `stop`; then drops what is open.
+/// Serves until `stop`, then drops all open connections.
 pub(crate) async fn serve(
     listener: TcpListener, acceptor: TlsAcceptor, service: Arc<Service>, stop: CancellationToken,
 ) {
@@ -60,7 +60,7 @@ pub(crate) async fn serve(
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!(%error, "the Raft port cannot accept");
-                // Out of descriptors, most likely: let some close.
+                // Most likely out of file descriptors. Wait for some to close.
                 tokio::time::sleep(SERVER_ACCEPT_PAUSE).await;
                 continue;
             }
@@ -80,8 +80,8 @@ pub(crate) async fn serve(
     connections.shutdown().await;
 }
 
-/// Whose handshakes are under way. Strangers can begin them, too: they take no room from members, and
-/// one address takes few of the turns.
+/// Limits the handshakes in progress. Unauthenticated peers can start them too, so they do not
+/// count against the members' connection limit, and one address only gets a few of the slots.
 struct Turns {
     all: Arc<Semaphore>,
     each: BTreeMap<IpAddr, Arc<Semaphore>>,
@@ -95,9 +95,9 @@ impl Turns {
         Self { all: Arc::new(Semaphore::new(SERVER_HANDSHAKES_MAX)), each: BTreeMap::new() }
     }
 
-    /// A turn for `from`, unless it has too many under way, or all have.
+    /// Returns a permit for `from`, unless the per-address or the total limit is reached.
     fn take(&mut self, from: IpAddr) -> Option<Turn> {
-        // only who has some under way is remembered
+        // Only track addresses that have handshakes in progress.
         self.each.retain(|_, own| own.available_permits() < SERVER_HANDSHAKES_EACH_MAX);
         let few = || Arc::new(Semaphore::new(SERVER_HANDSHAKES_EACH_MAX));
         let own = Arc::clone(self.each.entry(from).or_insert_with(few));
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_address_takes_few_of_the_turns() {
+    fn one_address_gets_few_handshake_slots() {
         let (idle, member) = (IpAddr::from([10, 0, 0, 9]), IpAddr::from([10, 0, 0, 2]));
         let mut turns = Turns::new();
         let held: Vec<Turn> = std::iter::from_fn(|| turns.take(idle)).collect();

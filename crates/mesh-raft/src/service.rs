@@ -1,4 +1,4 @@
-//! Answers requests on the Raft port.
+//! Handles requests on the Raft port.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -31,28 +31,28 @@ use crate::wire::{self, Caller, ProposeReply, ReadReply, SnapshotHead};
 
 pub(crate) const SERVICE_BODY_MAX: Duration = Duration::from_secs(60);
 
-/// Answers calls that are not Raft's own: heartbeats of agents, joining.
+/// Handles the RPCs that are not Raft's own, such as agent heartbeats and joining.
 pub trait AppHandler: Send + Sync {
-    /// Answers the call `name` of the server `from`, which was authenticated.
+    /// Handles the RPC `name` from the authenticated server `from`.
     ///
-    /// An error's text reaches the caller.
+    /// The text of an error is sent to the caller.
     fn call<'a>(
         &'a self, from: ServerName, name: &'a str, body: Bytes,
     ) -> BoxFuture<'a, Result<Bytes, String>>;
 }
 
-/// Everything behind the Raft port.
+/// The request handler of the Raft port.
 pub(crate) struct Service {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) app: Arc<OnceLock<Arc<dyn AppHandler>>>,
 }
 
-/// A request's body, wherever it comes from.
+/// A request body from any source.
 pub(crate) type Body = UnsyncBoxBody<Bytes, hyper::Error>;
 
 type Append = wire::Append<AppendEntriesRequest<TypeConfig>>;
 
-/// The leader's entries are of another release.
+/// The leader's entries were written by another release.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the leader's entries cannot be read by this release: install the release that the leader runs, \
@@ -60,7 +60,7 @@ type Append = wire::Append<AppendEntriesRequest<TypeConfig>>;
 )]
 struct AppendUnreadable(#[source] CodecError);
 
-/// Why a request is not answered: before anything was done, or perhaps after.
+/// The reason why a request failed: `Not` before it had any effect, or `Failed` possibly after.
 pub(crate) enum Refusal {
     Not(StatusCode, String),
     Failed(String),
@@ -125,8 +125,8 @@ impl Service {
         }
     }
 
-    /// What the leader appends. An entry that this release cannot read ends the server: it could
-    /// only fall behind, without a word.
+    /// Decodes the leader's append. An entry that this release cannot read halts the server, which
+    /// would otherwise silently fall behind.
     fn read_append(&self, message: &[u8]) -> Result<Append, Refusal> {
         let append: Append = codec::decode(message).map_err(|source| {
             let error = AppendUnreadable(source);
@@ -146,8 +146,8 @@ impl Service {
         Ok(append)
     }
 
-    /// Answers an encoded [`wire::Append`] of somebody who was admitted. Cancel safe: it may be
-    /// appended all the same.
+    /// Handles an encoded `wire::Append` from an authorized peer. Cancel safe, although the entries
+    /// may still be appended.
     pub(crate) async fn append(
         &self, message: &[u8],
     ) -> Result<AppendEntriesResponse<TypeConfig>, Refusal> {
@@ -190,10 +190,11 @@ impl Service {
         write(&self.cluster.raft.install_full_snapshot(vote, snapshot).await.map_err(failed)?)
     }
 
-    /// The caller's name, if it is a server of this cluster that means us.
+    /// Returns the caller's name if it is a server of this cluster and the request is addressed to
+    /// this server.
     ///
-    /// Checked at each request, because connections outlive membership. `is_raft` if it asks for what
-    /// Raft itself does.
+    /// This is checked on every request, because connections outlive membership. `is_raft` is set
+    /// for Raft's own RPCs.
     pub(crate) fn admit(
         &self, peer: &PeerIdentity, caller: &Caller, is_raft: bool,
     ) -> Result<ServerName, Refusal> {
@@ -216,7 +217,8 @@ impl Service {
         }
         let name =
             peer.id.as_server().ok_or_else(|| refuse(format!("{} is no server", peer.id)))?;
-        // Who vouched for it may be denied by now: then only a key that is on record counts.
+        // The certificate's issuer may have been revoked since. In that case only a recorded key is
+        // accepted.
         if me.trust.is_revoked(peer) && !self.is_on_record(name, peer) {
             return Err(refuse("who signed the certificate is on the deny list".to_owned()));
         }
@@ -245,9 +247,9 @@ impl Service {
         metrics.membership_config.get_node(&id).is_some_and(|node| node.name == *name)
     }
 
-    /// Whether our state is older than that server. Then it may lead us without our knowing it, and
-    /// must be heard, though only as Raft's peer. One that was removed has an id that we saw given
-    /// out.
+    /// Returns whether that server joined after this server's state was last updated. It may then
+    /// be the leader without this server knowing, so its requests must be accepted, though only
+    /// Raft's own. A removed server has an ID that this server has seen assigned.
     fn is_newer_than_us(&self, id: u64) -> bool {
         id > self.cluster.published.load().server_id_last
     }

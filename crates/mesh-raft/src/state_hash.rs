@@ -1,8 +1,8 @@
-//! [`Fold`]: the hash of a state, kept up to date in the time of what changes.
+//! An incremental hash of the state, updated in time proportional to what changed.
 //!
-//! State kind: *derived* from the replicated state. Each object is hashed by itself and the hashes
-//! are added up, so that one that changes is taken out and put in again. It finds replicas that
-//! parted; it does not hold against somebody who makes states to collide.
+//! State kind: *derived* from the replicated state. Each object is hashed separately and the hashes
+//! are summed, so a changed object is subtracted and added again. The hash detects replicas that
+//! have diverged. It does not resist deliberately constructed collisions.
 
 use std::collections::VecDeque;
 
@@ -12,27 +12,28 @@ use serde::Serialize;
 
 use crate::codec;
 
-/// Hashes of the state kept, one per batch: as far as a server may be behind and be compared.
+/// The number of state hashes retained, one per batch. A server that is further behind cannot be
+/// compared.
 const HASHES_KEPT: usize = 4096;
 
-/// The sum of a state's objects, each hashed with its map and key.
+/// The sum of the hashes of a state's objects, each hashed together with its map and key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Fold([u64; 4]);
 
 impl Fold {
-    /// Of `state`, from nothing: a pass over all of it.
+    /// Computes the sum from scratch, with a pass over all of `state`.
     pub(crate) fn of(state: &MeshState) -> Self {
         let mut fold = Self::default();
         fold.advance(&MeshState::default(), state);
         fold
     }
 
-    /// From `before`, of which this is, to `after`.
+    /// Updates the sum from `before`, which it must describe, to `after`.
     pub(crate) fn advance(&mut self, before: &MeshState, after: &MeshState) {
         after.changes(before, &mut Folding { fold: self, buffer: Vec::with_capacity(BUFFER_SIZE) });
     }
 
-    /// The hash of `state`, of which this is.
+    /// Returns the final hash of `state`, which this sum must describe.
     pub(crate) fn hash(&self, state: &MeshState) -> [u8; 32] {
         let lanes: Vec<u8> = self.0.iter().flat_map(|lane| lane.to_be_bytes()).collect();
         codec::sha256(&[encoded(&mut Vec::with_capacity(BUFFER_SIZE), &state.husk()), &lanes])
@@ -46,13 +47,13 @@ impl Fold {
     }
 }
 
-/// A fold that takes changes in, with room to write each object.
+/// Applies changes to a `StateHash`, with a buffer for encoding each object.
 struct Folding<'a> {
     fold: &'a mut Fold,
     buffer: Vec<u8>,
 }
 
-/// Most objects fit.
+/// Large enough for most objects.
 const BUFFER_SIZE: usize = 1 << 10;
 
 impl Changes for Folding<'_> {
@@ -68,8 +69,8 @@ impl Changes for Folding<'_> {
         }
     }
 
-    /// An entry's own hash stands for it: `apply` made it of all that it says. That it still says so is
-    /// for `mesh audit verify` to find.
+    /// Uses the entry's own hash, which `apply` computed over its whole content. Checking that the
+    /// content still matches is left to `mesh audit verify`.
     fn audited(
         &mut self, _: &'static str, _: u64, before: Option<&AuditEntry>, after: Option<&AuditEntry>,
     ) {
@@ -87,13 +88,14 @@ fn encoded<'a>(buffer: &'a mut Vec<u8>, value: &impl Serialize) -> &'a [u8] {
     mesh_net::msgpack::to_buffer(buffer, value).expect("a state serialises")
 }
 
-/// The hashes of the states that were in force last, to compare with those of servers that are a little
-/// ahead or behind.
+/// The hashes of the most recent states, for comparison with servers that are slightly ahead or
+/// behind.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Hashes(VecDeque<(u64, [u8; 32])>);
 
 impl Hashes {
-    /// After the entry `index` the state's hash is `hash`. An index that does not rise begins anew.
+    /// Records the state hash after entry `index`. An index that does not increase clears the
+    /// history.
     pub(crate) fn push(&mut self, index: u64, hash: [u8; 32]) {
         if self.0.back().is_some_and(|(last, _)| *last >= index) {
             self.0.clear();
@@ -104,7 +106,7 @@ impl Hashes {
         self.0.push_back((index, hash));
     }
 
-    /// The hash after the entry `index`, if it is known.
+    /// Returns the hash after entry `index`, if it is known.
     pub(crate) fn at(&self, index: u64) -> Option<[u8; 32]> {
         let found = self.0.binary_search_by_key(&index, |(index, _)| *index);
         found.ok().and_then(|at| self.0.get(at)).map(|(_, hash)| *hash)

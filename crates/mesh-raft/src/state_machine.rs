@@ -1,7 +1,8 @@
-//! The state machine: folds committed commands into [`MeshState`] and publishes it.
+//! The state machine: applies committed commands to `MeshState` and publishes the result.
 //!
-//! State kind: *replicated*. In memory; on disk as checkpoints, from which a restart folds the log
-//! on. Beside each state that is published its hash, which tells whether servers hold the same.
+//! State kind: *replicated*. The state is held in memory and stored as checkpoints, from which a
+//! restart replays the log. Each published state comes with its hash, which shows whether servers
+//! hold the same state.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,7 +25,7 @@ use crate::peers::describe;
 use crate::state_hash::{Fold, Hashes};
 use crate::types::{LogId, Membership, Request, SnapshotMeta, TypeConfig};
 
-/// The state in force: readers never wait, and see whole batches.
+/// The current state. Readers never wait and only see complete batches.
 #[derive(Debug)]
 pub(crate) struct Published {
     in_force: ArcSwap<InForce>,
@@ -33,21 +34,21 @@ pub(crate) struct Published {
     hashes: Mutex<Hashes>,
     halt: watch::Sender<Option<String>>,
     checkpoint_bytes: watch::Sender<u64>,
-    /// Held while a checkpoint is written, so that a build and an install do not cross; true once the
-    /// node has stopped.
+    /// Held while a checkpoint is written, so that a build and an install do not overlap. The value
+    /// is true once the node has stopped.
     writing: Mutex<bool>,
-    /// Checkpoints fall behind, and so give way to writes no more.
+    /// Set while checkpoints are falling behind, so that they stop running at low priority.
     pub(crate) is_log_long: AtomicBool,
 }
 
-/// A state with its place in the log, and its hash.
+/// A state with its position in the log and its hash.
 #[derive(Clone, Debug)]
 pub struct InForce {
     /// The state.
     pub state: Arc<MeshState>,
-    /// The last entry applied.
+    /// The index of the last applied entry.
     pub index: u64,
-    /// Equal on two servers exactly if their states are.
+    /// The state hash, which is equal on two servers exactly if their states are.
     pub hash: [u8; 32],
 }
 
@@ -56,7 +57,7 @@ impl Published {
         Arc::clone(&self.in_force.load().state)
     }
 
-    /// The state with its place in the log, and its hash.
+    /// Returns the state with its position in the log and its hash.
     pub(crate) fn in_force(&self) -> Arc<InForce> {
         self.in_force.load_full()
     }
@@ -69,8 +70,8 @@ impl Published {
         self.trust_modified.subscribe()
     }
 
-    /// Has the server end: it was given something that it must not go on with. The first reason
-    /// counts.
+    /// Makes the server exit, because it has encountered something that it must not continue with.
+    /// The first reason is kept.
     pub(crate) fn halt(&self, why: &(dyn std::error::Error + 'static)) {
         let why = describe(why);
         tracing::error!(why, "this server must not go on");
@@ -81,27 +82,28 @@ impl Published {
         });
     }
 
-    /// Becomes `Some` once the server must end.
+    /// Returns a channel that becomes `Some` once the server must exit.
     pub(crate) fn halted(&self) -> watch::Receiver<Option<String>> {
         self.halt.subscribe()
     }
 
-    /// Bytes of the newest checkpoint; 0 before the first.
+    /// Returns the size of the newest checkpoint in bytes, or 0 before the first.
     pub(crate) fn checkpoint_bytes(&self) -> u64 {
         *self.checkpoint_bytes.borrow()
     }
 
-    /// The same, told with each checkpoint that is written.
+    /// Returns a channel that receives the size of each checkpoint that is written.
     pub(crate) fn checkpointed(&self) -> watch::Receiver<u64> {
         self.checkpoint_bytes.subscribe()
     }
 
-    /// Blocks while a checkpoint is being written; none is built after. For a Raft that has stopped.
+    /// Waits for a checkpoint write in progress and prevents further builds. Called after Raft has
+    /// stopped.
     pub(crate) fn close(&self) {
         *self.writing.lock().unwrap_or_else(PoisonError::into_inner) = true;
     }
 
-    /// The hashes of the states that were in force last, each for the index of its last entry.
+    /// Returns the hashes of the most recent states, by the index of their last entry.
     pub(crate) fn hashes(&self) -> MutexGuard<'_, Hashes> {
         self.hashes.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -115,7 +117,7 @@ impl Published {
     }
 }
 
-/// openraft's state machine.
+/// The openraft state machine.
 #[derive(Debug)]
 pub(crate) struct Machine {
     published: Arc<Published>,
@@ -127,7 +129,7 @@ pub(crate) struct Machine {
     level: u32,
 }
 
-/// Something was written that this release cannot read, or must not act on.
+/// The log or a checkpoint has content that this release cannot read or must not act on.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{what} is of feature level {found}, and this release of meshd speaks {spoken}: install the \
@@ -135,16 +137,16 @@ pub(crate) struct Machine {
      changed nothing"
 )]
 pub struct LevelUnknown {
-    /// What was written.
+    /// A description of the content.
     pub what: String,
-    /// Its level.
+    /// Its feature level.
     pub found: u32,
-    /// What this server speaks.
+    /// The highest level that this server supports.
     pub spoken: u32,
 }
 
 impl LevelUnknown {
-    /// Refuses what is above `spoken`.
+    /// Rejects a level above `spoken`.
     pub fn check(spoken: u32, found: u32, what: &dyn fmt::Display) -> Result<(), Self> {
         if found <= spoken {
             return Ok(());
@@ -154,11 +156,11 @@ impl LevelUnknown {
 }
 
 impl Machine {
-    /// Starts from the newest checkpoint below `root`; the log was purged up to `purged`, and this
-    /// server speaks `level`. Blocks.
+    /// Starts from the newest checkpoint below `root`. The log was purged up to `purged`, and this
+    /// server supports `level`. Blocks the thread.
     ///
     /// # Errors
-    /// As [`checkpoint::newest`].
+    /// The errors of `checkpoint::newest`.
     pub(crate) fn open(
         root: PathBuf, purged: Option<u64>, level: u32,
     ) -> Result<Self, CheckpointError> {
@@ -202,7 +204,7 @@ impl Machine {
         self.published.publish(InForce { state, index, hash });
     }
 
-    /// Ends the server for what this release does not speak.
+    /// Halts the server if this release does not support the level `found`.
     fn check_level(&self, found: u32, what: &dyn fmt::Display) -> io::Result<()> {
         LevelUnknown::check(self.level, found, what).map_err(|error| {
             self.published.halt(&error);
@@ -219,7 +221,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         Ok((self.last_applied, self.membership.clone()))
     }
 
-    /// Callers are answered after the batch is published, so that each reads its own write.
+    /// Responds to callers only after the batch is published, so that each can read its own write.
     async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
@@ -246,8 +248,9 @@ impl RaftStateMachine<TypeConfig> for Machine {
             self.last_applied = Some(entry.log_id);
             answers.extend(responder.map(|responder| (responder, outcome)));
         }
-        // Once for the batch: nobody sees a state in between. Followers mostly end theirs where the
-        // leader did, and always once writes pause, and so have hashes to compare.
+        // Update the hash once per batch, because intermediate states are never visible. Followers
+        // usually end their batches where the leader did, and always do once writes pause, so there
+        // are hashes to compare.
         self.fold.advance(&self.state, &next);
         self.state = Arc::new(next);
         self.publish();
@@ -286,7 +289,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 }
 
-/// Writes one checkpoint, of the state at the time it was asked for.
+/// Writes one checkpoint of the state as it was when the checkpoint was requested.
 #[derive(Debug)]
 pub(crate) struct Builder {
     store: Store,
@@ -305,20 +308,23 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     }
 }
 
-/// Checkpoints on disk, and the newest of them in memory, where it shares most with the state.
+/// The checkpoints on disk, and the newest one in memory, where it shares most of its data with the
+/// state.
 #[derive(Clone, Debug)]
 struct Store {
     root: PathBuf,
-    /// Never held for long: entries are applied by the task that reads it.
+    /// Never held for long, because the task that reads it also applies entries.
     current: Arc<Mutex<Option<Checkpoint>>>,
     published: Arc<Published>,
 }
 
 impl Store {
-    /// Writes `checkpoint` unless a newer one is there; the fold of its whole state. One that is not
-    /// `kept`, which came of each change by itself, is not written: the log it stands for would go.
+    /// Writes `checkpoint` unless a newer one exists, and returns the hash of its whole state. If
+    /// that differs from the incremental hash `kept`, nothing is written, because the log that the
+    /// checkpoint replaces would then be purged.
     async fn save(self, checkpoint: Checkpoint, kept: Option<Fold>) -> io::Result<Fold> {
-        // Entries wait for one that is installed, and the log grows while one is built.
+        // Entries wait for a checkpoint that is being installed, and the log grows while one is
+        // being built.
         let is_urgent = kept.is_none() || self.published.is_log_long.load(Ordering::Relaxed);
         let write = move || {
             let whole = Fold::of(&checkpoint.state);
@@ -333,7 +339,7 @@ impl Store {
             let current = self.current().as_ref().and_then(|now| now.meta.last_log_id);
             if current <= checkpoint.meta.last_log_id {
                 checkpoint::write(&self.root, &checkpoint)?;
-                // dropped after the lock: it may be large
+                // Drop the previous checkpoint after releasing the lock, because it may be large.
                 let _former = self.current().replace(checkpoint.clone());
                 self.measure();
             }
@@ -348,7 +354,7 @@ impl Store {
         })
     }
 
-    /// Keeps how large the newest checkpoint is. One that cannot be read is told of where it is
+    /// Records the size of the newest checkpoint. An unreadable checkpoint is reported where it is
     /// needed.
     fn measure(&self) {
         if let Ok(bytes) = checkpoint::bytes(&self.root) {
@@ -377,7 +383,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_follows_trust_is_woken_by_its_changes_and_by_no_others() {
+    fn trust_watchers_wake_only_for_trust_changes() {
         let root = tempfile::tempdir().unwrap();
         let mut machine = Machine::open(root.path().to_owned(), None, 1).unwrap();
         let (any, trust) = (machine.published.changed(), machine.published.trust_changed());
@@ -390,9 +396,9 @@ mod tests {
         assert!(trust.has_changed().unwrap());
     }
 
-    /// A bit of the state, or of its hash, flipped: the log goes on standing for the state.
+    /// If a bit flips in the state or its hash, the log must remain the source of truth.
     #[tokio::test]
-    async fn a_state_that_is_not_the_sum_of_its_changes_is_not_written() {
+    async fn state_that_mismatches_its_hash_is_not_checkpointed() {
         let root = tempfile::tempdir().unwrap();
         let mut machine = Machine::open(root.path().to_owned(), None, 1).unwrap();
         let halted = machine.published().halted();
@@ -409,9 +415,9 @@ mod tests {
         assert_eq!(checkpoint::indices(root.path()).unwrap(), written);
     }
 
-    /// The disk takes its time: what is there is a pipe, which is read until somebody closes it.
+    /// Simulates a slow disk with a FIFO, whose read blocks until the test closes it.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_checkpoint_that_is_being_written_holds_up_nobody() {
+    async fn slow_checkpoint_write_blocks_nothing() {
         let root = tempfile::tempdir().unwrap();
         let mut machine = Machine::open(root.path().to_owned(), None, 1).unwrap();
         let there = root.path().join("0-0");
@@ -420,7 +426,7 @@ mod tests {
         mkfifoat(CWD, &pipe, Mode::RUSR | Mode::WUSR).unwrap();
         let mut builder = machine.get_snapshot_builder().await;
         let built = tokio::spawn(async move { builder.build_snapshot().await.map(drop) });
-        // returns once it is being read
+        // This returns once the FIFO has a reader.
         let open = move || File::options().write(true).open(pipe);
         let held = tokio::task::spawn_blocking(open).await.unwrap().unwrap();
         let asked = tokio::spawn(async move { machine.get_current_snapshot().await });

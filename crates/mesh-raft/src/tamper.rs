@@ -1,4 +1,4 @@
-//! For tests: a state that no command made.
+//! Test helper that produces a state that no command created.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::path::Path;
@@ -8,8 +8,8 @@ use mesh_core::state::MeshState;
 
 use crate::checkpoint;
 
-/// Changes the newest checkpoint in `dir`, which is `<data>/raft` of a server that is stopped. Its
-/// checksums are right afterwards.
+/// Modifies the newest checkpoint in `dir`, which is `<data>/raft` of a stopped server. The
+/// checksums are valid afterwards.
 pub fn tamper(dir: &Path, change: impl FnOnce(&mut MeshState)) {
     let root = dir.join(checkpoint::DIR);
     let mut newest = checkpoint::newest(&root, None).unwrap().unwrap();

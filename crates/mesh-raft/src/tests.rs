@@ -1,4 +1,4 @@
-//! Clusters in one process, over real loopback sockets and TLS.
+//! Tests with clusters in one process, over real loopback sockets and TLS.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
 mod membership_changes;
@@ -43,22 +43,22 @@ use tokio::time::Instant;
 
 use super::*;
 
-/// What stays of a server while it is down.
+/// The parts of a server that persist while it is down.
 pub(crate) struct Machine {
     pub(crate) dir: TempDir,
     pub(crate) address: SocketAddr,
     pub(crate) cut: Arc<AtomicBool>,
-    /// Milliseconds that each of its log's syncs takes longer.
+    /// The extra milliseconds that each sync of its log takes.
     pub(crate) slow: Arc<AtomicU64>,
 }
 
-/// A mesh's servers, by Raft id.
+/// The servers of a test cluster, by Raft ID.
 pub(crate) struct World {
     pub(crate) ca: TestCa,
     pub(crate) options: Options,
     pub(crate) machines: BTreeMap<u64, Machine>,
     pub(crate) nodes: BTreeMap<u64, Node>,
-    /// Around simulated servers.
+    /// The environment of simulated servers.
     pub(crate) lab: Option<Arc<simulation::Lab>>,
 }
 
@@ -77,7 +77,7 @@ pub(crate) fn token(id: &str, grant: TokenGrant) -> Token {
     Token { id, secret, grant, made_at, expires_at, used: None, note }
 }
 
-/// A write that can be told from others by its number.
+/// Returns a write that is identified by its number.
 pub(crate) fn numbered(number: usize) -> CommandKind {
     let grant = TokenGrant::Api { role: Role::Viewer };
     CommandKind::CreateToken1(token(&format!("n{number}"), grant))
@@ -87,7 +87,7 @@ pub(crate) fn holds(node: &Node, number: usize) -> bool {
     node.state().tokens.contains_key(format!("n{number}").as_str())
 }
 
-/// Waits until `done`, 10 s at most.
+/// Waits up to 10 s for `done`.
 pub(crate) async fn until(what: &str, done: impl Fn() -> bool) {
     let end = Instant::now() + Duration::from_secs(10);
     while !done() {
@@ -96,8 +96,8 @@ pub(crate) async fn until(what: &str, done: impl Fn() -> bool) {
     }
 }
 
-/// Writes from `number` on until the log of `node` is cut past `index`: that takes two checkpoints
-/// after it, and one that comes late stands for all that were due meanwhile.
+/// Writes from `number` on until the log of `node` is purged past `index`. That takes two
+/// checkpoints after it, and one late checkpoint replaces all that were due in the meantime.
 pub(crate) async fn write_past(node: &Node, index: u64, mut number: usize) {
     let end = Instant::now() + Duration::from_secs(60);
     while node.metrics().purged <= Some(index) {
@@ -108,13 +108,13 @@ pub(crate) async fn write_past(node: &Node, index: u64, mut number: usize) {
     }
 }
 
-/// A directory whose files cost no syncs, where there is one.
+/// Returns a directory on tmpfs if available, so that syncs cost nothing.
 fn in_memory() -> TempDir {
     TempDir::new_in("/dev/shm").or_else(|_| TempDir::new()).unwrap()
 }
 
 impl World {
-    /// A mesh of one server, initialised.
+    /// Creates an initialized mesh with one server.
     pub(crate) async fn new(options: Options) -> Self {
         Self::within(None, options).await
     }
@@ -143,12 +143,12 @@ impl World {
         world
     }
 
-    /// A mesh of `count` voters.
+    /// Creates a mesh with `count` voters.
     pub(crate) async fn of(count: u64, options: Options) -> Self {
         Self::new(options).await.grown(count).await
     }
 
-    /// The same, simulated.
+    /// Creates a simulated mesh with `count` voters.
     async fn simulated(count: u64, options: Options, lab: Arc<simulation::Lab>) -> Self {
         Self::within(Some(lab), options).await.grown(count).await
     }
@@ -160,7 +160,7 @@ impl World {
         self
     }
 
-    /// Starts the server, on a new machine if it has none.
+    /// Starts the server, on a new host if it has none.
     pub(crate) async fn boot(&mut self, id: u64, start: Start) -> Result<(), OpenError> {
         let listener = match self.machines.get(&id) {
             Some(machine) if self.lab.is_none() => {
@@ -221,7 +221,7 @@ impl World {
         }
     }
 
-    /// Enrols a server, starts it and makes it a voter.
+    /// Enrolls a server, starts it and makes it a voter.
     pub(crate) async fn join(&mut self, id: u64) {
         self.boot(id, Start::Join).await.unwrap();
         let (record, some) = (self.record(id), self.nodes[&1].clone());
@@ -242,7 +242,7 @@ impl World {
         some.promote(id).await.unwrap();
     }
 
-    /// Stops the server; what it has on disk stays.
+    /// Stops the server and keeps its data on disk.
     pub(crate) async fn halt(&mut self, id: u64) {
         self.nodes.remove(&id).unwrap().shutdown().await.unwrap();
     }
@@ -275,7 +275,8 @@ impl World {
         *self.nodes.keys().find(|id| **id != leader).unwrap()
     }
 
-    /// Waits until all running servers have applied the same, and checks that it is the same.
+    /// Waits until all running servers have applied the same revision, and asserts that their
+    /// states are equal.
     pub(crate) async fn converge(&self) {
         let same = || {
             let mut revisions = self.nodes.values().map(|node| node.state().revision);

@@ -1,4 +1,4 @@
-//! The types Raft is used with, and short names for openraft's.
+//! The openraft type configuration, and short aliases for openraft's types.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,41 +7,42 @@ use mesh_core::command::{Command, Outcome};
 use mesh_core::name::ServerName;
 use serde::{Deserialize, Serialize};
 
-/// What runs openraft's tasks.
+/// The runtime for openraft's tasks.
 #[cfg(not(test))]
 #[allow(deprecated, reason = "openraft's default; its new place is a crate of its own")]
 type Runtime = openraft::impls::TokioRuntime;
 
 openraft::declare_raft_types!(
-    /// The types Raft is used with.
+    /// The openraft type configuration.
     pub TypeConfig:
         D = Request,
         R = Outcome,
         NodeId = u64,
         Node = ServerNode,
-        // one vote per term, as in the Raft paper; openraft's default may grant two
+        // One vote per term, as in the Raft paper. openraft's default may grant two.
         LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>,
         AsyncRuntime = Runtime,
 );
 
-/// A [`Command`] as a log entry's payload. On disk and wire it is the command itself.
+/// A `Command` as the payload of a log entry. It is encoded as the bare command on disk and on the
+/// wire.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Request(pub Arc<Command>);
 
-/// A member of the cluster, as its membership entries name it.
+/// A member of the cluster, as recorded in membership entries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ServerNode {
     /// The server's name.
     pub name: ServerName,
-    /// Where members reach its Raft port, as `host:port`.
+    /// The address at which members reach its Raft port, as `host:port`.
     pub raft_address: String,
-    /// Where agents and operators reach its API, as `host:port`.
+    /// The address at which agents and operators reach its API, as `host:port`.
     pub api_address: String,
 }
 
-/// For openraft's logs: whose command, never what is in it.
+/// Used in openraft's logs. Shows who proposed the command, never its content.
 impl fmt::Display for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "command of {} at {}", self.0.by, self.0.at)
@@ -53,7 +54,7 @@ pub(crate) type Membership = openraft::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 pub(crate) type Vote = openraft::alias::VoteOf<TypeConfig>;
 
-/// openraft's test suite of log stores wants one.
+/// Required by openraft's log store test suite.
 #[cfg(test)]
 impl Default for ServerNode {
     #[allow(clippy::expect_used, reason = "a literal of the alphabet")]
@@ -63,6 +64,7 @@ impl Default for ServerNode {
     }
 }
 
-/// openraft's, but that a simulation may stop a server's tasks, and seeds what is left to chance.
+/// Like openraft's runtime, except that a simulation can stop a server's tasks and seed the
+/// randomness.
 #[cfg(test)]
 type Runtime = crate::tests::simulation::Runtime;

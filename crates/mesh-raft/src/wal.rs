@@ -1,18 +1,18 @@
-//! The write-ahead log: Raft's vote, entries, commit index and purge mark on disk.
+//! The write-ahead log: Raft's vote, entries, commit index and purge position on disk.
 //!
-//! State kind: *ground*. Everything else a server knows follows from it.
+//! This is durable state. Everything else that a server knows is derived from it.
 //!
-//! Promises, each held by a test here:
-//! - What was acknowledged survives a power cut; a vote never goes back; there is never a hole.
-//! - Records reach the disk in the order in which the calls were made, whatever their kind.
-//! - One sync serves all that waits (group commit), on a thread of its own.
-//! - The first error of a write or a sync ends the log. Nothing is retried: a kernel that failed a
-//!   sync may have dropped the data and say `Ok` the next time.
-//! - A write cut short by a power cut is dropped; damage to what was once on disk is refused.
+//! Invariants, each covered by a test:
+//! - Acknowledged writes survive a power loss. The vote never regresses, and the log has no gaps.
+//! - Records of all kinds reach the disk in the order in which they were submitted.
+//! - A dedicated thread syncs all waiting records at once (group commit).
+//! - The first write or sync error fails the log permanently. Nothing is retried, because after a
+//!   failed sync the kernel may have dropped the data and still return `Ok` the next time.
+//! - A write torn by a power loss is discarded. Damage to data that was already synced is an error.
 //!
-//! Reading order: [`Wal`] is the handle; `image` is the log in memory; `writer` is the thread; `disk`
-//! writes and recovers segments; `segment` and `record` are the format; `vfs` is the file system.
-//! docs/decisions/0001-log-storage.md says why it is our own.
+//! `Wal` is the handle, `image` is the in-memory log and `writer` is the thread. `disk` writes and
+//! recovers segments, `segment` and `record` define the format, and `vfs` abstracts the file
+//! system. docs/internals/decisions/0001-log-storage.md explains why the project has its own log.
 
 mod error;
 
@@ -51,22 +51,23 @@ pub use vfs::{RealVfs, Vfs, VfsFile};
 pub use writer::Done;
 use writer::{Op, Shared, State};
 
-/// Sizes and waits of one log.
+/// Size limits and timeouts of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// A segment that a batch would bring over this many bytes is closed first, or after that
-    /// batch if it has zeros to cover. Default 16 MiB.
+    /// The target size of a segment. If a batch would exceed it, the segment is closed before that
+    /// batch, or after it if preallocated zeros remain to be overwritten. Default 16 MiB.
     pub segment_bytes: u64,
-    /// Most zeros that are written ahead of the log's end. A sync within them has no length and no
-    /// blocks to make durable, and takes a fraction of the time. Default 1 MiB.
+    /// The maximum number of zero bytes preallocated past the end of the log. A sync within this
+    /// space is much faster, because it need not persist a new file length or new blocks. Default 1
+    /// MiB.
     pub zeroed_bytes: u64,
-    /// Most bytes of one batch, unless one record is larger. Default 4 MiB.
+    /// The maximum size of a batch, unless a single record is larger. Default 4 MiB.
     pub batch_bytes: usize,
-    /// [`Wal::room`] waits while more bytes than this are queued. Default 64 MiB.
+    /// `Wal::room` waits while more than this many bytes are queued. Default 64 MiB.
     pub queue_bytes: usize,
     /// How long a commit index may wait for other records to share their sync. Default 50 ms.
     pub commit_delay: Duration,
-    /// How long a caller waits for the disk before it gives the log up. Default 30 s.
+    /// How long a caller waits for the disk before it treats the log as stalled. Default 30 s.
     pub stall_max: Duration,
 }
 
@@ -83,27 +84,27 @@ impl Default for Options {
     }
 }
 
-/// What the log holds besides the entries' bodies.
+/// The log's metadata.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WalState {
     /// The last vote saved.
     pub vote: Option<Bytes>,
     /// The last commit index saved.
     pub committed: Option<Mark>,
-    /// The last entry purged, and with it all before.
+    /// The last purged entry. All earlier entries are purged too.
     pub purged: Option<Mark>,
     /// Index of the first entry, if there is one.
     pub first: Option<u64>,
     /// Index and body of the last entry, if there is one.
     pub last: Option<Mark>,
-    /// Bytes of all entries' bodies: what the log holds in memory.
+    /// The total size of the entry bodies, all of which are held in memory.
     pub live_bytes: usize,
 }
 
-/// A handle to an open log; clones share it. The last one dropped closes it.
+/// A handle to an open log. Clones share the log, and dropping the last one closes it.
 ///
-/// Calls change memory at once and are readable at once; `done` is called when they are on disk.
-/// Callers that need one order among their calls make them from one place.
+/// Writes are visible to readers immediately; `done` is called once they are durable. Callers that
+/// need their writes ordered must serialize them.
 #[derive(Clone)]
 pub struct Wal {
     inner: Arc<Owner>,
@@ -116,10 +117,10 @@ struct Owner {
 }
 
 impl Wal {
-    /// Whether `dir` holds any part of a log. Blocks.
+    /// Returns whether `dir` contains any log segment. Blocks.
     ///
     /// # Errors
-    /// Why that cannot be told.
+    /// Fails if the directory cannot be listed.
     pub fn is_at(vfs: &dyn Vfs, dir: &Path) -> io::Result<bool> {
         match vfs.list(dir) {
             Ok(names) => Ok(names.iter().any(|name| segment::parse_name(name).is_some())),
@@ -128,27 +129,27 @@ impl Wal {
         }
     }
 
-    /// Keeps the log in `dir` closed for as long as the guard lives.
+    /// Locks the log in `dir`, so that it cannot be opened until the guard is dropped.
     ///
     /// # Errors
-    /// [`WalError::Locked`] if another handle or process has it; `Io` if it is not there.
+    /// `WalError::Locked` if another handle or process has the log open; `Io` if it does not exist.
     pub(crate) fn hold(vfs: &dyn Vfs, dir: &Path) -> Result<Box<dyn Send + Sync>, WalError> {
         disk::lock(vfs, dir)
     }
 
-    /// Opens the log in `dir` of this machine's file system, or makes it. Blocks while it replays.
+    /// Opens or creates the log in `dir` on the local file system. Blocks during replay.
     ///
     /// # Errors
-    /// [`WalError::Locked`] if another handle or process has it; `Corrupt`, `Missing`, `Gap` or
-    /// `Version` if it must not be used; `Io` if the disk refuses.
+    /// `WalError::Locked` if another handle or process has the log open; `Corrupt`, `Missing`,
+    /// `Gap` or `Version` if the log is unusable; `Io` on a file system error.
     pub fn open(dir: &Path, options: Options) -> Result<Self, WalError> {
         Self::open_on(Arc::new(RealVfs), dir, options)
     }
 
-    /// Opens the log on another file system; as [`Wal::open`].
+    /// Like `Wal::open`, but on the given file system.
     ///
     /// # Errors
-    /// As [`Wal::open`].
+    /// See `Wal::open`.
     pub fn open_on(vfs: Arc<dyn Vfs>, dir: &Path, options: Options) -> Result<Self, WalError> {
         #[cfg(test)]
         let pace = vfs.pace();
@@ -167,10 +168,10 @@ impl Wal {
         Ok(Self { inner: Arc::new(Owner { shared, thread: Mutex::new(Some(thread)) }) })
     }
 
-    /// Saves the vote, replacing the one before.
+    /// Saves the vote, replacing the previous one.
     ///
     /// # Errors
-    /// [`WalError::TooLarge`], or why the log is over; then `done` is not called.
+    /// `WalError::TooLarge`, or the error that stopped the log. In that case `done` is not called.
     pub fn save_vote(&self, vote: Bytes, done: Done) -> Result<(), WalError> {
         let record = Record::Vote(vote);
         record.check_len()?;
@@ -178,12 +179,13 @@ impl Wal {
         Ok(())
     }
 
-    /// Appends entries of consecutive indices; `done` follows the last. No entries: `done` follows
-    /// at the next sync all the same.
+    /// Appends entries with consecutive indices and calls `done` once the last one is durable. If
+    /// `entries` is empty, `done` is called after the next sync.
     ///
     /// # Errors
-    /// [`WalError::Hole`] if the first index is not the next one or they are not consecutive,
-    /// [`WalError::TooLarge`], or why the log is over; then nothing is appended and `done` not called.
+    /// `WalError::Hole` if the indices do not continue the log consecutively, `WalError::TooLarge`,
+    /// or the error that stopped the log. In that case nothing is appended and `done` is not
+    /// called.
     pub fn append(&self, entries: Vec<(u64, Bytes)>, done: Done) -> Result<(), WalError> {
         let state = self.shared().lock()?;
         let mut expected = None;
@@ -203,7 +205,7 @@ impl Wal {
         }
         match ops.last_mut() {
             Some(last) => last.done = Some(done),
-            // Rides on a record that changes nothing, so that it still keeps its turn.
+            // Attach the callback to a no-op record, so that it keeps its place in the order.
             None => {
                 let record = Record::TruncateAfter(Some(u64::MAX));
                 ops.push(Op { record, done: Some(done) });
@@ -213,25 +215,25 @@ impl Wal {
         Ok(())
     }
 
-    /// Whether something is being written, or about to be.
+    /// Returns whether a write is queued or in progress.
     pub fn is_busy(&self) -> bool {
         self.shared().lock().is_ok_and(|state| state.is_busy())
     }
 
-    /// Removes the entries above `last`, or all if it is none.
+    /// Removes the entries after `last`, or all entries if it is `None`.
     ///
     /// # Errors
-    /// Why the log is over.
+    /// Fails if the log has failed or is closed.
     pub fn truncate_after(&self, last: Option<u64>) -> Result<(), WalError> {
         self.submit(self.shared().lock()?, Record::TruncateAfter(last), None);
         Ok(())
     }
 
-    /// Removes the entries up to and with `mark`, which may lie past the last. Does nothing if that
-    /// much was purged before.
+    /// Removes the entries up to and including `mark`, which may be past the last entry. Does
+    /// nothing if they are already purged.
     ///
     /// # Errors
-    /// [`WalError::TooLarge`], or why the log is over.
+    /// `WalError::TooLarge`, or the error that stopped the log.
     pub fn purge(&self, mark: Mark) -> Result<(), WalError> {
         let state = self.shared().lock()?;
         if state.image.kept.purged_index() >= Some(mark.index) {
@@ -243,10 +245,10 @@ impl Wal {
         Ok(())
     }
 
-    /// Saves the commit index, within [`Options::commit_delay`]: a crash may lose the newest.
+    /// Saves the commit index within `Options::commit_delay`. A crash may lose the latest value.
     ///
     /// # Errors
-    /// [`WalError::TooLarge`], or why the log is over.
+    /// `WalError::TooLarge`, or the error that stopped the log.
     pub fn save_committed(&self, mark: Option<Mark>) -> Result<(), WalError> {
         let record = Record::Committed(mark);
         record.check_len()?;
@@ -254,12 +256,13 @@ impl Wal {
         Ok(())
     }
 
-    /// The entries of `range` that the log holds, in order, taken at one moment.
+    /// Returns a consistent view of the entries in `range`, in order.
     ///
-    /// `max_bytes` bounds the sum of their bodies; the first entry comes whatever its size.
+    /// `max_bytes` limits the total size of their bodies. The first entry is returned regardless of
+    /// its size.
     ///
     /// # Errors
-    /// Why the log is over.
+    /// Fails if the log has failed or is closed.
     pub fn read(
         &self, range: impl RangeBounds<u64>, max_bytes: usize,
     ) -> Result<Vec<(u64, Bytes)>, WalError> {
@@ -277,20 +280,21 @@ impl Wal {
         Ok(fitting.map(|(index, body)| (*index, body.clone())).collect())
     }
 
-    /// Bytes of the entries after `index`, or of all. Looks at each of them.
+    /// Returns the total size of the entries after `index`, or of all entries if it is `None`.
+    /// Takes linear time.
     ///
     /// # Errors
-    /// Why the log is over.
+    /// Fails if the log has failed or is closed.
     pub fn bytes_after(&self, index: Option<u64>) -> Result<usize, WalError> {
         let state = self.shared().lock()?;
         let first = index.map_or(0, |index| index.saturating_add(1));
         Ok(state.image.entries.range(first..).map(|(_, body)| body.len()).sum())
     }
 
-    /// Vote, marks and ends of the log.
+    /// Returns the vote, the commit and purge positions, and the first and last entry.
     ///
     /// # Errors
-    /// Why the log is over.
+    /// Fails if the log has failed or is closed.
     pub fn state(&self) -> Result<WalState, WalError> {
         let state = self.shared().lock()?;
         let image = &state.image;
@@ -305,15 +309,15 @@ impl Wal {
         })
     }
 
-    /// Becomes `Some` once, when the log has failed: the server must end.
+    /// Returns a channel whose value becomes `Some` when the log fails. The server must then exit.
     pub fn failed(&self) -> watch::Receiver<Option<WalError>> {
         self.shared().failed.subscribe()
     }
 
-    /// Waits until at most [`Options::queue_bytes`] are queued. Cancel safe.
+    /// Waits until at most `Options::queue_bytes` are queued. Cancel safe.
     ///
     /// # Errors
-    /// [`WalError::Stalled`] after [`Options::stall_max`].
+    /// `WalError::Stalled` after `Options::stall_max`.
     pub async fn room(&self) -> Result<(), WalError> {
         let Options { queue_bytes, stall_max, .. } = self.shared().options;
         if *self.shared().queued.borrow() <= queue_bytes {
@@ -327,27 +331,28 @@ impl Wal {
         }
     }
 
-    /// As [`Wal::save_vote`], and blocks until the vote is on disk.
+    /// Like `Wal::save_vote`, but blocks until the vote is durable.
     ///
     /// # Errors
-    /// As [`Wal::save_vote`], and [`WalError::Stalled`]: then it may still be saved later.
+    /// Those of `Wal::save_vote`, and `WalError::Stalled`, after which the vote may still be saved.
     pub fn save_vote_blocking(&self, vote: Bytes) -> Result<(), WalError> {
         self.blocking(|done| self.save_vote(vote, done))
     }
 
-    /// As [`Wal::append`], and blocks until the entries, and all calls before, are on disk.
+    /// Like `Wal::append`, but blocks until the entries and all earlier writes are durable.
     ///
     /// # Errors
-    /// As [`Wal::append`], and [`WalError::Stalled`]: then they may still be written later.
+    /// Those of `Wal::append`, and `WalError::Stalled`, after which the entries may still be
+    /// written.
     pub fn append_blocking(&self, entries: Vec<(u64, Bytes)>) -> Result<(), WalError> {
         self.blocking(|done| self.append(entries, done))
     }
 
-    /// Writes what is queued and ends the writer; blocks until it has. Later calls answer
-    /// [`WalError::Closed`].
+    /// Flushes the queue, stops the writer and blocks until it has exited. Later operations return
+    /// `WalError::Closed`.
     ///
     /// # Errors
-    /// The log's failure, if it had failed or fails now.
+    /// Fails if the log has already failed or the final write fails.
     pub fn close(&self) -> Result<(), WalError> {
         self.inner.join();
         match &*self.shared().failed.borrow() {
@@ -364,7 +369,7 @@ impl Wal {
     fn blocking(&self, start: impl FnOnce(Done) -> Result<(), WalError>) -> Result<(), WalError> {
         let (tx, rx) = mpsc::sync_channel(1);
         start(Box::new(move |outcome| {
-            // The caller may have given up.
+            // The caller may have timed out.
             let _ = tx.send(outcome);
         }))?;
         match rx.recv_timeout(self.stall_max()) {
@@ -389,7 +394,7 @@ impl Owner {
         let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
         let here = std::thread::current().id();
         if let Some(thread) = thread.filter(|thread| thread.thread().id() != here) {
-            // A panic there has been reported through `failed`.
+            // A panic in the writer has already been reported through `failed`.
             let _ = thread.join();
         }
     }
@@ -407,7 +412,7 @@ impl std::fmt::Debug for Wal {
     }
 }
 
-/// `BTreeMap::range` panics on ranges that `RangeBounds` can express but that hold nothing.
+/// Returns whether `range` is empty. `BTreeMap::range` panics on some empty ranges.
 fn is_empty(range: &impl RangeBounds<u64>) -> bool {
     use std::ops::Bound::{Excluded, Included, Unbounded};
     match (range.start_bound(), range.end_bound()) {

@@ -1,8 +1,8 @@
-//! What servers say to each other on the Raft port: routes, bounds and messages.
+//! The protocol between servers on the Raft port: routes, limits and messages.
 //!
-//! Every request is a POST with a MessagePack body, and names the cluster (`mesh-cluster`, the
-//! trust domain), the Raft id it is meant for (`mesh-to`) and the sender's (`mesh-from`). Entries go
-//! without HTTP where both ends can (`lane`).
+//! Every request is a POST with a MessagePack body. Its headers name the cluster (`mesh-cluster`,
+//! the trust domain), the recipient's Raft id (`mesh-to`) and the sender's (`mesh-from`). If both
+//! ends support it, entries use a replication stream instead of HTTP.
 
 use std::time::Duration;
 
@@ -15,24 +15,24 @@ use serde::{Deserialize, Serialize};
 use crate::types::{SnapshotMeta, Vote};
 
 pub(crate) const SERVER_HANDSHAKE_MAX: Duration = Duration::from_secs(5);
-/// Bytes of a command in the log. The log takes no record over 16 MiB.
+/// The maximum size of a command in the log. The log accepts no record over 16 MiB.
 pub(crate) const COMMAND_BYTES_MAX: usize = 15 << 20;
-/// Bytes of one append: one command of the largest size, or many that stop at 1 MiB.
+/// The maximum size of one append: one command of the largest size, or many that total 1 MiB.
 pub(crate) const APPEND_BYTES_MAX: usize = 18 << 20;
-/// Bytes of a snapshot with its meta.
+/// The maximum size of a snapshot including its metadata.
 pub(crate) const SNAPSHOT_BYTES_MAX: usize = RESTORE_BYTES_MAX + META_BYTES_MAX;
-/// Bytes of a vote, a transfer, and of every answer but a call's.
+/// The maximum size of a vote, a transfer, and any response except that of a generic RPC.
 pub(crate) const META_BYTES_MAX: usize = 1 << 20;
-/// Bytes of a generic call, and of its answer.
+/// The maximum size of a generic RPC and of its response.
 pub(crate) const CALL_BYTES_MAX: usize = 4 << 20;
-/// The longest time a server works on somebody's forwarded request.
+/// The longest time that a server spends on a forwarded request.
 pub(crate) const FORWARD_MAX: Duration = Duration::from_secs(120);
 
 pub(crate) const CLUSTER: &str = "mesh-cluster";
 pub(crate) const TO: &str = "mesh-to";
 pub(crate) const FROM: &str = "mesh-from";
 
-/// What all routes of Raft itself begin with.
+/// The prefix of all Raft protocol routes.
 pub(crate) const RAFT: &str = "/raft/";
 pub(crate) const APPEND: &str = "/raft/append";
 pub(crate) const VOTE: &str = "/raft/vote";
@@ -42,10 +42,11 @@ pub(crate) const TRANSFER: &str = "/raft/transfer_leader";
 pub(crate) const PROPOSE: &str = "/app/propose";
 pub(crate) const READ_INDEX: &str = "/app/read_index";
 pub(crate) const MEMBERS: &str = "/app/members";
-/// Followed by the name of what is called.
+/// The prefix of application RPCs, followed by the RPC's name.
 pub(crate) const CALL: &str = "/app/call/";
 
-/// Who a caller says that it is, and whom it means: those three headers, or a lane's first frame.
+/// The claimed sender and intended recipient, from the three headers or the first frame of a
+/// replication stream.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Caller {
@@ -54,13 +55,13 @@ pub(crate) struct Caller {
     pub(crate) from: u64,
 }
 
-/// Entries of the leader, or its heartbeat.
+/// An AppendEntries request or heartbeat from the leader.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Append<R> {
-    /// How long ago a majority stood behind the leader; none if it has not yet.
+    /// The time since a quorum last acknowledged the leader, or `None` if none has yet.
     pub(crate) quorum_ms: Option<u64>,
-    /// How long ago what it tells as committed was committed, in microseconds.
+    /// The time since the reported commit index was committed, in microseconds.
     pub(crate) commit_us: Option<u64>,
     /// openraft's request.
     pub(crate) rpc: R,
@@ -78,13 +79,13 @@ pub(crate) struct Propose {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) enum ProposeReply {
-    /// It is in the log, and this is what it did.
+    /// The command was committed with this outcome.
     Done(Outcome),
-    /// Not tried.
+    /// This server is not the leader, so the command was not proposed.
     NotLeader,
-    /// Surely not applied.
+    /// The command was definitely not applied.
     Unavailable(String),
-    /// Perhaps applied.
+    /// The command may have been applied.
     Unknown(String),
 }
 
@@ -97,37 +98,38 @@ pub(crate) struct ReadIndex {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) enum ReadReply {
-    /// Whoever has applied this much may answer.
+    /// A server that has applied this index may serve the read.
     Index(u64),
     NotLeader,
     Failed(String),
 }
 
-/// A change of membership, for the leader.
+/// A membership change, sent to the leader.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) enum Change {
-    /// An enrolled server follows.
+    /// Adds an enrolled server as a non-voter.
     Admit(ServerRecord),
-    /// A follower votes, by Raft id.
+    /// Promotes the non-voter with this Raft id to a voter.
     Promote(u64),
-    /// A member goes, by Raft id; the state stays as it is.
+    /// Removes the member with this Raft id, without changing the replicated state.
     Expel(u64),
-    /// A server goes from the membership, then from the state.
+    /// Removes a server from the membership and then from the replicated state.
     Remove(Removal),
-    /// Leadership goes to this server, or to the one that is furthest along.
+    /// Transfers leadership to this server, or to the most up-to-date one if `None`.
     Transfer(Option<ServerName>),
-    /// A change that was cut off half-way ends. Never sent: releases before this one do not know it.
+    /// Completes an interrupted membership change. Never sent, because older releases cannot decode
+    /// it.
     Settle,
 }
 
-/// Which server goes, and who asked for it: the audit log names them.
+/// The server to remove and the principal that requested it, both for the audit log.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Removal {
     pub(crate) server: ServerName,
     pub(crate) by: Principal,
-    /// The API request, where every server reads that in the log.
+    /// The id of the API request, if every server can decode it from the log.
     pub(crate) request: Option<RequestId>,
 }
 
@@ -139,20 +141,21 @@ pub(crate) enum ChangeReply {
     Failed(String),
 }
 
-/// What stands before the state in a snapshot's body, after its length as u32 (big-endian).
+/// The header of a snapshot body. It follows its own length (a big-endian u32) and precedes the
+/// state.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SnapshotHead {
     pub(crate) vote: Vote,
     pub(crate) meta: SnapshotMeta,
 }
 
-/// How much longer than a short message one of `bytes` may take: 2 s for each MiB, to send it, to
-/// read it and, if it is a snapshot, to write it to disk.
+/// Returns the extra timeout for a message of `bytes`: 2 s per MiB to send it, decode it and, for a
+/// snapshot, write it to disk.
 pub(crate) fn bulk(bytes: usize) -> Duration {
     Duration::from_secs(2 * (bytes >> 20) as u64)
 }
 
-/// A time as messages carry it.
+/// Converts a duration to the milliseconds used in messages.
 pub(crate) fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
@@ -162,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_large_has_more_time() {
+    fn larger_messages_get_longer_timeouts() {
         let cases = [(0, 0), (1 << 20, 2), (100 << 20, 200), (SNAPSHOT_BYTES_MAX, 514)];
         for (bytes, seconds) in cases {
             assert_eq!(bulk(bytes), Duration::from_secs(seconds), "{bytes} bytes");

@@ -9,29 +9,29 @@ use rustix::net::{
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 
-/// The most descriptors one message carries; hand over more in several messages.
+/// Maximum number of descriptors in one message. Use several messages to pass more.
 ///
-/// Below the kernel's own bound of 253, and small enough for a stack buffer.
+/// This is below the kernel's limit of 253, and small enough for a stack buffer.
 pub const FDS_MAX: usize = 64;
 
-/// What one message brought.
+/// The contents of one received message.
 #[derive(Debug)]
 pub struct Received {
-    /// Bytes written to the front of the caller's buffer; 0 is the end of the stream.
+    /// The number of bytes written to the caller's buffer. 0 means end of stream.
     pub len: usize,
-    /// The descriptors, close-on-exec, in the sender's order; at most [`FDS_MAX`].
+    /// The descriptors in the sender's order, with close-on-exec set. At most `FDS_MAX`.
     pub fds: Vec<OwnedFd>,
 }
 
-/// Sends `bytes` with `fds` attached to their first byte; answers how many bytes went.
+/// Sends `bytes` with `fds` attached to the first byte, and returns the number of bytes sent.
 ///
-/// On a stream socket fewer bytes than given may go, with all of `fds`: send the rest without.
-/// Waits as the socket does: a non-blocking socket that is full is [`io::ErrorKind::WouldBlock`]
-/// with nothing sent.
+/// A stream socket may accept only part of `bytes`, along with all of `fds`; send the rest without
+/// descriptors. Follows the socket's blocking mode: a full non-blocking socket sends nothing and
+/// returns `io::ErrorKind::WouldBlock`.
 ///
 /// # Errors
-/// [`io::ErrorKind::InvalidInput`] for no bytes (descriptors travel with a byte) or more than
-/// [`FDS_MAX`] descriptors; otherwise the kernel's.
+/// `io::ErrorKind::InvalidInput` if `bytes` is empty (descriptors need at least one byte) or there
+/// are more than `FDS_MAX` descriptors. Otherwise the kernel's error.
 pub fn send_fds(socket: impl AsFd, bytes: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<usize> {
     if bytes.is_empty() {
         return Err(invalid("found no bytes to send, expected at least 1".to_owned()));
@@ -45,17 +45,17 @@ pub fn send_fds(socket: impl AsFd, bytes: &[u8], fds: &[BorrowedFd<'_>]) -> io::
     if !fds.is_empty() && !control.push(SendAncillaryMessage::ScmRights(fds)) {
         return Err(invalid(format!("{} descriptors do not fit one message", fds.len())));
     }
-    // NOSIGNAL: a receiver that went away is an error here, not a signal to the process.
+    // With NOSIGNAL, a closed receiver causes an error instead of SIGPIPE.
     Ok(sendmsg(socket, &[IoSlice::new(bytes)], &mut control, SendFlags::NOSIGNAL)?)
 }
 
-/// Receives bytes into `buffer`, and the descriptors that came with them.
+/// Receives bytes into `buffer`, along with any attached descriptors.
 ///
-/// Waits as the socket does. Every descriptor that arrives is either returned or closed.
+/// Follows the socket's blocking mode. Every descriptor that arrives is either returned or closed.
 ///
 /// # Errors
-/// [`io::ErrorKind::InvalidData`] if the sender attached more than [`FDS_MAX`] descriptors (some
-/// were lost: the message as a whole is refused); otherwise the kernel's.
+/// `io::ErrorKind::InvalidData` if the sender attached more than `FDS_MAX` descriptors; some are
+/// lost in that case, so the whole message is rejected. Otherwise the kernel's error.
 pub fn recv_fds(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<Received> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FDS_MAX))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pipe_end_crosses_and_works() {
+    fn passed_pipe_end_is_usable() {
         let (left, right) = UnixStream::pair().unwrap();
         let (mut reader, writer) = io::pipe().unwrap();
         assert_eq!(send_fds(&left, b"take", &[writer.as_fd()]).unwrap(), 4);
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sender_without_our_bound_is_refused() {
+    fn message_with_too_many_descriptors_is_rejected() {
         let (left, right) = UnixStream::pair().unwrap();
         let over = [left.as_fd(); FDS_MAX + 20];
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FDS_MAX + 20))];
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_bytes_and_the_end_bring_no_descriptors() {
+    fn plain_bytes_and_eof_carry_no_descriptors() {
         let (mut left, right) = UnixStream::pair().unwrap();
         left.write_all(b"hi").unwrap();
         let got = recv_fds(&right, &mut [0; 8]).unwrap();

@@ -1,4 +1,4 @@
-//! Descriptors that came over exec: what a service manager kept for this process
+//! File descriptors inherited across exec, such as those that systemd stored for this process
 //! (sd_listen_fds(3)).
 
 use std::io;
@@ -6,8 +6,9 @@ use std::os::fd::{BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
 use rustix::io::{FdFlags, fcntl_getfd, fcntl_setfd};
 
-/// Takes the first `count` descriptors from 3 on that came over exec; they are close-on-exec from
-/// then on, so that each is taken once. Descriptors of this process's own are left alone.
+/// Takes ownership of the inherited descriptors among the first `count`, starting at 3. Sets
+/// close-on-exec on them, so that each is taken only once. Descriptors opened by this process are
+/// not touched.
 pub fn take(count: u32) -> Vec<OwnedFd> {
     let count = RawFd::try_from(count.min(COUNT_MAX)).unwrap_or(RawFd::MAX);
     (FIRST..FIRST.saturating_add(count)).filter_map(|fd| take_one(fd).ok().flatten()).collect()
@@ -15,23 +16,24 @@ pub fn take(count: u32) -> Vec<OwnedFd> {
 
 #[allow(unsafe_code, reason = "no safe call gives a descriptor for its number")]
 fn take_one(fd: RawFd) -> io::Result<Option<OwnedFd>> {
-    // SAFETY: `fd` is not -1, and the borrow ends with this function. If the number is not open, or
-    // somebody's who closes it meanwhile, the two calls below answer EBADF and touch nothing.
+    // SAFETY: `fd` is not -1, and the borrow ends with this function. If the descriptor is not
+    // open, or its owner closes it meanwhile, the two calls below fail with EBADF and change
+    // nothing.
     let borrowed = unsafe { BorrowedFd::borrow_raw(fd) };
     let flags = fcntl_getfd(borrowed)?;
     if flags.contains(FdFlags::CLOEXEC) {
         return Ok(None);
     }
     fcntl_setfd(borrowed, flags | FdFlags::CLOEXEC)?;
-    // SAFETY: the number is open, and nothing in this process owns it: std, tokio and rustix open
-    // everything close-on-exec, so one that was not came over exec. It has the flag from now on, so
-    // that no second call takes it.
+    // SAFETY: the descriptor is open, and nothing in this process owns it: std, tokio and rustix
+    // open everything close-on-exec, so one without that flag was inherited. It has the flag from
+    // here on, so a second call cannot take it.
     Ok(Some(unsafe { OwnedFd::from_raw_fd(fd) }))
 }
 
-/// The first one that a service manager passes.
+/// The first descriptor that systemd passes.
 const FIRST: RawFd = 3;
-/// More than any service manager keeps; a wrong number must not cost a system call each.
+/// More than systemd ever stores. Limits the system calls wasted on a bogus count.
 const COUNT_MAX: u32 = 65_536;
 
 #[cfg(test)]
@@ -45,9 +47,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_came_over_exec_is_taken_once_and_nothing_else() {
+    fn only_inherited_descriptors_are_taken_and_only_once() {
         let (mut reader, writer) = io::pipe().unwrap();
-        // as after exec: open, without the flag, and nobody's
+        // Simulate an inherited descriptor: open, without close-on-exec, and with no owner.
         let passed = ManuallyDrop::new(rustix::io::dup(&writer).unwrap());
         let number = passed.as_raw_fd();
         let count = u32::try_from(number - FIRST).unwrap() + 1;

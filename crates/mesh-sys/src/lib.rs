@@ -1,9 +1,10 @@
-//! The kernel's side doors: who owns a local TCP socket, where a redirected connection was
-//! going, passing descriptors between processes, and giving free memory back.
+//! Low-level Linux interfaces: the owner of a local TCP socket, the original destination of a
+//! redirected connection, passing file descriptors between processes, and returning free memory to
+//! the kernel.
 //!
-//! This is the one crate where `unsafe` may stand, each block with a `SAFETY` comment and a test.
-//! Only [`inherited`] and [`process`] have some: rustix wraps every other call needed here, and the netlink
-//! messages are read and written as plain bytes.
+//! This is the only crate that may use `unsafe`, and each block has a `SAFETY` comment and a test.
+//! Only `inherited` and `process` need it: rustix wraps every other call, and netlink messages are
+//! encoded and parsed as plain bytes.
 
 pub mod fd_pass;
 pub mod inherited;

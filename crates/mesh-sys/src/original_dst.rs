@@ -1,4 +1,4 @@
-//! Where a connection was going before the packet filter redirected it.
+//! The original destination of a connection that nftables redirected.
 
 use std::io;
 use std::net::SocketAddr;
@@ -7,14 +7,14 @@ use std::os::fd::AsFd;
 use rustix::io::Errno;
 use rustix::net::{getsockname, sockopt};
 
-/// The destination `connected` was dialled at, as connection tracking remembers it.
+/// Returns the original destination of `connected`, from connection tracking.
 ///
-/// Also given, as the socket's own address, for a tracked connection that was not redirected.
-/// `None` if the kernel tracks no such connection. A v4 connection accepted on a v6 socket
-/// answers in v4.
+/// For a tracked connection that was not redirected, this is the socket's own address. Returns
+/// `None` if the kernel does not track the connection. An IPv4 connection accepted on an IPv6
+/// socket yields an IPv4 address.
 ///
 /// # Errors
-/// If `connected` is no TCP socket over IP, or its connection is already gone.
+/// Fails if `connected` is not a TCP/IP socket or its connection is already gone.
 pub fn original_dst(connected: impl AsFd) -> io::Result<Option<SocketAddr>> {
     let own = SocketAddr::try_from(getsockname(&connected)?).map_err(io::Error::from)?;
     let answer = if own.ip().to_canonical().is_ipv4() {

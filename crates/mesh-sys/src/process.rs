@@ -1,9 +1,9 @@
-//! What the C library knows and keeps of this process.
+//! This process's CPU time and heap, through the C library.
 
 use std::time::Duration;
 
-// SAFETY: these are their signatures in <time.h> and <malloc.h> on Linux. They take any number, from any
-// thread, and touch no memory that is in use.
+// SAFETY: these match the signatures in <time.h> and <malloc.h> on Linux. They accept any argument,
+// can be called from any thread, and touch no memory that is in use.
 #[allow(unsafe_code, reason = "rustix has no malloc_trim, and its clocks crash under valgrind")]
 unsafe extern "C" {
     safe fn clock() -> std::ffi::c_long;
@@ -11,14 +11,15 @@ unsafe extern "C" {
     safe fn malloc_trim(pad: usize) -> std::ffi::c_int;
 }
 
-/// How long all threads of this process have run (clock(3)); nothing if that is not known.
+/// Returns the CPU time used by all threads of this process (clock(3)), or zero if it is unknown.
 pub fn cpu_time() -> Duration {
-    // POSIX fixes CLOCKS_PER_SEC at a million
+    // POSIX fixes CLOCKS_PER_SEC at one million.
     Duration::from_micros(clock().try_into().unwrap_or(0))
 }
 
-/// Gives the kernel every whole page that is free in glibc's heaps (malloc_trim(3)). Threads that allocate
-/// wait meanwhile, for a time that grows with the number of free pieces. Other allocators need no asking.
+/// Returns every whole free page in glibc's heaps to the kernel (malloc_trim(3)). Threads that
+/// allocate block meanwhile, for a time that grows with the number of free chunks. Does nothing
+/// with other C libraries.
 pub fn trim_heap() {
     #[cfg(target_env = "gnu")]
     malloc_trim(0);
@@ -36,7 +37,7 @@ mod tests {
     }
 
     #[test]
-    fn work_takes_time_of_the_processor() {
+    fn cpu_time_advances_with_work() {
         let (before, began) = (super::cpu_time(), std::time::Instant::now());
         while (super::cpu_time() - before).as_millis() < 20 {
             assert!(began.elapsed().as_secs() < 30, "the clock stands");
@@ -44,7 +45,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_free_between_pieces_in_use_goes_back() {
+    fn trim_releases_free_pages_between_live_allocations() {
         let mut pieces: Vec<_> = (0..16_384_usize).map(|at| (at, vec![7_u8; 4_096])).collect();
         pieces.retain(|(at, _)| at % 256 == 255);
         let before = resident_kib();

@@ -1,8 +1,8 @@
-//! Asking the kernel who owns a TCP socket of this host (sock_diag(7)).
+//! Queries the kernel for the owner of a local TCP socket (sock_diag(7)).
 //!
-//! One request, one answer: the socket is named by its two addresses, as its owner sees them. The
-//! question needs no capability and takes a few microseconds, without leaving the calling thread.
-//! [`Diag::list`] asks for all of them.
+//! A lookup is one request and one response, and identifies the socket by its two addresses as its
+//! owner sees them. It needs no capability and takes a few microseconds on the calling thread.
+//! `Diag::list` lists all sockets.
 
 mod list;
 mod wire;
@@ -21,13 +21,13 @@ use rustix::net::{
 };
 use wire::{ANSWER_LEN_MAX, Reply, parse, request};
 
-/// The longest wait for an answer. The kernel answers within the send, so this is never near.
+/// The response timeout. The kernel responds during the send call, so this is never approached.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The most datagrams read while looking for the one that answers.
+/// Maximum number of datagrams read while waiting for the matching response.
 const DATAGRAMS_MAX: usize = 8;
 
-/// The state of a TCP socket, as the kernel counts them (`TCP_ESTABLISHED` is 1).
+/// A TCP state, as numbered by the kernel (`TCP_ESTABLISHED` is 1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TcpState(pub u8);
 
@@ -38,38 +38,38 @@ impl TcpState {
     pub const LISTEN: Self = Self(10);
 }
 
-/// What the kernel knows of a socket.
+/// The kernel's information about a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SocketInfo {
-    /// Its state at the time of the answer.
+    /// Its state at the time of the query.
     pub state: TcpState,
-    /// The user who made it, in our user namespace. Means nothing while `inode` is 0.
+    /// The user that created it, in the caller's user namespace. Meaningless if `inode` is 0.
     pub uid: u32,
     /// Its inode; 0 once no process holds it.
     pub inode: u32,
-    /// The kernel's number of this very socket: never given to another until reboot.
+    /// The kernel's unique ID for this socket, never reused until reboot.
     pub cookie: u64,
-    /// The cgroup v2 its maker was in, if the kernel says (Linux 5.9 and later).
+    /// The cgroup v2 ID of its creator, if the kernel reports it (Linux 5.9 and later).
     pub cgroup_id: Option<u64>,
 }
 
-/// Why the kernel gave no answer. A socket that does not exist is an answer, not an error.
+/// An error querying sock_diag. A socket that does not exist is not an error.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DiagError {
-    /// The question could not be sent.
+    /// The request could not be sent.
     #[error("cannot ask sock_diag")]
     Send(#[source] io::Error),
-    /// The answer could not be received.
+    /// The response could not be received.
     #[error("cannot receive the answer of sock_diag")]
     Receive(#[source] io::Error),
-    /// The kernel refused the question.
+    /// The kernel rejected the request.
     #[error("sock_diag refused the question")]
     Refused(#[source] io::Error),
-    /// The answer is none we know how to read.
+    /// The response could not be parsed.
     #[error("the answer of sock_diag is malformed: {0}")]
     Malformed(&'static str),
-    /// No answer to this question came in time.
+    /// No matching response arrived in time.
     #[error("sock_diag gave no answer within {ANSWER_TIMEOUT:?}")]
     NoAnswer,
     /// The two addresses are of different families.
@@ -82,9 +82,9 @@ pub enum DiagError {
     },
 }
 
-/// An open netlink socket to the kernel's sock_diag, for any number of questions, one at a time.
+/// A netlink socket to the kernel's sock_diag, reusable for any number of sequential queries.
 ///
-/// After any [`DiagError`] but `Families` drop it and open another.
+/// After any `DiagError` except `Families`, drop it and open a new one.
 #[derive(Debug)]
 pub struct Diag {
     socket: OwnedFd,
@@ -92,10 +92,10 @@ pub struct Diag {
 }
 
 impl Diag {
-    /// Opens a socket to sock_diag, in the network namespace of the calling thread.
+    /// Opens a socket to sock_diag in the calling thread's network namespace.
     ///
     /// # Errors
-    /// If the kernel gives no such socket (out of descriptors, or built without netlink).
+    /// Fails if the process is out of descriptors or the kernel lacks netlink.
     pub fn open() -> io::Result<Self> {
         let socket = socket_with(
             AddressFamily::NETLINK,
@@ -108,14 +108,15 @@ impl Diag {
         Ok(Self { socket, sequence: 0 })
     }
 
-    /// Looks up the TCP socket bound to `local` and connected to `remote`, as its owner sees it.
+    /// Looks up the TCP socket that is bound to `local` and connected to `remote`, as its owner
+    /// sees it.
     ///
-    /// `None` if there is none. IPv4-mapped addresses are taken as the IPv4 ones they stand for,
-    /// and find sockets of both families. Blocks the thread for microseconds, at the very most for
-    /// twice [`ANSWER_TIMEOUT`].
+    /// Returns `None` if there is none. IPv4-mapped addresses are treated as IPv4 and match sockets
+    /// of both families. Blocks the thread for microseconds, or twice `ANSWER_TIMEOUT` in the worst
+    /// case.
     ///
     /// # Errors
-    /// [`DiagError`] if the kernel did not answer, or not in a way that can be read.
+    /// Returns a `DiagError` if the kernel does not respond or the response is malformed.
     pub fn lookup(
         &mut self, local: SocketAddr, remote: SocketAddr,
     ) -> Result<Option<SocketInfo>, DiagError> {
@@ -147,7 +148,8 @@ impl Diag {
         sent.map(drop).map_err(|error| DiagError::Send(error.into()))
     }
 
-    /// The next datagram; none if a signal came first, or it is not the kernel's.
+    /// Receives the next datagram. Returns `None` if a signal interrupted the call or the sender is
+    /// not the kernel.
     fn receive<'b>(&self, buffer: &'b mut [u8]) -> Result<Option<&'b [u8]>, DiagError> {
         let (len, from) = match recvfrom(&self.socket, &mut *buffer, RecvFlags::TRUNC) {
             Ok((_, len, from)) => (len, from),
@@ -155,9 +157,10 @@ impl Diag {
             Err(Errno::AGAIN) => return Err(DiagError::NoAnswer),
             Err(error) => return Err(DiagError::Receive(error.into())),
         };
-        // Port 0 is the kernel: nothing else may answer for it.
+        // Only accept datagrams from port 0, which is the kernel.
         match from.and_then(|from| SocketAddrNetlink::try_from(from).ok()).map(|from| from.pid()) {
-            // Longer than the buffer: cut off, and longer than any answer to our question.
+            // A datagram larger than the buffer was truncated, and is too long to be a valid
+            // response.
             Some(0) => buffer.get(..len).map(Some).ok_or(DiagError::Malformed("too long")),
             Some(_) | None => Ok(None),
         }

@@ -1,7 +1,7 @@
-//! The access log: a line for each call that somebody wants one of, in as many places as he wants.
+//! The access log: writes one line per request or connection to each sink whose filter matches.
 //!
-//! A call only looks who wants it, and leaves what is known of it in a queue. A [`Writer`] for each sink
-//! makes lines of that, and waits for whatever is slow. State kind: *ephemeral*.
+//! The request path only evaluates the filters and enqueues the record, so it never blocks. Each
+//! sink has a `Writer` that formats the records and absorbs slow I/O. State kind: *ephemeral*.
 
 mod entry;
 mod format;
@@ -31,17 +31,17 @@ pub use writer::{Writer, run};
 
 use crate::per_second_limit::Rate;
 
-/// Where calls are told to whoever wants a line of them. Nothing here waits.
+/// Distributes completed requests to the configured sinks without blocking.
 #[derive(Debug)]
 pub struct AccessLog {
     node: NodeName,
     doors: Vec<Door>,
 }
 
-/// The way to one sink.
+/// The sending side of one sink.
 #[derive(Debug)]
 struct Door {
-    /// `None`: all calls.
+    /// The sink's filter. `None` matches every request.
     when: Option<Filter>,
     rate: Option<Rate>,
     queue: Arc<Queue>,
@@ -49,7 +49,7 @@ struct Door {
 }
 
 impl AccessLog {
-    /// The log of the host `node` with these sinks, and what writes to each.
+    /// Creates the access log for the host `node`, along with one writer per sink.
     pub fn open(
         sinks: &[Sink], node: &NodeName, metrics: &AccessMetrics,
     ) -> (Arc<Self>, Vec<Writer>) {
@@ -63,24 +63,24 @@ impl AccessLog {
         (Arc::new(Self { node: node.clone(), doors }), writers)
     }
 
-    /// The host's name.
+    /// Returns the host's name.
     pub fn node(&self) -> &str {
         self.node.as_str()
     }
 
-    /// Whether it has a sink.
+    /// Returns whether any sink is configured.
     pub fn is_on(&self) -> bool {
         !self.doors.is_empty()
     }
 
-    /// What the lines of all calls like `seen` begin with, if somebody writes such: it is made once, and
-    /// then comes with each of them.
+    /// Returns the JSON prefix shared by all requests like `seen`, if any sink queues JSON lines.
+    /// The caller caches the prefix and passes it in with each request.
     pub fn common(&self, seen: &Ended<'_>) -> Option<Arc<str>> {
         let is_wanted = self.doors.iter().any(|door| door.queue.keeps() == Keeps::Line);
         is_wanted.then(|| seen.written().into())
     }
 
-    /// A call ended.
+    /// Logs a completed request.
     pub fn see(&self, seen: &Ended<'_>) {
         for door in &self.doors {
             if door.when.as_ref().is_none_or(|when| when.matches(seen)) {
@@ -91,7 +91,8 @@ impl AccessLog {
 }
 
 impl Door {
-    /// Leaves it in the queue.
+    /// Enqueues the record, or counts it as dropped if the sink is over its rate or its queue is
+    /// full.
     fn tell(&self, seen: &Ended<'_>) {
         let at = seen.at.map_or_else(clock::now, |at| clock::of(at.into_std()));
         if self.rate.as_ref().is_some_and(|rate| !rate.takes(at.0 / 1000)) {

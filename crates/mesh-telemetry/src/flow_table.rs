@@ -1,7 +1,7 @@
-//! [`Table`]: what one worker counted of its calls, by flow.
+//! A worker's request counts, by flow.
 //!
-//! A call of a flow that is known costs one look-up and no allocation. Its path is looked for as it
-//! is first: most paths are their own template.
+//! A request in a known flow costs one lookup and no allocation. The raw path is looked up first,
+//! because most paths are their own template.
 
 use std::fmt::{self, Write};
 use std::hash::BuildHasher;
@@ -13,33 +13,33 @@ use hashbrown::{DefaultHashBuilder, HashTable};
 use mesh_core::flow::{Class, FlowKey, Flows, Latency, OTHER, Sums, Verdict, Wire, fold};
 use mesh_core::limits::{FLOW_PATH_BYTES_MAX, FLOWS_PER_REPORT_MAX};
 
-/// Flows that one worker has at hand; beyond it the rarest are summed up.
+/// Maximum number of flows in a worker's table. Beyond it, the rarest are merged.
 const KNOWN_MAX: usize = 2_048;
 
-/// Longer methods are no method.
+/// Maximum length of a method. Longer ones are counted together.
 const METHOD_BYTES_MAX: usize = 32;
 
-/// One call, as flows see it.
+/// The attributes of a request or connection that determine its flow.
 pub struct Call<'a> {
-    /// Who called, by short name.
+    /// The caller's short name.
     pub src: &'a str,
-    /// Whom.
+    /// The destination.
     pub dst: &'a str,
     /// Method and canonical path; `None` for a connection.
     pub request: Option<(&'a str, &'a str)>,
-    /// Whether it might pass.
+    /// The authorization verdict.
     pub verdict: Verdict,
-    /// What decided that.
+    /// The rule that decided the verdict.
     pub rule: Option<&'a dyn fmt::Display>,
-    /// What it was answered.
+    /// The response class.
     pub class: Class,
-    /// The code of a refusal, or empty.
+    /// The error code of a local reply, or empty.
     pub flags: &'static str,
-    /// How it came.
+    /// The transport that it arrived on.
     pub wire: Wire,
 }
 
-/// What is seen of calls of one flow after they were counted.
+/// A flow's counters that are updated after its requests were counted.
 #[derive(Debug, Default)]
 pub struct Weight {
     failed: AtomicU64,
@@ -48,7 +48,7 @@ pub struct Weight {
 }
 
 impl Weight {
-    /// Adds bytes from callers, and to them.
+    /// Adds bytes sent by callers and received by them.
     pub fn add(&self, sent: u64, received: u64) {
         for (sum, more) in [(&self.sent, sent), (&self.received, received)] {
             if more > 0 {
@@ -57,38 +57,38 @@ impl Weight {
         }
     }
 
-    /// A call whose answer began well has failed.
+    /// Counts a request that failed after its response had started successfully.
     pub fn fail(&self) {
         self.failed.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// See the module.
+/// One worker's flow counts.
 #[derive(Debug, Default)]
 pub struct Table {
     entries: HashTable<Entry>,
     hasher: DefaultHashBuilder,
-    /// The name of the flow at hand; its space is used again and again.
+    /// A reusable buffer for the key of the current flow.
     name: String,
-    /// What had no place among the entries any more.
+    /// Counts that were moved out of `entries`.
     rest: Flows,
-    /// Entries at which those that nobody uses right now make room.
+    /// The number of entries at which unreferenced ones are evicted.
     full: usize,
 }
 
 #[derive(Debug)]
 struct Entry {
-    /// As [`Table::begin`] writes it.
+    /// The key, as written by `write_key_prefix` and followed by the path.
     name: Box<str>,
     calls: u64,
     took: [u32; Latency::BUCKETS],
-    /// Bodies and connections that have not ended hold it too.
+    /// Shared with bodies and connections that are still open.
     weight: Arc<Weight>,
 }
 
 impl Table {
-    /// Counts a call that took `took`; `template` appends that of a path which is not known as it is.
-    /// Gives what counts the rest of it.
+    /// Counts a request with the duration `took`, and returns the counters for the rest of it. If
+    /// the raw path is not a known flow, `template` is called to append the path's template.
     pub fn count(
         &mut self, call: &Call<'_>, took: Duration, template: impl FnOnce(&str, &mut String),
     ) -> Arc<Weight> {
@@ -111,7 +111,7 @@ impl Table {
         self.insert(bucket)
     }
 
-    /// Writes the name of a call's flow, up to where its path begins.
+    /// Writes the flow key up to the path, and returns its length.
     fn begin(&mut self, call: &Call<'_>) -> usize {
         let name = &mut self.name;
         name.clear();
@@ -125,14 +125,14 @@ impl Table {
             name.push(END);
         }
         if let Some(rule) = call.rule {
-            // a text takes all that is written
+            // Writing to a `String` cannot fail.
             let _ = write!(name, "{rule}");
         }
         name.push(END);
         name.len()
     }
 
-    /// Counts a call of the flow at hand, if that is known.
+    /// Counts a request for the current key, if that flow exists.
     fn add(&mut self, bucket: usize) -> Option<Arc<Weight>> {
         let hash = self.hasher.hash_one(self.name.as_str());
         let entry = self.entries.find_mut(hash, |entry| *entry.name == *self.name)?;
@@ -140,11 +140,11 @@ impl Table {
         Some(Arc::clone(&entry.weight))
     }
 
-    /// Counts the first call of the flow at hand.
+    /// Inserts the flow for the current key and counts its first request.
     fn insert(&mut self, bucket: usize) -> Arc<Weight> {
         if self.entries.len() >= self.full.max(KNOWN_MAX) {
             self.drain(false);
-            // those that are held stay: this is not to be done for each new flow
+            // Referenced entries stay, so raise the threshold to avoid draining for every new flow.
             self.full = 2 * self.entries.len();
         }
         let weight = Arc::<Weight>::default();
@@ -157,15 +157,16 @@ impl Table {
         weight
     }
 
-    /// What was counted since this was asked last.
+    /// Takes the counts since the previous call.
     pub fn take(&mut self) -> Flows {
         self.drain(true);
         self.full = 0;
         std::mem::take(&mut self.rest)
     }
 
-    /// Moves all counts to [`Self::rest`], and forgets entries that nobody holds and, if `keeps`, that
-    /// had no call. If not, there is no place for all: the rarer half is summed up at once.
+    /// Moves all counts to `rest` and removes unreferenced entries. If `keeps` is set, entries that
+    /// had requests are retained. Otherwise the table is full, and the paths of the rarer half are
+    /// merged.
     fn drain(&mut self, keeps: bool) {
         let rare = if keeps { 0 } else { self.median() };
         let rest = &mut self.rest;
@@ -182,7 +183,7 @@ impl Table {
         fold(rest, FLOWS_PER_REPORT_MAX);
     }
 
-    /// How many calls half of the entries had at most.
+    /// Returns the median request count of the entries.
     fn median(&self) -> u64 {
         let mut calls: Vec<u64> = self.entries.iter().map(|entry| entry.calls).collect();
         let middle = calls.len() / 2;
@@ -211,7 +212,7 @@ impl Entry {
     }
 }
 
-/// The flow that [`Table::begin`] and a path name.
+/// Parses a key back into its flow.
 fn flow_of(name: &str) -> FlowKey {
     fn kind<T: Copy>(all: &[T], byte: Option<u8>, or: T) -> T {
         let at = byte.and_then(|byte| byte.checked_sub(b'a')).map(usize::from);
@@ -229,7 +230,7 @@ fn flow_of(name: &str) -> FlowKey {
     FlowKey { src, dst, method, template, verdict, rule, class, flags, wire }
 }
 
-/// Ends a text; in none of them.
+/// The key's field separator, which no field contains.
 const END: char = '\n';
 
 #[cfg(test)]
@@ -260,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_are_counted_by_what_they_have_in_common() {
+    fn requests_are_grouped_by_flow() {
         let mut table = Table::default();
         for path in ["/a/1", "/a/2", "/a/3", "/b", "/b"] {
             count(&mut table, path).add(1, 10);
@@ -292,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_of_what_lasts_count_when_they_pass() {
+    fn long_lived_bytes_are_counted_as_they_pass() {
         let mut table = Table::default();
         let lasting = count(&mut table, "/stream");
         assert_eq!(calls(&table.take()), 1);
@@ -309,12 +310,12 @@ mod tests {
     }
 
     #[test]
-    fn many_paths_are_bounded_and_no_call_is_lost() {
+    fn many_paths_are_limited_without_losing_counts() {
         let mut table = Table::default();
         let mut held = Vec::new();
         let many = 200_000;
         for number in 0..many {
-            // letters, so that no template makes them one
+            // Use letters, so that no template merges the paths.
             let name: String =
                 format!("{number:06}").bytes().map(|b| char::from(b - b'0' + b'a')).collect();
             let weight = count(&mut table, &format!("/{name}"));

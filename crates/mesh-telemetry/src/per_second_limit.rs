@@ -1,12 +1,12 @@
-//! [`Rate`]: so many a second, over all workers.
+//! A per-second limit that is shared by all workers.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Counts those of the running second.
+/// Allows a fixed number of events per second.
 #[derive(Debug)]
 pub(crate) struct Rate {
     most: u32,
-    /// The second above, its count below.
+    /// The current second in the upper 32 bits, and its count in the lower 32.
     seen: AtomicU64,
 }
 
@@ -15,7 +15,8 @@ impl Rate {
         Self { most, seen: AtomicU64::new(0) }
     }
 
-    /// Whether there may be another in `second`, of any clock; it is counted then.
+    /// Returns whether another event is allowed in `second`, and counts it if so. Any clock may be
+    /// used.
     pub(crate) fn takes(&self, second: u64) -> bool {
         let second = second & u64::from(u32::MAX);
         let next = |seen: u64| {
@@ -34,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_second_has_so_many() {
+    fn limit_resets_each_second() {
         let rate = Rate::new(2);
         let taken = [0, 0, 0, 1, 1, 1, 7].map(|second| rate.takes(second));
         assert_eq!(taken, [true, true, false, true, true, false, true]);

@@ -1,8 +1,8 @@
-//! Traces: which calls belong together, over all hops, and which of them a collector is told of
-//! (docs/traces.md).
+//! Distributed tracing: context propagation across hops, sampling, and export to a collector
+//! (docs/how-to/tracing.md).
 //!
-//! [`Context`] is what a call carries of its trace; [`Tracer`] decides which hops are recorded, each as a
-//! [`Span`].
+//! `TraceContext` is the part of a trace that a request carries. `Tracer` decides which hops are
+//! recorded, each as a `Span`.
 
 mod context;
 mod encode;

@@ -1,4 +1,5 @@
-//! Choosing one of many endpoints. Candidates are numbers; what is known of them is asked for.
+//! Load balancing algorithms. Candidates are indexes, and their properties are supplied by
+//! callbacks.
 
 pub mod choice;
 pub mod ewma;
@@ -8,20 +9,20 @@ pub mod ring;
 pub mod slow_start;
 pub mod table;
 
-/// Endpoints whom keys can belong to; they never do to any beyond.
+/// Maximum number of endpoints in a hash ring. Keys never map to any beyond it.
 const MEMBERS_MAX: usize = u16::MAX as usize;
 
-/// `draw` as a number from 0 to below 1.
+/// Maps `draw` to a number in `[0, 1)`.
 pub fn unit(draw: u64) -> f64 {
     (draw >> 11) as f64 / (1u64 << 53) as f64
 }
 
-/// A hash that is the same on every host and in every release, so that all agents agree on where a
-/// key belongs: FNV-1a, mixed. Not for secrets.
+/// Hashes `parts` with FNV-1a and a final mix. The result is the same on every host and in every
+/// release, so that all agents agree on where a key belongs. It is not cryptographically secure.
 pub fn hash<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> u64 {
     let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
     let part = |hash, bytes: &[u8]| {
-        // a byte that no text has keeps ("a", "b") from being ("ab", "")
+        // A separator byte that never occurs in text distinguishes ("a", "b") from ("ab", "").
         step(bytes.iter().fold(hash, |hash, byte| step(hash, *byte)), 0xff)
     };
     split_mix(parts.into_iter().fold(0xcbf2_9ce4_8422_2325, part))

@@ -1,51 +1,54 @@
-//! When a service that fails is left alone, and when it is asked again.
+//! The circuit breaker, which stops requests to a failing service and later probes whether it has
+//! recovered.
 //!
-//! The circuit breaker of Nygard, "Release It!" (2007): closed, open, and half open, where a few
-//! calls are let through to see.
+//! It follows Nygard, "Release It!" (2007), with the states closed, open and half open. In the
+//! last, a few probe requests are let through.
 
 use mesh_core::resource::Circuit;
 
-/// Over which time the failures of a service are counted together.
+/// The window over which the circuit breaker counts a service's failures.
 const BREAKER_WINDOW_MS: u64 = 10_000;
 
-/// What is known of a service as a whole. *Ephemeral.*
+/// The circuit breaker of one service. The state is ephemeral.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Breaker {
     state: State,
-    /// Of the current window.
+    /// The counts of the current window.
     calls: Calls,
-    /// When that began, in milliseconds of a monotonic clock.
+    /// The start of the current window, in milliseconds of a monotonic clock.
     since_ms: u64,
 }
 
-/// Whether calls pass.
+/// The state of a circuit breaker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum State {
-    /// They do.
+    /// Requests pass.
     #[default]
     Closed,
-    /// None does before this, in milliseconds.
+    /// No request passes.
     Open {
-        /// When the next one may.
+        /// When the breaker becomes half open, in milliseconds.
         until_ms: u64,
     },
-    /// A few do; how they fare decides.
+    /// A few probes pass, and their outcomes decide the next state.
     HalfOpen {
-        /// When as many more may, for callers may go away without waiting for an answer.
+        /// When another round of probes is allowed, because callers may leave without waiting for a
+        /// response.
         until_ms: u64,
     },
 }
 
-/// Calls that came to an end.
+/// Counts of request outcomes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Calls {
-    /// Well.
+    /// Requests that succeeded.
     pub good: u32,
-    /// Not well.
+    /// Requests that failed.
     pub failed: u32,
-    /// Counted as good ones before, and broke off since.
+    /// Requests that were counted as successes and have since been aborted.
     pub spoiled: u32,
-    /// Not over, and well so far. Of probes alone; in what is kept half open, those of before.
+    /// Probes that are still in flight and successful so far. In the breaker's own half-open state,
+    /// this holds those left over from earlier.
     pub lasting: u32,
 }
 
@@ -56,13 +59,13 @@ impl Calls {
 }
 
 impl Breaker {
-    /// Whether calls pass now.
+    /// Returns the current state.
     pub fn state(&self) -> State {
         self.state
     }
 
-    /// After `calls` that ended since the last step, and `probes` among those let through half
-    /// open.
+    /// Advances the breaker by the `calls` that finished since the last step, and the `probes` that
+    /// were let through while half open.
     #[must_use]
     pub fn step(self, policy: &Circuit, now_ms: u64, calls: Calls, probes: Calls) -> Self {
         let begin = |state| Self { state, calls: Calls::default(), since_ms: now_ms };
@@ -91,14 +94,16 @@ impl Breaker {
                     ..self.calls
                 };
                 let lasting = probes.lasting.saturating_sub(seen.lasting);
-                // what goes on and on is well; no probe is known to be until it is over, or time is up
+                // A long-running probe counts as a success, but only once it finishes or the round
+                // is over.
                 let well = seen.good.saturating_add(if now_ms >= over { lasting } else { 0 });
                 if seen.failed > 0 {
                     begin(State::Open { until_ms })
                 } else if well >= policy.probes {
                     begin(State::Closed)
                 } else if now_ms >= over {
-                    // who is seldom called may have fewer probes at a time: the good ones add up
+                    // A rarely called service may get fewer probes per round, so successes
+                    // accumulate across rounds.
                     Self { calls: seen, ..begin(State::HalfOpen { until_ms }) }
                 } else {
                     Self { calls: seen, ..self }
@@ -107,7 +112,7 @@ impl Breaker {
         }
     }
 
-    /// With more calls in its window, or in a new one.
+    /// Adds `more` to the current window, or starts a new window with them.
     fn counted(self, now_ms: u64, more: Calls) -> Self {
         let over = now_ms.saturating_sub(self.since_ms) >= BREAKER_WINDOW_MS;
         let (before, since_ms) =
@@ -139,26 +144,26 @@ mod tests {
     const NONE: Calls = Calls { good: 0, failed: 0, spoiled: 0, lasting: 0 };
 
     #[test]
-    fn a_service_whose_answers_all_break_off_is_left_alone() {
+    fn aborted_responses_open_the_circuit() {
         let strict = Circuit { open_percent: 80, ..policy() };
         let begun = Breaker::default().step(&strict, 1, calls(10, 0), NONE);
         assert_eq!(begun.state(), State::Closed);
         let broken = begun.step(&strict, 2, Calls { spoiled: 10, ..NONE }, NONE);
         assert_eq!(broken.state(), State::Open { until_ms: 1_002 });
-        // the same where they began in a window that is past
+        // The same applies if they started in an earlier window.
         let later = begun.step(&strict, 1 + BREAKER_WINDOW_MS, Calls { spoiled: 10, ..NONE }, NONE);
         assert_eq!(later.state(), State::Open { until_ms: 1_001 + BREAKER_WINDOW_MS });
     }
 
     #[test]
-    fn probes_that_go_on_and_on_close_it_in_the_end() {
+    fn long_running_probes_eventually_close_the_circuit() {
         let open = Breaker::default().step(&policy(), 0, calls(0, 10), NONE);
         let half = open.step(&policy(), 1_000, NONE, NONE);
         let lasting = Calls { lasting: 2, ..NONE };
         let waits = half.step(&policy(), 1_999, NONE, lasting);
         assert_eq!(waits.state(), half.state(), "they may break off yet");
         assert_eq!(waits.step(&policy(), 2_000, NONE, lasting).state(), State::Closed);
-        // those of an outage long past say nothing of this one
+        // Probes left over from an earlier outage say nothing about this one.
         let half = open.step(&policy(), 1_000, NONE, lasting);
         let again =
             half.step(&policy(), 2_000, NONE, lasting).step(&policy(), 3_000, NONE, lasting);
@@ -168,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn it_opens_at_its_share_and_not_before() {
+    fn circuit_opens_at_the_failure_threshold() {
         let cases = [
             ("too few", calls(0, 9), false),
             ("just enough", calls(5, 5), true),
@@ -186,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_long_past_counts_no_more() {
+    fn failures_in_past_windows_do_not_count() {
         let first = Breaker::default().step(&policy(), 1, calls(0, 9), NONE);
         assert_eq!(
             first.step(&policy(), 2, calls(0, 1), NONE).state(),
@@ -216,9 +221,10 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_is_seldom_called_is_called_again_in_the_end() {
+    fn rarely_called_service_eventually_closes_the_circuit() {
         let lasting = Calls { lasting: 1, ..NONE };
-        // what becomes of the probes of each round, and whether the circuit closes with the last
+        // Each case is the probe results per round, and whether the circuit is closed after the
+        // last.
         let cases: [(&str, &[Calls], bool); 5] = [
             ("one good one", &[calls(1, 0)], false),
             ("one a round", &[calls(1, 0), calls(1, 0)], true),
@@ -237,9 +243,9 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever a service went through: once it is well, its callers reach it again.
+        /// Whatever its history, a service that has recovered receives requests again.
         #[test]
-        fn what_is_well_again_is_called_again(
+        fn recovered_service_is_called_again(
             past in prop::collection::vec((0..2_000_u64, 0..20_u32, 0..20_u32, 0..3_u32), 0..50)
         ) {
             let mut now = 0;

@@ -1,23 +1,25 @@
-//! How many requests at once a service bears, learned from how long they take.
+//! Adaptive concurrency limit: estimates from latency how many concurrent requests a service can
+//! sustain.
 //!
-//! The gradient of Netflix' concurrency-limits ("Performance Under Load", 2018): while requests
-//! take as long as usual the limit grows by its square root, when they take longer they queue
-//! somewhere, and it shrinks by as much. What is usual is measured now and then with half of the
-//! limit, as Envoy's gradient controller does, for under full load a queue looks usual in the end.
+//! This is the gradient algorithm of Netflix's concurrency-limits ("Performance Under Load", 2018).
+//! While latency stays at the baseline, the limit grows in proportion to its square root. Higher
+//! latency means that requests are queueing, and the limit shrinks in proportion. The baseline is
+//! periodically remeasured at half the limit, as in Envoy's gradient controller, because under
+//! sustained load the queueing delay would become part of the baseline.
 
-/// Requests at once that an adaptive limit never goes below, and above.
+/// The lower bound, and below the upper bound, of an adaptive concurrency limit.
 const ADAPTIVE_LEAST: u32 = 4;
 const ADAPTIVE_MOST: u32 = 10_000;
 
-/// The limit, and what it was learned from. *Ephemeral.*
+/// The current limit and the measurements it is based on. Not persisted.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Limit {
     limit: f64,
-    /// How long requests usually take, in microseconds; 0 before that is known.
+    /// The baseline latency in microseconds, or 0 until it is known.
     usual_us: f64,
-    /// Steps since what is usual was measured.
+    /// Steps since the baseline was last remeasured.
     steps: u32,
-    /// What was seen since it was last compared with what is usual, in so many steps.
+    /// Samples accumulated since the last baseline update, over `seen_in` steps.
     seen: Sample,
     seen_in: u32,
 }
@@ -28,21 +30,21 @@ impl Default for Limit {
     }
 }
 
-/// What was seen since the last step.
+/// Request statistics since the last step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sample {
-    /// Requests that were answered.
+    /// The number of requests that got a response.
     pub answers: u32,
-    /// How long they took together, in microseconds.
+    /// The total latency of those requests, in microseconds.
     pub took_us: u64,
-    /// Requests that got no answer in time.
+    /// The number of requests that timed out.
     pub late: u32,
-    /// Requests under way now.
+    /// The number of requests currently in flight.
     pub in_flight: u32,
 }
 
 impl Sample {
-    /// With what was seen after it.
+    /// Merges this sample with a later one.
     #[must_use]
     pub fn and(self, later: Self) -> Self {
         Self {
@@ -53,24 +55,24 @@ impl Sample {
         }
     }
 
-    /// How long an answer took on average; there is one at least.
+    /// Returns the mean latency. The sample must contain at least one response.
     fn mean_us(&self) -> f64 {
         (self.took_us as f64 / f64::from(self.answers)).max(1.0)
     }
 }
 
 impl Limit {
-    /// Requests that may be under way at once.
+    /// Returns the maximum number of concurrent requests.
     pub fn get(&self) -> u32 {
         let now = if self.steps >= MEASURED_AFTER { self.limit / 2.0 } else { self.limit };
-        // it lies within its bounds
+        // The value is clamped, so the cast cannot overflow.
         bounded(now) as u32
     }
 
-    /// After what was seen since the last step.
+    /// Returns the limit updated with the sample since the last step.
     #[must_use]
     pub fn step(self, sample: Sample) -> Self {
-        // one in a thousand may have been lost for any reason
+        // Occasional timeouts can have any cause, so back off only when they are frequent.
         if u64::from(sample.late) * LATE_MANY > u64::from(sample.answers) {
             return Self { limit: bounded(self.limit * BACK), ..self };
         }
@@ -84,19 +86,20 @@ impl Limit {
         let now_us = sample.mean_us();
         let usual_us = if next.usual_us == 0.0 { next.seen.mean_us() } else { next.usual_us };
         let gradient = (usual_us * TOLERANCE / now_us).clamp(0.5, 1.0);
-        // what is not used says nothing of what would be borne
+        // An underused limit is no evidence that the service can sustain more.
         let unused = f64::from(sample.in_flight) * 2.0 < self.limit && gradient == 1.0;
         let change = self.limit * (gradient - 1.0) + self.limit.sqrt();
         let change = if unused { 0.0 } else { change * QUICKLY };
         Self { limit: bounded(self.limit + change), ..next }
     }
 
-    /// Learns what is usual, from many answers at a time: a few may all be quick ones.
+    /// Updates the baseline latency. Waits for many responses, because a few might all happen to be
+    /// fast.
     fn learn(self, sample: Sample) -> Self {
         let steps = self.steps + 1;
         let next = Self { steps, seen: Sample::default(), seen_in: 0, ..self };
         if steps > MEASURED_AFTER && steps < MEASURED_AFTER + MEASURED_FOR {
-            // what queued before has to be over
+            // Let the existing queue drain first.
             return next;
         }
         let (seen, seen_in) = (self.seen.and(sample), self.seen_in + 1);
@@ -107,7 +110,7 @@ impl Limit {
         if steps > MEASURED_AFTER {
             return Self { usual_us: now_us, steps: 0, ..next };
         }
-        // a service that became faster is believed at once
+        // A lower latency becomes the baseline immediately.
         let usual_us = if self.usual_us == 0.0 { now_us } else { now_us.min(self.usual_us) };
         Self { usual_us, ..next }
     }
@@ -117,21 +120,23 @@ fn bounded(limit: f64) -> f64 {
     limit.clamp(f64::from(ADAPTIVE_LEAST), f64::from(ADAPTIVE_MOST))
 }
 
-/// The limit before anything is known.
+/// The limit before any measurement.
 const BEGIN: f64 = 20.0;
-/// Requests may take so much longer than usual before the limit shrinks.
+/// The factor by which latency may exceed the baseline before the limit shrinks.
 const TOLERANCE: f64 = 1.5;
-/// How much one step changes the limit.
+/// The fraction of the computed change that one step applies.
 const QUICKLY: f64 = 0.2;
-/// So many answers say what is usual, or those of so many steps if there are fewer.
+/// The baseline is updated after this many responses, or after `BASELINE_STEPS` steps if that comes
+/// first.
 const SEEN_MANY: u32 = 50;
 const SEEN_LONG: u32 = 50;
-/// Steps after which it is measured what is usual, and how many that takes at least.
+/// The number of steps between baseline remeasurements. Each takes at least `REMEASURE_STEPS_MIN`
+/// steps.
 const MEASURED_AFTER: u32 = 300;
 const MEASURED_FOR: u32 = 10;
-/// One request in so many that takes too long is a sign of too many at once.
+/// More than one timeout per this many responses indicates overload.
 const LATE_MANY: u64 = 20;
-/// What is left of the limit after such a step.
+/// The factor applied to the limit after a step with too many timeouts.
 const BACK: f64 = 0.9;
 
 #[cfg(test)]
@@ -141,8 +146,8 @@ mod tests {
     use super::*;
     use crate::balance::split_mix;
 
-    /// A service with `capacity` places and 10 ms of work for each request; the others queue.
-    /// Callers always have more to ask. Gives the limits of 2,000 steps.
+    /// Simulates a saturated service that handles `capacity` requests at once, 10 ms each, and
+    /// queues the rest. Returns the limit after each of 2,000 steps.
     fn simulate(capacity: u32) -> Vec<u32> {
         let mut limit = Limit::default();
         let each = |_| {
@@ -157,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn it_finds_what_a_service_bears() {
+    fn limit_converges_on_service_capacity() {
         for capacity in [10, 50, 200] {
             let limits = simulate(capacity);
             let settled = &limits[700..];
@@ -170,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_used_does_not_grow() {
+    fn underused_limit_does_not_grow() {
         let sample = Sample { answers: 1, took_us: 1_000, late: 0, in_flight: 1 };
         let calm = (0..1_000).fold(Limit::default(), |limit, _| limit.step(sample));
         assert_eq!(calm.get(), Limit::default().get());
@@ -181,10 +186,10 @@ mod tests {
     }
 
     #[test]
-    fn quick_answers_among_slow_ones_do_not_throttle_a_healthy_service() {
+    fn mixed_latencies_do_not_throttle_a_healthy_service() {
         for seed in 0..32 {
             let (mut limit, mut draw) = (Limit::default(), split_mix(seed));
-            // fifty calls a second, of which a fifth is answered from a cache
+            // 50 requests per second, a fifth of them served from a cache.
             for step in 0..3_000 {
                 let mut sample = Sample { answers: 5, in_flight: 5, ..Sample::default() };
                 for _ in 0..sample.answers {
@@ -199,7 +204,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_stays_within_its_bounds(
+        fn limit_stays_within_bounds(
             samples in prop::collection::vec((0..9_u32, 0..u64::MAX / 2, 0..3_u32, 0..99_999_u32), 0..300)
         ) {
             let mut limit = Limit::default();

@@ -1,35 +1,38 @@
-//! When the process is at rest after work, and gives the memory back that the work left free.
+//! Decides when the process has become idle after a busy period and should return free memory to
+//! the kernel.
 
 use std::time::Duration;
 
-/// A process is at rest once it has run less than this part of the time, for so long.
+/// The process counts as idle once its CPU share stays below one over this value for the period
+/// below.
 const REST_BUSY_PART: u32 = 40;
 const REST_AFTER: Duration = Duration::from_millis(300);
 
-/// Then it gives free memory back: no more often than this, and for this part of the time at most.
+/// The minimum interval between memory trims while idle. Trimming may take at most one over
+/// `TRIM_PART` of the time.
 const TRIM_APART: Duration = Duration::from_secs(2);
 const TRIM_PART: u32 = 1_000;
 
-/// The clocks of the process.
+/// A reading of the process's clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Clocks {
-    /// Since it began.
+    /// Time since the process started.
     pub wall: Duration,
-    /// How long all its threads have run.
+    /// CPU time used by all of its threads.
     pub cpu: Duration,
 }
 
-/// Whether there was work since memory was last given back. *Ephemeral.*
+/// Tracks whether the process has been busy since memory was last trimmed. Not persisted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rest {
     last: Clocks,
-    /// When there last was.
+    /// When the process was last busy.
     busy: Option<Duration>,
     not_before: Duration,
 }
 
 impl Rest {
-    /// After a look at the clocks.
+    /// Returns the state updated with a new clock reading.
     #[must_use]
     pub fn step(self, now: Clocks) -> Self {
         let ran = now.cpu.saturating_sub(self.last.cpu);
@@ -37,13 +40,13 @@ impl Rest {
         Self { last: now, busy: if is_busy { Some(now.wall) } else { self.busy }, ..self }
     }
 
-    /// Whether to give memory back now.
+    /// Returns whether memory should be trimmed now.
     pub fn is_due(&self) -> bool {
         self.busy.is_some_and(|busy| self.last.wall >= self.not_before.max(busy + REST_AFTER))
     }
 
-    /// Memory was given back, from the last look until `now`. Calls wait meanwhile, so the longer that
-    /// took, the later it is done again.
+    /// Records a trim that ran from the last reading until `now`. Trimming stalls requests, so the
+    /// longer it took, the longer the next one is delayed.
     #[must_use]
     pub fn trimmed(self, now: Clocks) -> Self {
         let took = now.cpu.saturating_sub(self.last.cpu);
@@ -55,8 +58,8 @@ impl Rest {
 mod tests {
     use super::*;
 
-    /// The steps of 100 ms at which memory is given back, which takes `trim_ms`, if the process runs for
-    /// `ran_ms` in each.
+    /// Returns the 100 ms steps at which memory is trimmed, if the process uses `ran_ms` of CPU per
+    /// step and a trim takes `trim_ms`.
     fn trims(ran_ms: impl Fn(u64) -> u64, trim_ms: u64) -> Vec<u64> {
         let (mut rest, mut now, mut found) = (Rest::default(), Clocks::default(), Vec::new());
         for step in 1..=100 {
@@ -73,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_goes_back_once_after_work_and_never_during_it() {
+    fn memory_is_trimmed_once_after_work_and_never_during_it() {
         let bursts = |step| if step % 5 == 1 { 50 } else { 0 };
         assert_eq!(trims(|_| 1, 1), [0; 0], "no work");
         assert_eq!(trims(|_| 10, 1), [0; 0], "no rest");

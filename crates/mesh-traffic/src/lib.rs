@@ -1,4 +1,4 @@
-//! Decisions about traffic. Pure: clock and randomness are arguments.
+//! Traffic management decisions. The logic is pure: time and randomness are arguments.
 
 pub mod balance;
 pub mod breaker;

@@ -1,33 +1,33 @@
-//! Draws that are spread more evenly than random ones: of 10,000 calls a share of 1 % takes 100,
-//! within a few, not within thirty.
+//! Low-discrepancy draws, which are spread more evenly than random ones: a 1% share of 10,000
+//! requests selects 100, give or take a few rather than thirty.
 //!
-//! Multiples of irrational numbers, modulo 1 (a Kronecker sequence). The three together fill their
-//! cube evenly too, so that a call that fails is not therefore one that waits, nor one that is
-//! copied (M. Roberts, "The Unreasonable Effectiveness of Quasirandom Sequences", 2018).
+//! The draws are multiples of irrational numbers modulo 1 (a Kronecker sequence). The sequences are
+//! also jointly uniform, so the abort, delay and mirror decisions for a request are uncorrelated
+//! (M. Roberts, "The Unreasonable Effectiveness of Quasirandom Sequences", 2018).
 
-/// What is drawn for.
+/// The decision that a draw is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Draw {
-    /// Whether a call fails on purpose.
+    /// Whether to inject an abort.
     Abort,
-    /// Whether it waits on purpose.
+    /// Whether to inject a delay.
     Delay,
-    /// Whether it is slow on purpose.
+    /// Whether to throttle the bandwidth.
     Throttle,
-    /// Whether it is copied.
+    /// Whether to mirror the request.
     Mirror,
-    /// To which of several backends it goes.
+    /// Which backend of a traffic split gets the request.
     Split,
 }
 
-/// The draw of call number `turn`, out of all of `u64`.
+/// Returns the draw for request number `turn`, spread over the whole `u64` range.
 pub fn even(turn: u64, of: Draw) -> u64 {
-    // 1/g, 1/g² and 1/g³ of 2^64, where g⁴ = g + 1
+    // 2^64 times 1/g, 1/g² and 1/g³, where g⁴ = g + 1.
     turn.wrapping_mul(match of {
         Draw::Abort => 0xd1b5_4a32_d192_ed03,
         Draw::Delay => 0xabc9_8388_fb8f_ac02,
         Draw::Mirror => 0x8cb9_2ba7_2f3d_8dd7,
-        // √2 - 1 and √3 - 1, which have nothing in common with those
+        // √2 - 1 and √3 - 1, which are independent of the constants above.
         Draw::Split => 0x6a09_e667_f3bc_c909,
         Draw::Throttle => 0xbb67_ae85_84ca_a73b,
     })
@@ -48,14 +48,15 @@ mod tests {
     }
 
     #[test]
-    fn shares_are_exact_over_ten_thousand_calls() {
-        // wherever they begin, and if only every second or seventh call is looked at
+    fn shares_are_accurate_over_ten_thousand_requests() {
+        // This holds for any starting point, and when only every second or seventh request is
+        // sampled.
         for (start, step) in [(0, 1), (1 << 40, 1), (u64::MAX - 5_000, 1), (17, 2), (3, 7)] {
             let turns = || (0..10_000).map(|n: u64| n.wrapping_mul(step).wrapping_add(start));
             for (percent, want) in [("1", 100), ("10", 1_000), ("33.3", 3_330), ("50", 5_000)] {
                 for of in ALL {
                     let got = taken(percent, of, turns());
-                    // a hundredth of the share, and ten where that is less
+                    // The tolerance is 1% of the share, but at least 10.
                     let off = (got - want).abs();
                     assert!(off <= (want / 100).max(10), "{percent} % of {of:?}: {got}, by {step}");
                 }
@@ -64,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn what_fails_waits_no_more_often_than_others() {
+    fn draws_are_uncorrelated() {
         let half: Percent = "50".parse().unwrap();
         let pairs = (0..ALL.len()).flat_map(|b| (0..b).map(move |a| (ALL[a], ALL[b])));
         for (a, b) in pairs {

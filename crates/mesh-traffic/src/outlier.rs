@@ -1,43 +1,43 @@
-//! Which endpoints are left out because they fail more than others, and for how long.
+//! Outlier detection: decides which failing endpoints are ejected, and for how long.
 
 use std::fmt;
 
 use mesh_core::resource::Outlier;
 
-/// What is known of one endpoint. *Ephemeral.*
+/// The outlier detection state of one endpoint. Not persisted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Record {
     standing: Standing,
-    /// How often it was out lately.
+    /// The number of recent ejections.
     ejections: u32,
-    /// Since when it is in, or the interval that is looked at began.
+    /// When the endpoint last changed state or the current interval began.
     since_ms: u64,
-    /// Calls that ended in that interval, and those of them that ended well.
+    /// Requests completed in the current interval. `good` counts those that succeeded.
     calls: u32,
     good: u32,
-    /// What it is out for.
+    /// Why the endpoint is ejected.
     fault: Option<Fault>,
 }
 
-/// What an endpoint is left out for.
+/// The reason an endpoint was ejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// So many answers from 500 to 599, one after the other.
+    /// This many consecutive 5xx responses.
     ServerErrors(u32),
-    /// So many answers 502 to 504, one after the other.
+    /// This many consecutive responses with status 502 to 504.
     GatewayErrors(u32),
-    /// So many calls without an answer, one after the other.
+    /// This many consecutive requests without a response.
     Unanswered(u32),
-    /// Few of its calls ended well.
+    /// The success rate was too low.
     FewGood {
-        /// So many did ...
+        /// The number of successful requests.
         good: u32,
-        /// ... of these.
+        /// The total number of requests.
         calls: u32,
     },
 }
 
-/// For people: `3 calls in a row had no answer`.
+/// Formats the reason for operators, such as `3 consecutive requests got no response`.
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -49,60 +49,62 @@ impl fmt::Display for Fault {
     }
 }
 
-/// Whether an endpoint takes calls.
+/// Whether an endpoint receives requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Standing {
-    /// It does.
+    /// The endpoint is active.
     #[default]
     In,
-    /// Not before this, in milliseconds of a monotonic clock.
+    /// The endpoint is ejected.
     Out {
-        /// When it is tried.
+        /// When it will be probed, in milliseconds on a monotonic clock.
         until_ms: u64,
     },
-    /// One; how that fares decides.
+    /// The endpoint receives one probe request, whose result decides whether it is restored.
     Trial {
-        /// When another may, for callers may go away without waiting for an answer.
+        /// When another probe is allowed, because the client may disconnect before the first one
+        /// completes.
         until_ms: u64,
     },
 }
 
-/// What was seen of an endpoint.
+/// An endpoint's request statistics for one step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Seen {
-    /// Answers from 500 to 599, one after the other, up to now.
+    /// The current run of consecutive 5xx responses.
     pub server_errors: u32,
-    /// Answers 502 to 504, one after the other, up to now.
+    /// The current run of consecutive responses with status 502 to 504.
     pub gateway_errors: u32,
-    /// Calls without an answer, one after the other, up to now.
+    /// The current run of consecutive requests without a response.
     pub unanswered: u32,
-    /// Calls that ended since the last step.
+    /// Requests completed since the last step.
     pub calls: u32,
-    /// Those of them that ended well.
+    /// How many of those requests succeeded.
     pub good: u32,
-    /// Counted as good ones before, and broke off since.
+    /// Responses that were counted as successful but were aborted later.
     pub spoiled: u32,
-    /// What came of the call that it was tried with.
+    /// Whether the probe request succeeded, once it has completed.
     pub trial: Option<bool>,
 }
 
 impl Record {
-    /// Whether it takes calls now.
+    /// Returns the endpoint's ejection state.
     pub fn standing(&self) -> Standing {
         self.standing
     }
 
-    /// What it did to be left out, if it is.
+    /// Returns why the endpoint is ejected, if it is.
     pub fn fault(&self) -> Option<Fault> {
         self.fault
     }
 }
 
-/// Steps all endpoints of a service that calls were seen of; `usable` is how many it has in all.
+/// Advances the state of every endpoint of a service that has received requests. `usable` is the
+/// service's total number of usable endpoints.
 pub fn step(policy: &Outlier, now_ms: u64, usable: usize, endpoints: &mut [(Record, Seen)]) {
     let is_out = |(record, _): &(Record, Seen)| record.standing != Standing::In;
     let mut out = endpoints.iter().filter(|endpoint| is_out(endpoint)).count();
-    // a share of few that comes to less than one would leave out nobody, whatever they do
+    // In a small service the percentage can round down to zero, which would prevent any ejection.
     let least = usize::from(policy.max_ejected_percent > 0 && usable > 1);
     let most = (usable * policy.max_ejected_percent as usize / 100).max(least);
     for (record, seen) in endpoints {
@@ -142,11 +144,11 @@ pub fn step(policy: &Outlier, now_ms: u64, usable: usize, endpoints: &mut [(Reco
 impl Record {
     fn counted(self, policy: &Outlier, now_ms: u64, seen: &Seen) -> Self {
         let over = now_ms.saturating_sub(self.since_ms) >= policy.interval_ms;
-        // the last calls of an interval count with it
+        // The last requests of an interval count toward that interval.
         let fresh = over && self.calls >= policy.success_calls;
         let (calls, good) = if fresh { (0, 0) } else { (self.calls, self.good) };
         let good = good.saturating_add(seen.good);
-        // those that began in an interval that is past are calls of this one
+        // Late failures of requests from an earlier interval count as requests of this one.
         let calls =
             calls.saturating_add(seen.calls).saturating_add(seen.spoiled.saturating_sub(good));
         let good = good.saturating_sub(seen.spoiled);
@@ -168,7 +170,7 @@ impl Record {
         }
     }
 
-    /// Out for longer each time.
+    /// Ejects the endpoint, for longer with each ejection.
     fn ejected(self, policy: &Outlier, now_ms: u64) -> Self {
         let ejections = self.ejections.saturating_add(1);
         let out_ms = policy.eject_ms.saturating_mul(u64::from(ejections)).min(policy.max_eject_ms);
@@ -181,7 +183,7 @@ impl Record {
         Self { standing: Standing::Trial { until_ms }, ..self }
     }
 
-    /// With each interval that it is in, one ejection is forgotten.
+    /// Decrements the ejection count for each interval that the endpoint stays active.
     fn rested(self, policy: &Outlier, now_ms: u64) -> Self {
         if now_ms.saturating_sub(self.since_ms) < policy.interval_ms {
             return self;

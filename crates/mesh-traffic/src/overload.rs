@@ -1,49 +1,51 @@
-//! When this process has too much to do and takes no more, so that what it has is served.
+//! Overload protection: decides when the process stops accepting new work, so that it can serve the
+//! work it has.
 //!
-//! What a busy process frees it does not give back to the kernel, so what it uses does not say when there
-//! is room again. Therefore what is bounded once it nears its limit is the number of connections:
-//! what as many needed before, as many can use again. The bound follows those who are there, so it
-//! falls at night, and rises again with those who come by day.
+//! A busy process does not return freed memory to the kernel, so its memory usage does not show
+//! when capacity is available again. Near a resource limit it therefore caps the number of
+//! connections instead: memory that served N connections can serve N again. The cap follows the
+//! number of open connections, so it falls when traffic is low and rises again when traffic
+//! returns.
 
-/// At this share of its memory or descriptors an agent accepts no more connections ...
+/// At this fraction of its memory or file descriptor limit, the agent stops accepting connections.
 const SHED_ACCEPT_PERMILLE: u64 = 850;
 
-/// ... and at this one no calls ...
+/// At this fraction, it also rejects requests.
 const SHED_CALLS_PERMILLE: u64 = 920;
 
-/// ... but so many connections are always served.
+/// This many connections are always served, even under overload.
 const SHED_CONNECTIONS_LEAST: usize = 16;
 
-/// What the process uses of something that is limited.
+/// The process's usage of a limited resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Use {
-    /// So much now.
+    /// The current usage.
     pub now: u64,
-    /// So much at most; `u64::MAX` is no limit.
+    /// The limit; `u64::MAX` means unlimited.
     pub max: u64,
 }
 
-/// What is taken.
+/// What new work the process accepts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Takes {
-    /// All.
+    /// New connections and new requests.
     #[default]
     All,
-    /// Calls on the connections that are there.
+    /// Only requests on existing connections.
     Calls,
-    /// Nothing new.
+    /// No new connections or requests.
     Nothing,
 }
 
-/// How many connections the process bears, as far as that is known. *Ephemeral.*
+/// An estimate of how many connections the process can sustain. Not persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shed {
     most: usize,
-    /// The most that was used of the scarcest since there is a bound, in thousandths.
+    /// Peak usage of the scarcest resource since the cap was set, in thousandths.
     used: u64,
-    /// So many were there before, and were borne.
+    /// The number of connections that the process has sustained before.
     borne: usize,
-    /// Steps since the bound last changed.
+    /// Steps since the cap last changed.
     steps: u32,
 }
 
@@ -54,8 +56,8 @@ impl Default for Shed {
 }
 
 impl Shed {
-    /// With `uses` now, while `open` connections are there: of callers, for only these go when they
-    /// are not served.
+    /// Returns the state updated with the current resource usage. `open` counts only client
+    /// connections, because only those close when their requests are rejected.
     #[must_use]
     pub fn step(self, uses: impl IntoIterator<Item = Use>, open: usize) -> Self {
         let used = uses.into_iter().map(permille).max().unwrap_or(0);
@@ -65,28 +67,30 @@ impl Shed {
         if self.most != usize::MAX && used <= self.used {
             return self.eased(used, open);
         }
-        // at the limit those that are there need more by the moment
+        // At the limit, the existing connections keep using more, so the cap must drop below their
+        // number.
         let now = open.min(self.most);
         let most = if used < SHED_CALLS_PERMILLE { now } else { now - now / 8 };
         let most = most.max(SHED_CONNECTIONS_LEAST);
-        // the few of a night do not say how many are borne by day
+        // A low connection count in a quiet period says nothing about peak capacity.
         let borne = if now >= self.borne / 2 { most } else { self.borne };
         Self { most, used, borne, steps: 0 }
     }
 
-    /// A step in which no more is used than before: once a second more are let in, if any are kept out.
+    /// Handles a step in which usage did not grow. Raises the cap once per second if it has been
+    /// reached.
     fn eased(self, used: u64, open: usize) -> Self {
         let steps = self.steps.saturating_add(1);
         if steps < EASED_AFTER || open < self.most {
             return Self { steps, ..self };
         }
-        // close to the limit not all that was needed before may be there again
+        // Close to the limit, the earlier capacity may no longer be fully available.
         let left = 1_000_u64.saturating_sub(used).min(LEFT);
         let borne = self.borne * left as usize / LEFT as usize;
         let more = if self.most < borne {
             (borne - self.most).min(self.most / 8)
         } else if used < TRIED_PERMILLE {
-            // nobody knows whether they are borne: so few that it is seen in time
+            // This exceeds the known capacity, so grow slowly enough to detect overload in time.
             (self.most / 64).max(1)
         } else {
             0
@@ -95,15 +99,16 @@ impl Shed {
         Self { most, borne: self.borne.max(most), steps: 0, ..self }
     }
 
-    /// Whether to find out what is used, `steps` after that was last done and with `more` connections
-    /// than then. It takes as long as a call, so far from the limits it is done more seldom: what grows so
-    /// slowly that it is seen in time close to them is seen in time here too.
+    /// Returns whether to measure resource usage again, `steps` after the last measurement and with
+    /// `more` additional connections. A measurement costs as much as a request, so the interval
+    /// grows with the headroom: any growth that is detected in time near the limit is also detected
+    /// in time far from it.
     pub fn is_due(&self, steps: u64, more: usize) -> bool {
         let room = 1_000_u64.saturating_sub(self.used);
         more >= SHED_CONNECTIONS_LEAST || steps >= room / (1_000 - SHED_ACCEPT_PERMILLE)
     }
 
-    /// What is taken while `open` connections are there.
+    /// Returns what is accepted while `open` connections are open.
     pub fn takes(&self, open: usize) -> Takes {
         if open < self.most {
             Takes::All
@@ -115,12 +120,13 @@ impl Shed {
     }
 }
 
-/// Steps in which no more is used before the bound rises: a second, as one looks ten times in it.
+/// Steps without growth in usage before the cap is raised. At ten steps per second, this is one
+/// second.
 const EASED_AFTER: u32 = 10;
-/// What is left when no calls are taken any more, in thousandths.
+/// The headroom left at the threshold where requests are rejected, in thousandths.
 const LEFT: u64 = 1_000 - SHED_CALLS_PERMILLE;
-/// Up to here, half way between no more connections and no more calls, it is tried whether more are
-/// borne than ever were.
+/// Below this usage, the cap may grow beyond the known capacity. It is halfway between the
+/// thresholds for rejecting connections and for rejecting requests.
 const TRIED_PERMILLE: u64 = u64::midpoint(SHED_ACCEPT_PERMILLE, SHED_CALLS_PERMILLE);
 
 fn permille(Use { now, max }: Use) -> u64 {
@@ -137,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn it_looks_the_sooner_the_less_is_left() {
+    fn usage_is_measured_more_often_near_the_limit() {
         let cases = [
             ("idle", 0, 0, 6),
             ("half is used", 500, 0, 3),
@@ -154,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_taken_follows_the_scarcest() {
+    fn admission_follows_the_scarcest_resource() {
         let cases = [
             ("room", 849, 100, Takes::All),
             ("near the limit", 850, 100, Takes::Calls),
@@ -169,19 +175,19 @@ mod tests {
     }
 
     #[test]
-    fn memory_that_is_kept_does_not_keep_callers_out() {
+    fn retained_memory_does_not_block_new_clients() {
         let mut shed = Shed::default();
         for used in [930, 950, 960] {
             shed = shed.step(of(used), 1_000);
         }
         assert_eq!(shed.takes(1_000), Takes::Nothing);
-        // the callers went, the memory did not
+        // The clients have disconnected, but the memory is still allocated.
         let bears = shed.step(of(959), 100).step(of(960), 200);
         assert_eq!((bears.takes(600), bears.takes(700)), (Takes::All, Takes::Nothing));
         assert_eq!(bears.step(of(100), 100).takes(5_000), Takes::All);
     }
 
-    /// It keeps what it once needed: 300 for itself, and one for each ten connections.
+    /// A simulated process that never releases memory: 300 units, plus one per ten connections.
     #[derive(Default)]
     struct Process {
         kept: u64,
@@ -190,13 +196,13 @@ mod tests {
     }
 
     impl Process {
-        /// Lives for so many seconds, in which so many `callers` want to be there.
+        /// Runs for `seconds` while `callers` clients try to connect.
         fn live(&mut self, seconds: usize, callers: usize) {
             for _ in 0..seconds * 10 {
                 let open = match self.shed.takes(self.open) {
                     Takes::All => self.open + 50,
                     Takes::Calls => self.open,
-                    // who is not served goes
+                    // Rejected clients disconnect.
                     Takes::Nothing => self.open - self.open / 50,
                 };
                 self.open = open.min(callers);
@@ -207,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn the_few_of_a_night_do_not_keep_out_those_of_the_next_day() {
+    fn quiet_period_does_not_limit_the_next_peak() {
         for kept in [851, 886, 919, 925, 940] {
             let mut process = Process::default();
             process.live(60, 5_000);
@@ -224,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn more_are_tried_only_while_calls_are_in_no_danger() {
+    fn cap_grows_only_while_requests_are_safe() {
         let mut process = Process { kept: 860, ..Process::default() };
         process.live(600, 9_000);
         assert!(process.open > 5_000, "it began near its limit, and bears {}", process.open);

@@ -1,29 +1,30 @@
-//! Whether a try that failed is made again, and after which pause.
+//! Decides whether a failed attempt is retried, and after what backoff.
 
 use mesh_core::resource::{Retry, RetryOn};
 
 use crate::balance::split_mix;
 
-/// Endpoints tried for one call or connection, when the ones before surely saw nothing of it.
+/// The number of endpoints tried for one request or connection that earlier endpoints definitely
+/// did not see.
 pub const TRIES: u32 = 3;
 
-/// What came of one try.
+/// The outcome of one attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Surely nobody saw the request.
+    /// The request certainly did not reach the application.
     Unseen,
-    /// Nobody did, for its host has no room.
+    /// The request did not reach the application because its host is overloaded.
     Crowded,
-    /// The connection broke before an answer came.
+    /// The connection was reset before a response arrived.
     Broken,
-    /// It took too long.
+    /// The attempt timed out.
     TooSlow,
-    /// An answer with this status; of a gRPC call that ended at once, with that of gRPC too.
+    /// A response with this HTTP status, and the gRPC status if it was a trailers-only response.
     Answered(u16, Option<u8>),
 }
 
 impl Outcome {
-    /// Why the call is made again, in a word for metrics and traces.
+    /// Returns the retry reason used in metrics and traces.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Unseen => "connect",
@@ -34,45 +35,46 @@ impl Outcome {
         }
     }
 
-    /// Whether the endpoint did what it should: a refusal for the caller's fault is none of its.
+    /// Returns whether the outcome counts as a success for the endpoint. Client errors do.
     pub fn is_good(self) -> bool {
         match self {
             Self::Unseen | Self::Crowded | Self::Broken | Self::TooSlow => false,
             Self::Answered(500.., _) => false,
-            // unknown, deadline exceeded, unimplemented is the caller's, internal, unavailable,
-            // data loss
+            // UNKNOWN, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE and DATA_LOSS. UNIMPLEMENTED is a
+            // client error.
             Self::Answered(_, Some(status)) => !matches!(status, 2 | 4 | 13 | 14 | 15),
             Self::Answered(_, None) => true,
         }
     }
 }
 
-/// A try that failed.
+/// A failed attempt.
 #[derive(Clone, Copy, Debug)]
 pub struct Failed {
-    /// Tries before it.
+    /// The number of earlier attempts.
     pub number: u32,
-    /// What came of it.
+    /// How the attempt failed.
     pub outcome: Outcome,
-    /// Whether all of its body is still there.
+    /// Whether the whole request body can still be replayed.
     pub is_whole: bool,
-    /// Whether the request may have its effect twice.
+    /// Whether it is safe for the request to take effect twice.
     pub may_repeat: bool,
-    /// Whether every endpoint that there is to choose from refused a call just now.
+    /// Whether every candidate endpoint has just refused a request.
     pub all_refuse: bool,
 }
 
-/// What another try costs.
+/// What a retry costs from the retry budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Price {
-    /// An instance that starts anew refuses each call that is for it: one more try is no storm, as long
-    /// as somebody is left to take it.
+    /// The retry is free. A restarting instance refuses all requests, and one retry each causes no
+    /// storm as long as another endpoint can take it.
     Nothing,
-    /// One retry of the budget.
+    /// The retry costs one retry from the budget.
     One,
 }
 
-/// What another try costs after `tried`, if there is one. Without a `policy` only what nobody saw is tried again.
+/// Returns the cost of retrying after `tried`, or `None` if it must not be retried. Without a
+/// `policy`, only requests that never reached the application are retried.
 pub fn again(policy: Option<&Retry>, tried: Failed) -> Option<Price> {
     let Failed { number, outcome, is_whole, may_repeat, all_refuse } = tried;
     let is_unseen = matches!(outcome, Outcome::Unseen | Outcome::Crowded);
@@ -83,7 +85,7 @@ pub fn again(policy: Option<&Retry>, tried: Failed) -> Option<Price> {
     may.then_some(if is_free { Price::Nothing } else { Price::One })
 }
 
-/// Whether `policy` has `outcome` tried again, as far as the outcome goes.
+/// Returns whether `outcome` matches the retry conditions of `policy`.
 pub fn wants(policy: &Retry, outcome: Outcome) -> bool {
     let on = |condition: RetryOn| policy.on.contains(&condition);
     match outcome {
@@ -98,21 +100,21 @@ pub fn wants(policy: &Retry, outcome: Outcome) -> bool {
     }
 }
 
-/// Whether a request with `method` may be made twice without another effect (RFC 9110 §9.2.2).
+/// Returns whether `method` is idempotent (RFC 9110 §9.2.2).
 pub fn is_idempotent(method: &str) -> bool {
     matches!(method, "GET" | "HEAD" | "OPTIONS" | "TRACE" | "PUT" | "DELETE")
 }
 
-/// The pause before retry number `retry`, from 0, in milliseconds: any time up to a bound that
-/// doubles, so that callers that failed together do not come back together ("full jitter",
-/// Brooker, "Exponential Backoff And Jitter", 2015).
+/// Returns the backoff in milliseconds before retry number `retry`, counted from 0. It is random up
+/// to a limit that doubles each time, so that clients that failed together do not retry together
+/// ("full jitter", Brooker, "Exponential Backoff And Jitter", 2015).
 pub fn pause_ms(policy: &Retry, retry: u32, draw: u64) -> u64 {
     let doubled = policy.backoff_ms.saturating_mul(1 << retry.min(32));
     split_mix(draw) % (doubled.min(policy.max_backoff_ms) + 1)
 }
 
-/// Whether an answer's `Retry-After` lets the next try at the same endpoint come within the longest
-/// pause. A date is later than that.
+/// Returns whether a response's `Retry-After` allows a retry on the same endpoint within the
+/// maximum backoff. An HTTP date is treated as too late.
 pub fn may_come_back(policy: &Retry, retry_after: Option<&[u8]>) -> bool {
     let Some(value) = retry_after else { return true };
     let seconds = str::from_utf8(value).ok().and_then(|text| text.trim().parse::<u64>().ok());
@@ -128,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn conditions_name_outcomes() {
+    fn retry_conditions_match_outcomes() {
         use Outcome::{Answered, Broken, TooSlow, Unseen};
         let cases: [(&str, RetryOn, &[Outcome]); 6] = [
             ("connect", RetryOn::Connect, &[]),
@@ -162,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_post_is_no_idempotent_request() {
+    fn post_is_not_idempotent() {
         for (method, want) in [("GET", true), ("PUT", true), ("POST", false), ("PATCH", false)] {
             assert_eq!(is_idempotent(method), want, "{method}");
         }
@@ -170,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_told_to_wait_waits() {
+    fn retry_after_must_fit_the_max_backoff() {
         let policy = Retry { max_backoff_ms: 2_000, ..Retry::default() };
         let cases = [
             (None, true),
@@ -197,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_retry_of_what_nobody_saw_is_free() {
+    fn only_first_retry_of_unsent_request_is_free() {
         use Outcome::{Answered, Broken, Crowded, Unseen};
         let policy = Retry { on: BTreeSet::from([RetryOn::ServerError]), ..Retry::default() };
         let cases = [
@@ -220,7 +222,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nothing_is_sent_twice_that_may_not_be(
+        fn unsafe_requests_are_never_retried(
             outcome in outcomes(), number in 0..12_u32, attempts in 0..10_u32,
             is_whole: bool, may_repeat: bool, has_policy: bool,
         ) {
@@ -241,7 +243,7 @@ mod tests {
         }
 
         #[test]
-        fn pauses_stay_within_their_bounds(retry: u32, draw: u64, least in 1..1_000_u64) {
+        fn backoff_stays_within_bounds(retry: u32, draw: u64, least in 1..1_000_u64) {
             let policy = Retry { backoff_ms: least, max_backoff_ms: 250, ..Retry::default() };
             let pause = pause_ms(&policy, retry, draw);
             prop_assert!(pause <= 250 && (retry > 0 || pause <= least));

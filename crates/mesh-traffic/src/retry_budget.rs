@@ -1,15 +1,17 @@
-//! How many of a service's calls may be retries, so that trying again never doubles what broke it.
+//! Retry budget: limits retries to a fraction of a service's requests, so that retries cannot
+//! multiply the load on a failing service.
 //!
-//! Each call earns a part of a retry, each retry costs a whole one (the retry budget of Finagle).
+//! Each request deposits a fraction of a retry and each retry withdraws a whole one, as in
+//! Finagle's retry budget.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::retry::Price;
 
-/// Retries of a service that may be saved up for a storm.
+/// Maximum number of retries that a service's budget can accumulate for a burst.
 pub const SAVED_RETRIES_MAX: u32 = 10;
 
-/// What is left to be spent on retries, in hundredths of one. All workers share it.
+/// The remaining retry budget, in hundredths of a retry. Shared by all workers.
 #[derive(Debug)]
 pub struct Budget(AtomicU32);
 
@@ -20,25 +22,25 @@ impl Default for Budget {
 }
 
 impl Budget {
-    /// A call begins that is no retry; `percent` is what it earns.
+    /// Deposits `percent` hundredths of a retry. Called once per original request, not for retries.
     pub fn earn(&self, percent: u32) {
         let more = |left: u32| Some(left.saturating_add(percent).min(SAVED_RETRIES_MAX * ONE));
         let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more);
     }
 
-    /// Takes what one retry costs; `false` if there is not so much left.
+    /// Withdraws one retry. Returns `false` if the balance is too low.
     pub fn spend(&self) -> bool {
         let less = |left: u32| left.checked_sub(ONE);
         self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
     }
 
-    /// Pays for another try; `false` if there is not so much left. A fleet that refuses everything is not
-    /// asked three times as often for that.
+    /// Withdraws the cost of a retry. Returns `false` if the balance is too low, so that a service
+    /// whose endpoints all refuse connections does not get three times the load.
     pub fn pay(&self, price: Price) -> bool {
         price == Price::Nothing || self.spend()
     }
 
-    /// Whole retries left.
+    /// Returns the number of whole retries left.
     pub fn left(&self) -> u32 {
         self.0.load(Ordering::Relaxed) / ONE
     }
@@ -57,19 +59,19 @@ mod tests {
     use crate::retry::{Failed, Outcome, again};
 
     #[test]
-    fn a_storm_grows_by_the_budget_and_no_more() {
+    fn retry_storm_is_limited_by_the_budget() {
         let budget = Budget::default();
         let mut sent = 0;
         for _ in 0..10_000 {
             budget.earn(20);
-            // every try fails, and each caller would try twice more
+            // Every attempt fails, and each request wants two retries.
             sent += 1 + u32::from(budget.spend()) + u32::from(budget.spend());
         }
         assert!((11_990..=12_000 + SAVED_RETRIES_MAX).contains(&sent), "{sent} were sent");
     }
 
     #[test]
-    fn a_fleet_that_refuses_everything_is_asked_a_fifth_more() {
+    fn refusing_endpoints_get_twenty_percent_more_load() {
         for (outcome, all_refuse) in [(Outcome::Unseen, true), (Outcome::Crowded, false)] {
             let budget = Budget::default();
             let more = |number: u32| {
@@ -87,10 +89,10 @@ mod tests {
         }
     }
 
-    /// Endpoints that fail in turns, for as long as it takes: whatever part of them does, and however
-    /// often that changes, a hundred calls are a hundred and twenty at most, but for what was saved.
+    /// However many endpoints fail, and however often that changes, 100 requests cause at most 120
+    /// attempts, plus the initial balance.
     #[test]
-    fn flapping_endpoints_get_no_more_than_the_budget() {
+    fn flapping_endpoints_stay_within_the_budget() {
         for seed in 0..200_u64 {
             let budget = Budget::default();
             let (mut calls, mut retries, mut draws) = (0, 0, seed);
@@ -119,7 +121,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nobody_spends_what_is_not_there(steps in prop::collection::vec(0..=100_u32, 0..300)) {
+        fn budget_is_never_overdrawn(steps in prop::collection::vec(0..=100_u32, 0..300)) {
             let budget = Budget::default();
             let (mut earned, mut spent) = (SAVED_RETRIES_MAX * ONE, 0);
             for percent in steps {

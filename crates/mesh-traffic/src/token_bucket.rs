@@ -1,52 +1,54 @@
-//! Token buckets: how often something may happen, for one or for each of many keys.
+//! Token buckets for rate limiting, one per key.
 //!
-//! A bucket that is full again says nothing that a new one would not, so it is forgotten; nobody
-//! gains by making keys up. Where more are in use than are kept, further keys share one bucket.
+//! A bucket that has refilled is equivalent to a new one, so only full buckets are evicted.
+//! Flooding the table with invented keys therefore cannot reset another key's limit. When the table
+//! is full, additional keys share one bucket.
 
 use hashbrown::HashMap;
 
-/// Keys that one limit counts apart; further ones are counted together.
+/// Maximum number of keys that one rate limit tracks separately. Further keys share a bucket.
 const KEYS_PER_LIMIT_MAX: usize = 16_384;
 
-/// How often it is looked which of so many need not be kept any more, in nanoseconds.
+/// How often a full set of keys is swept for unneeded ones, in nanoseconds.
 const SWEEP_EVERY_NS: u64 = 1_000_000_000;
 
-/// The longest time that who is over a limit is told to wait, in seconds.
+/// The longest retry delay reported to a rate-limited client, in seconds.
 pub const WAIT_MAX_S: f64 = 3600.0;
 
-/// How fast buckets fill, and how much they hold.
+/// The refill rate and capacity of a bucket.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Pace {
-    /// Tokens that come in a second.
+    /// Tokens added per second.
     pub per_second: f64,
-    /// Tokens that a bucket holds; at least one.
+    /// The bucket's capacity in tokens; at least one.
     pub burst: f64,
 }
 
 impl Pace {
-    /// The pace of who has a `part` of it, from 0 to 1. One token always has room.
+    /// Scales the rate and burst by `part`, from 0 to 1. The burst stays at least one token.
     #[must_use]
     pub fn part(self, part: f64) -> Self {
         Self { per_second: self.per_second * part, burst: (self.burst * part).max(1.0) }
     }
 
-    /// Seconds until a bucket that holds `tokens` has one more whole token; 0 if it is full.
+    /// Returns the seconds until a bucket that holds `tokens` gains its next whole token, or 0 if
+    /// it is full.
     pub fn until_next_token(self, tokens: f64) -> f64 {
         ((tokens.floor() + 1.0).min(self.burst) - tokens) / self.per_second
     }
 }
 
-/// Tokens, as of some time.
+/// A bucket's token count at a point in time.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Bucket {
     tokens: f64,
     at_ns: u64,
 }
 
-/// There is no token.
+/// The error returned when a bucket has no token.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Empty {
-    /// Seconds until there is one.
+    /// Seconds until a token is available.
     pub wait: f64,
 }
 
@@ -61,10 +63,10 @@ impl Bucket {
         Self { tokens, at_ns: now_ns.max(self.at_ns) }
     }
 
-    /// Takes a token; says how many are left.
+    /// Takes a token and returns the number left.
     fn take(&mut self, pace: Pace, now_ns: u64) -> Result<f64, Empty> {
         *self = self.filled(pace, now_ns);
-        // tokens come in fractions, whose sum may lack a trace
+        // Allow for rounding errors in the sum of fractional tokens.
         if self.tokens + 1e-9 < 1.0 {
             let wait = (1.0 - self.tokens) / pace.per_second;
             return Err(Empty { wait: wait.min(WAIT_MAX_S) });
@@ -83,15 +85,15 @@ pub struct Buckets {
 }
 
 impl Buckets {
-    /// Takes a token of `key`; says how many are left.
+    /// Takes a token from the bucket of `key` and returns the number left.
     ///
     /// # Errors
-    /// [`Empty`], with the time to wait.
+    /// Returns `BucketEmpty`, with the time to wait, if no token is available.
     pub fn take(&mut self, key: u64, pace: Pace, now_ns: u64) -> Result<f64, Empty> {
         self.bucket(key, pace, now_ns).take(pace, now_ns)
     }
 
-    /// Gives a token back that [`Self::take`] gave and that was not used.
+    /// Refunds an unused token that was obtained from `take`.
     pub fn give_back(&mut self, key: u64) {
         let bucket = self.by_key.get_mut(&key).or(self.shared.as_mut());
         if let Some(bucket) = bucket {
@@ -99,12 +101,12 @@ impl Buckets {
         }
     }
 
-    /// How many keys are kept.
+    /// Returns the number of keys tracked.
     pub fn len(&self) -> usize {
         self.by_key.len()
     }
 
-    /// Whether none is.
+    /// Returns whether no keys are tracked.
     pub fn is_empty(&self) -> bool {
         self.by_key.is_empty()
     }
@@ -117,7 +119,8 @@ impl Buckets {
         self.by_key.entry(key).or_insert(full)
     }
 
-    /// Whether one more key can be kept; looks now and then which need not be any more.
+    /// Returns whether another key can be tracked. When the table is full, periodically evicts
+    /// buckets that have refilled.
     fn has_room(&mut self, pace: Pace, now_ns: u64) -> bool {
         let is_due = |swept: u64| now_ns.saturating_sub(swept) >= SWEEP_EVERY_NS;
         if self.by_key.len() >= KEYS_PER_LIMIT_MAX && self.swept_ns.is_none_or(is_due) {
@@ -142,7 +145,8 @@ mod tests {
 
     #[test]
     fn bursts_pass_and_refill_at_the_rate() {
-        /// At which milliseconds calls come, and whether they pass.
+        /// A name, a config, and for each request its time in milliseconds and whether it is
+        /// allowed.
         type Case<'a> = (&'a str, Pace, &'a [(u64, bool)]);
         let cases: &[Case<'_>] = &[
             ("one at once", pace(10.0, 1.0), &[(0, true), (0, false), (99, false), (100, true)]),
@@ -186,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_refused_is_told_when_to_come_again() {
+    fn empty_bucket_reports_time_to_wait() {
         let mut buckets = Buckets::default();
         let pace = pace(4.0, 1.0);
         assert_eq!(buckets.take(0, pace, 0), Ok(0.0));
@@ -199,31 +203,31 @@ mod tests {
     }
 
     #[test]
-    fn a_part_of_a_limit_lets_one_call_through() {
+    fn scaled_limit_keeps_a_burst_of_one() {
         assert_eq!(pace(100.0, 50.0).part(0.1), pace(10.0, 5.0));
         assert_eq!(pace(100.0, 50.0).part(0.0), pace(0.0, 1.0));
     }
 
     #[test]
-    fn b_limits_a_flood_of_keys_is_bounded_and_frees_nobody() {
+    fn key_flood_is_bounded_and_resets_no_bucket() {
         let mut buckets = Buckets::default();
         let pace = pace(0.01, 2.0);
         let busy = |buckets: &mut Buckets, now| buckets.take(7, pace, now).is_ok();
         assert!(busy(&mut buckets, 0) && busy(&mut buckets, 0) && !busy(&mut buckets, 0));
         let made_up = 3 * KEYS_PER_LIMIT_MAX as u64;
         let passed = (100..100 + made_up).filter(|key| buckets.take(*key, pace, *key).is_ok());
-        // one each, and then what one bucket holds for all others
+        // One request per tracked key, plus the burst of the shared bucket.
         assert_eq!(passed.count(), KEYS_PER_LIMIT_MAX - 1 + 2);
         assert_eq!(buckets.len(), KEYS_PER_LIMIT_MAX);
         assert!(!busy(&mut buckets, MS), "it was not forgotten");
-        // once full again they are
+        // Buckets are evicted once they have refilled.
         assert!(buckets.take(1, pace, 1_000_000 * MS).is_ok());
         assert_eq!(buckets.len(), 1);
     }
 
     proptest! {
         #[test]
-        fn no_time_lets_more_through_than_burst_and_rate(
+        fn throughput_never_exceeds_burst_plus_rate(
             per_second in 0.1..1000.0f64, burst in 1.0..100.0f64,
             gaps in prop::collection::vec(0..200u64, 1..300)
         ) {

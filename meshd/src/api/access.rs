@@ -1,4 +1,4 @@
-//! What happens to calls that no rule allows, for the whole mesh.
+//! Sets the mesh-wide access mode, which decides what happens to traffic that no rule allows.
 
 use mesh_core::api::{SetAccessAnswer, SetAccessRequest};
 use mesh_core::command::CommandKind;
@@ -14,7 +14,7 @@ pub(super) async fn set(call: &Call) -> Result<Answer, Failure> {
     call.server.node.linearizable(NODES_FRESH_MAX).await?;
     let state = call.server.node.state();
     let kind = CommandKind::SetAccess1 { mode };
-    // a dry run says so too: nobody is to confirm what cannot be done
+    // A dry run fails too, so that the user is not asked to confirm an impossible change.
     if state.feature_level < kind.level() {
         let (now, level) = (state.feature_level, kind.level());
         let text = format!(

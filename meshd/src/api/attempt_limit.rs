@@ -1,4 +1,4 @@
-//! [`Budgets`]: attempts that callers have: guesses at join tokens, and certificates per minute.
+//! Per-minute API rate limits on join token guesses and on certificate issuance.
 
 use std::borrow::Borrow;
 use std::collections::HashMap;
@@ -16,13 +16,14 @@ const GUESSES_TOTAL_MAX: usize = 100;
 pub(super) const ISSUES_MAX: usize = 60;
 const STRANGERS_MAX: usize = 256;
 
-/// All budgets of a server. State kind: *ephemeral*.
+/// The API rate limits of one server. State kind: *ephemeral*.
 #[derive(Debug)]
 pub(crate) struct Budgets {
     begin: Instant,
     guesses: Mutex<Windows<IpAddr>>,
     issues: Mutex<Windows<String>>,
-    /// Blocking queries of callers nobody knows: they must not use up everybody's.
+    /// Limits blocking queries from unauthenticated clients, so that they cannot use up the slots
+    /// of all clients.
     pub(super) strangers: Semaphore,
 }
 
@@ -36,11 +37,12 @@ impl Budgets {
         }
     }
 
-    /// Counts an attempt from `address` with a secret that is not known to be right: before it is
-    /// tried, or many at once would all pass. [`Budgets::give_back`] undoes it.
+    /// Counts an attempt from `address` with a secret that is not known to be correct. The attempt
+    /// is counted before it runs, because concurrent attempts would otherwise all pass.
+    /// `refund_guess` undoes the count.
     ///
     /// # Errors
-    /// 429 after ten failed attempts of one address, or a hundred of all, within a minute.
+    /// 429 after ten failed attempts from one address, or a hundred in total, within a minute.
     pub(super) fn take_guess(&self, address: IpAddr) -> Result<(), Failure> {
         let (now, mut guesses) = (self.minute(), lock(&self.guesses));
         guesses.roll(now);
@@ -52,18 +54,18 @@ impl Budgets {
         Ok(())
     }
 
-    /// An attempt from `address` was none of guessing.
+    /// Refunds an attempt from `address` that turned out not to be a guess.
     pub(super) fn give_back(&self, address: IpAddr) {
         let (now, mut guesses) = (self.minute(), lock(&self.guesses));
         guesses.roll(now);
         guesses.uncount(&canonical(address));
     }
 
-    /// Whether a caller from `address` who shows a secret that is right may try it: what others
-    /// guess does not keep him out.
+    /// Checks that a client at `address` with a correct secret may use it. Guesses from other
+    /// addresses do not lock it out.
     ///
     /// # Errors
-    /// 429 after ten failed attempts of this address within a minute.
+    /// 429 after ten failed attempts from this address within a minute.
     pub(super) fn may_try(&self, address: IpAddr) -> Result<(), Failure> {
         let (now, mut guesses) = (self.minute(), lock(&self.guesses));
         guesses.roll(now);
@@ -73,10 +75,11 @@ impl Budgets {
         }
     }
 
-    /// Counts a certificate for `who`, such as `node web-7`, which hosts `hosted` instances.
+    /// Counts a certificate issued to `who` (such as `node web-7`), which hosts `hosted` instances.
     ///
     /// # Errors
-    /// 429 beyond sixty a minute, and one for each instance: a host that starts needs them all.
+    /// 429 above sixty per minute plus one per instance, because a starting host needs all of its
+    /// certificates at once.
     pub(super) fn take_issue(&self, who: &str, hosted: usize) -> Result<(), Failure> {
         let (now, mut issues) = (self.minute(), lock(&self.issues));
         issues.roll(now);
@@ -93,7 +96,7 @@ impl Budgets {
         Ok(())
     }
 
-    /// Says when the next minute begins.
+    /// Sets the retry delay of `failure` to the start of the next minute.
     fn next_minute(&self, failure: Failure) -> Failure {
         failure.retry_after(60 - self.begin.elapsed().as_secs() % 60)
     }
@@ -103,7 +106,8 @@ impl Budgets {
     }
 }
 
-/// Counts per key within one minute. Holds as many keys as there were counted attempts.
+/// Per-key counters for a one-minute window. The number of keys is at most the number of counted
+/// attempts.
 #[derive(Debug)]
 struct Windows<K> {
     minute: u64,
@@ -125,7 +129,7 @@ impl<K: Eq + Hash> Windows<K> {
         }
     }
 
-    /// Whether `key` may have one more, with `extra` above what each may have.
+    /// Returns whether `key` is below the per-key limit plus `extra`.
     fn has_room<Q: Eq + Hash + ?Sized>(&self, key: &Q, extra: usize) -> bool
     where
         K: Borrow<Q>,
@@ -151,7 +155,8 @@ fn too_many_attempts() -> Failure {
     Failure::new(Kind::TooMany, "too_many_attempts", text)
 }
 
-/// The network of an address: one host has a whole /64 of IPv6.
+/// Returns the rate-limit key of an address. IPv6 addresses are reduced to their /64, because one
+/// host can own all of it.
 pub(super) fn canonical(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V4(v4) => v4.into(),
@@ -173,10 +178,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_and_all_together_have_a_budget_per_minute() {
+    fn guesses_are_limited_per_address_and_in_total() {
         let budgets = Budgets::new();
         let address = |last: u8| IpAddr::from([10, 0, 0, last]);
-        // counted when they begin: guesses at once are no more than guesses in a row
+        // Guesses are counted when they start, so concurrent and sequential guesses have the same
+        // limit.
         for attempt in 0..12 {
             assert_eq!(budgets.take_guess(address(0)).is_ok(), attempt < 10, "{attempt}");
         }
@@ -186,7 +192,7 @@ mod tests {
             (0..10).for_each(|_| budgets.take_guess(address(other)).unwrap());
         }
         assert!(budgets.take_guess(address(99)).is_err(), "over the hundred of all");
-        // whoever holds a good token is not kept out by what others guess
+        // Guesses from other addresses do not lock out a client with a valid token.
         assert!(budgets.may_try(address(99)).is_ok());
         assert!(budgets.may_try(address(1)).is_err());
         lock(&budgets.guesses).roll(7);
@@ -194,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_of_many_services_gets_a_certificate_for_each() {
+    fn certificate_limit_grows_with_hosted_instances() {
         let (budgets, node) = (Budgets::new(), "node web-7");
         for count in 0..200 {
             assert_eq!(budgets.take_issue(node, 100).is_ok(), count < 160, "{count}");
@@ -202,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn one_host_is_one_address() {
+    fn addresses_of_one_host_share_a_key() {
         let pairs = [
             ("::ffff:10.0.0.1", "10.0.0.1", true),
             ("2001:db8::1", "2001:db8::ffff:1", true),

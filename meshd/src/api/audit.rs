@@ -1,4 +1,4 @@
-//! The audit log, in pages.
+//! Paginated reads of the audit log.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use mesh_core::state::MeshState;
 
 use super::request::Query;
 
-/// The entries after the one asked for; a log that was never begun is empty.
+/// Returns the entries that follow the query's `after`. A log that has not been started is empty.
 pub(super) fn page(state: &MeshState, query: &Query) -> AuditAnswer {
     let log = log(state, query).map(|log| AuditLog::clone(log)).unwrap_or_default();
     let from = query.after.unwrap_or(0).saturating_add(1);
@@ -20,7 +20,7 @@ pub(super) fn page(state: &MeshState, query: &Query) -> AuditAnswer {
     AuditAnswer { dropped: log.dropped, head: log.head, entries, revision: state.revision }
 }
 
-/// The last change that is in the log.
+/// Returns the revision of the newest entry in the log.
 pub(super) fn modified(state: &MeshState, query: &Query) -> Revision {
     let newest = log(state, query).and_then(|log| log.entries.get_max());
     newest.map_or(Revision::ZERO, |(_, entry): &(u64, Arc<AuditEntry>)| entry.revision)

@@ -1,4 +1,5 @@
-//! Who asks: from the certificate of the connection or the bearer token of the request.
+//! Authenticates API requests by the client certificate of the connection or the bearer token of
+//! the request.
 
 use axum::http::HeaderValue;
 use mesh_core::identity::{SpiffeId, Subject};
@@ -15,27 +16,28 @@ use super::request::Call;
 use super::{Peer, Server};
 use crate::auth::tokens;
 
-/// The principal of a request with this `authorization`. A token, where one is shown, is what
-/// counts.
+/// Returns the principal of a request. A token in `authorization` takes precedence over the
+/// certificate.
 ///
 /// # Errors
-/// 401 for a token that is not good: it is never passed over in favour of less. 503 for any token
-/// while this server has no state.
+/// 401 for an invalid token, which never falls back to a weaker identity. 503 for any token while
+/// this server has no state.
 pub(super) fn authenticate(
     server: &Server, authorization: Option<&HeaderValue>, peer: Option<&Peer>,
 ) -> Result<Principal, Failure> {
     let (state, now) = (server.node.state(), clock::now());
     if let Some(value) = authorization {
         if state.mesh.is_none() {
-            // one that has just joined knows no token yet: another server may
+            // A server that has just joined knows no tokens yet, but another server may.
             return Err(Failure::not_initialised());
         }
         let token = value.to_str().ok().and_then(bearer);
         return token.and_then(|token| by_token(&state, token, now)).ok_or_else(invalid_token);
     }
     let identity = peer.and_then(|peer| peer.identity.as_ref());
-    // Who is on record is known by its key: it renews also when its issuer was denied.
-    // A service is on no record: what was signed by an issuer denied since may be forged.
+    // Identities that are recorded in the state are recognized by their key, so they can renew even
+    // if their issuer was revoked. Services have no such record, so a service certificate from a
+    // revoked issuer may be forged.
     let denied = |one: &PeerIdentity| match one.id.subject {
         Subject::Service { .. } => server.node.trust().is_revoked(one),
         Subject::Server { .. } | Subject::Node { .. } | Subject::Operator(_) | Subject::Ca(_) => {
@@ -46,11 +48,11 @@ pub(super) fn authenticate(
     Ok(valid.map_or(Principal::Anonymous, |identity| by_certificate(&state, identity, now)))
 }
 
-/// Who calls, if it still may: its token may have been forgotten, or its certificate denied, while
-/// its body came or while it waited.
+/// Authenticates and authorizes the caller again. Its token may have been deleted, or its
+/// certificate revoked, while the body was being received or the request was waiting.
 ///
 /// # Errors
-/// As [`authenticate`], and as [`refused`].
+/// The errors of `authenticate` and `access_denied`.
 pub(super) fn again(call: &Call) -> Result<Principal, Failure> {
     let by = authenticate(&call.server, call.authorization.as_ref(), call.peer.as_ref())?;
     match permits(&by, call.spec.permission) {
@@ -82,8 +84,8 @@ fn by_token(state: &MeshState, text: &str, now: UnixMillis) -> Option<Principal>
     }
 }
 
-/// Whom a verified certificate speaks for: it must be of this mesh and datacenter, and nodes and
-/// servers must be on record with this very key.
+/// Returns the principal of a verified certificate. The certificate must belong to this mesh and
+/// datacenter, and nodes and servers must be recorded with the same key.
 pub(super) fn by_certificate(
     state: &MeshState, identity: &PeerIdentity, now: UnixMillis,
 ) -> Principal {
@@ -119,7 +121,8 @@ pub(super) fn by_certificate(
     }
 }
 
-/// A person with a certificate, if it is on record: what its holder may do stands there.
+/// Returns the principal of an operator certificate. The certificate must have a login record,
+/// which holds the operator's role.
 fn by_login(
     state: &MeshState, name: &OperatorName, identity: &PeerIdentity, now: UnixMillis,
 ) -> Principal {
@@ -132,7 +135,7 @@ fn by_login(
     })
 }
 
-/// Why `by` may not.
+/// Returns the error for a principal that lacks `permission`.
 pub(super) fn refused(by: &Principal, permission: Permission) -> Failure {
     match by {
         Principal::Anonymous => {

@@ -1,4 +1,4 @@
-//! Backups of the whole state, and coming back from one.
+//! Handlers that save a backup of the whole state and restore from one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,20 +15,20 @@ use crate::bootstrap::restore;
 use crate::liveness;
 
 const BACKUP_FRESH_MAX: Duration = Duration::from_secs(5);
-/// How far ahead of the servers an agent's epoch may be, after a restore from an old disk: a server
-/// that goes on alone counts in seconds since the mesh was made.
+/// How far an agent's epoch may be ahead of the servers' after a restore from an old disk. A server
+/// that recovers alone uses the seconds since the mesh was created as its epoch.
 const EPOCHS_AHEAD_MAX: u64 = 10_000_000_000;
 
 pub(super) async fn save(call: &Call) -> Result<Answer, Failure> {
-    // A backup must hold every write that was acknowledged before it was asked for.
+    // A backup must contain every write that was acknowledged before it was requested.
     call.server.node.linearizable(BACKUP_FRESH_MAX).await?;
     let revision = call.server.node.state().revision;
     let bytes = call.server.node.checkpoint_bytes().await?;
     Ok(Answer::of(bytes, BINARY, Some(revision)))
 }
 
-/// The new epoch is above any that this mesh, the backup or an agent has seen, so that agents take
-/// it for newer than whatever they hold.
+/// Restores a backup. The new epoch is higher than any that this mesh, the backup or an agent has
+/// seen, so that agents treat the restored state as newer than their own.
 pub(super) async fn restore(call: &Call) -> Result<Answer, Failure> {
     let bytes = call.bytes();
     let server = Arc::clone(&call.server);
@@ -41,14 +41,16 @@ pub(super) async fn restore(call: &Call) -> Result<Answer, Failure> {
     let agents = liveness::all_agents(&call.server.liveness).await;
     let agents = agents.map_err(|why| Failure::new(Kind::Unavailable, "no_leader", why))?;
     let known = call.server.node.state().revision.epoch.max(backup.revision.epoch);
-    // An agent's word must not use up all epochs: what is far off is no epoch of this mesh.
+    // Ignore implausibly high epochs, so that a report from one agent cannot exhaust the epoch
+    // range.
     let reported = agents.iter().map(|agent| agent.report.applied.epoch);
     let credible = reported.filter(|epoch| epoch.saturating_sub(known) <= EPOCHS_AHEAD_MAX);
     let epoch = credible.max().unwrap_or(0).max(known).saturating_add(1);
     tracing::warn!(by = %call.by, backup = %backup.revision, epoch, "restoring a backup");
     let born = |state: &MeshState| state.mesh.as_ref().map(|mesh| mesh.created_at);
     if born(&backup) == born(&call.server.node.state()) {
-        // the mesh keeps its own, and one command of the log has no room for both
+        // The mesh keeps its own history, and one log entry cannot hold both the state and the
+        // history.
         backup.strip_history();
     }
     let restore = Restore1 { epoch, state: Box::new(backup) };
@@ -57,7 +59,7 @@ pub(super) async fn restore(call: &Call) -> Result<Answer, Failure> {
     Answer::json(&Written { revision }, revision)
 }
 
-/// Whether this mesh can go on with `backup`, which may be another's.
+/// Checks that this mesh can run on `backup`, which may come from another mesh.
 fn check(server: &Server, backup: &MeshState) -> Result<(), String> {
     let (now, found) = (server.node.state().revision.epoch, backup.revision.epoch);
     if found.saturating_sub(now) > EPOCHS_AHEAD_MAX {
@@ -70,7 +72,8 @@ fn unfit(why: String) -> Failure {
     Rejected::Restore(why).into()
 }
 
-/// Why a restore was not written. What is too large for the log is of use all the same.
+/// Converts a failed restore proposal to an API error. A backup that is too large for the log can
+/// still be restored offline.
 fn not_done(error: ProposeError) -> Failure {
     let ProposeError::TooLarge { found, max } = error else { return error.into() };
     let text = format!(
@@ -86,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_backup_too_large_for_the_log_has_another_way() {
+    fn oversized_backup_error_suggests_offline_recovery() {
         let failure = not_done(ProposeError::TooLarge { found: 20, max: 15 });
         assert_eq!(failure.code, "too_large");
         assert!(failure.message.contains("has 20 bytes"), "{failure:?}");

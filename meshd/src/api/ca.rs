@@ -1,4 +1,4 @@
-//! The CA: how it stands, rotating it, and anchors that somebody else signs.
+//! Handlers for CA status, CA rotation and externally signed root CAs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,15 +55,15 @@ pub(super) async fn rotate(call: &Call) -> Result<Answer, Failure> {
     begin(call, stage.await?).await
 }
 
-/// Puts a new CA in the place of one that is compromised. A rotation under way ends first, and the
-/// issuers of both its CAs are denied.
+/// Replaces a compromised CA. A rotation in progress is ended first, and the issuers of both of its
+/// CAs are revoked.
 ///
-/// These are several writes, and it may break off after each of them. The state forgets the CA before
-/// with the rotation: so its issuers are denied first, and whoever tries again misses nothing.
+/// This takes several writes and may be interrupted after any of them. The state drops the previous
+/// CA when the rotation ends, so its issuers are revoked first and a retry misses nothing.
 async fn replace(call: &Call) -> Result<Answer, Failure> {
     let issuers = make(call, |stage| stage.issuers()).await?;
     let state = call.server.node.state();
-    // new intermediates that sign already stand in nobody's way
+    // A rotation of intermediates that is already active does not block the replacement.
     let in_the_way = |one: &&Rotation| one.scope == Scope::Root || !one.is_active();
     let Some(rotation) = state.rotation().filter(in_the_way) else {
         let stage = make(call, move |stage| stage.replacement(issuers)).await?;
@@ -71,7 +71,7 @@ async fn replace(call: &Call) -> Result<Answer, Failure> {
     };
     let number = rotation.number;
     let step = match rotation.phase {
-        // the next CA is not denied yet: it may come to sign meanwhile
+        // Do not revoke the next CA yet, because it may start signing in the meantime.
         Phase::Staged { .. } | Phase::Acknowledged { .. } => CaStep::Abort,
         Phase::Active { .. } => {
             deny_before(call, number).await?;
@@ -86,13 +86,14 @@ async fn replace(call: &Call) -> Result<Answer, Failure> {
     replaced.await.map_err(|why| half_done(number, &why))
 }
 
-/// Denies the issuers of the CA before, which sign no more since rotation `number` is active.
+/// Revokes the issuers of the previous CA, which stopped signing when rotation `number` became
+/// active.
 async fn deny_before(call: &Call, number: u64) -> Result<(), Failure> {
     for key in make(call, |stage| stage.issuers_before()).await? {
         let reason = format!("rotation {number} ended early: a CA was compromised");
         let revocation = Revocation { what: Revoked::Key(key), at: clock::now(), reason };
         match call.propose(CommandKind::Revoke1(revocation)).await {
-            // a list that is full takes them with the new CA
+            // If the deny list is full, the keys are added together with the new CA.
             Ok(_) | Err(ProposeError::Rejected(Rejected::TooMany { .. })) => {}
             Err(error) => return Err(error.into()),
         }
@@ -100,8 +101,8 @@ async fn deny_before(call: &Call, number: u64) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Why a CA was not replaced although rotation `number` has ended for it. Never `no_leader`, which
-/// says that nothing was done, so that clients try again and tell nobody.
+/// Returns the error for a replacement that failed after it ended rotation `number`. The code is
+/// never `no_leader`, because clients take that to mean nothing was done and retry silently.
 fn half_done(number: u64, why: &Failure) -> Failure {
     let text = format!(
         "{}. Rotation {number} has ended, but the CA may not be replaced: look at `mesh ca status`, \
@@ -126,7 +127,7 @@ pub(super) async fn csr(call: &Call) -> Result<Answer, Failure> {
     Answer::json(&CsrAnswer { csr_pem, revision }, revision)
 }
 
-/// Has a rotation go on without who is missing, or undoes it.
+/// Forces a rotation to continue without the nodes that have not acknowledged it, or aborts it.
 pub(super) async fn step(call: &Call) -> Result<Answer, Failure> {
     let CaStepRequest { number, step } = call.json()?;
     call.server.node.linearizable(CA_FRESH_MAX).await?;
@@ -146,7 +147,8 @@ async fn take(call: &Call, number: u64, step: CaStep) -> Result<Revision, Failur
     Ok(revision)
 }
 
-/// What a rotation does next once nobody is waited for, with the names of who was.
+/// Returns the step that advances the rotation without further waiting, including the names of the
+/// nodes that it was waiting for.
 async fn forced(call: &Call, state: &MeshState) -> Result<CaStep, Failure> {
     let none = || Failure::new(Kind::Conflict, "ca_rotation", "no rotation is under way");
     let rotation = state.rotation().ok_or_else(none)?;
@@ -174,7 +176,7 @@ async fn begin(call: &Call, stage: StageCa1) -> Result<Answer, Failure> {
     Answer::json(&CaWritten { number, revision }, revision)
 }
 
-/// Makes something of the CA from the newest state, on a thread for work that takes a while.
+/// Runs a slow CA operation against the latest state on a blocking thread.
 async fn make<T: Send + 'static>(
     call: &Call, make: impl FnOnce(Stage<'_>) -> Result<T, StageError> + Send + 'static,
 ) -> Result<T, Failure> {
@@ -198,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_half_done_is_not_tried_again_in_silence() {
+    fn partial_replacement_is_not_retried_silently() {
         let lost = Failure::from(ProposeError::NoLeader(Duration::from_secs(5)));
         let told = half_done(3, &lost);
         assert_eq!((told.kind, told.code), (Kind::Unknown, "outcome_unknown"));

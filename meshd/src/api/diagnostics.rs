@@ -1,4 +1,4 @@
-//! What people ask agents, and this server itself, when they look for a fault.
+//! Diagnostic queries to agents and to this server: reports, taps and slow requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,12 +24,12 @@ use super::request::{ASKED_LEVEL, Call};
 use super::{Answer, JSON, LINES, Server, flows, read};
 use crate::query::{self, NoAnswer, Tap};
 
-/// How far back slow calls are told of, unless asked otherwise.
+/// The default look-back period of a slow-request query.
 const SLOW_SINCE: Duration = Duration::from_secs(900);
-/// How long such a refusal waits for the log.
+/// How long such a denial waits for the log write.
 const TAP_DENIAL_WITHIN: Duration = Duration::from_secs(1);
 
-/// What the agent of the node in the path answers.
+/// Forwards `question` to the agent of the node named in the path.
 pub(super) async fn node(call: &Call, question: Question) -> Result<Answer, Failure> {
     let (node, state): (NodeName, _) = (call.name()?, call.server.node.state());
     check_node(&state, &node)?;
@@ -44,7 +44,7 @@ pub(super) async fn node(call: &Call, question: Question) -> Result<Answer, Fail
     Ok(Answer::of(bytes, JSON, None))
 }
 
-/// What this server says of itself.
+/// Returns this server's diagnostic report.
 pub(super) async fn report(call: &Call) -> Result<Answer, Failure> {
     let mut files = Files::new(env!("CARGO_PKG_VERSION"));
     files.text("settings.txt", &call.server.config_dump);
@@ -53,7 +53,8 @@ pub(super) async fn report(call: &Call) -> Result<Answer, Failure> {
     Answer::json(&files.report(), call.server.node.state().revision)
 }
 
-/// Calls of a service as they end. That somebody looks stands in the audit log before he sees any.
+/// Streams a service's requests as they complete. The tap is recorded in the audit log before any
+/// request is shown.
 pub(super) async fn tap(call: &Call) -> Result<Answer, Failure> {
     let TapRequest { filter, nodes, seconds } = call.json()?;
     if !may_write(&call.by, &filter.service) {
@@ -71,7 +72,8 @@ pub(super) async fn tap(call: &Call) -> Result<Answer, Failure> {
     let nodes = hosts(&state, &filter, nodes)?;
     let turn = call.server.queries.dispatcher.turn(&call.by);
     let turn = turn.map_err(|why| Failure::new(Kind::TooMany, CROWDED, why.to_string()))?;
-    // whose calls; the log knows no conditions, and what they leave out is less than it says
+    // The audit entry has no field for the `when` condition. Omitting it can only overstate what
+    // was tapped.
     let noted = TapFilter { when: None, ..filter.clone() };
     let noted = Tap1 { filter: noted, nodes: nodes.clone(), seconds };
     let revision = call.propose(CommandKind::Tap1(Box::new(noted))).await?.revision()?;
@@ -80,7 +82,7 @@ pub(super) async fn tap(call: &Call) -> Result<Answer, Failure> {
     Ok(Answer::of(Body::new(lines), LINES, Some(revision)))
 }
 
-/// The slowest calls lately, as the hosts say that made them.
+/// Returns the slowest recent requests, as reported by the agents that sent them.
 pub(super) async fn slow(call: &Call) -> Result<Answer, Failure> {
     let state = call.server.node.state();
     let turn = call.server.queries.dispatcher.turn(&call.by);
@@ -96,7 +98,7 @@ pub(super) async fn slow(call: &Call) -> Result<Answer, Failure> {
     Answer::json(&answer, state.revision)
 }
 
-/// Has the audit log say that `by` wanted to look at calls, and `why` not.
+/// Records in the audit log that a tap by `by` was denied, and `why`.
 pub(super) async fn denied(server: &Arc<Server>, by: Principal, id: &RequestId, why: String) {
     let is_told = by.role().is_some() && server.node.state().feature_level >= ASKED_LEVEL;
     if !is_told || !server.events.is_tap_denial_told(&by) {
@@ -105,7 +107,7 @@ pub(super) async fn denied(server: &Arc<Server>, by: Principal, id: &RequestId, 
     let kind = CommandKind::TapDenied1(TapDenied1 { why });
     let asked = CommandKind::Asked1(Box::new(Asked1 { request: id.clone(), kind }));
     if let Err(error) = server.node.propose_within(by, asked, TAP_DENIAL_WITHIN).await {
-        // it is refused all the same
+        // The tap is denied regardless.
         tracing::warn!(%error, "that calls were not shown to somebody is not in the audit log");
     }
 }
@@ -134,7 +136,7 @@ fn check_filter(filter: &TapFilter) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Where calls of the service are looked at: where it runs, unless asked otherwise.
+/// Returns the nodes to tap: those requested, or else those that run the service.
 fn hosts(
     state: &MeshState, filter: &TapFilter, asked: Vec<NodeName>,
 ) -> Result<Vec<NodeName>, Failure> {
@@ -162,7 +164,8 @@ fn check_node(state: &MeshState, node: &NodeName) -> Result<(), Failure> {
     }
 }
 
-/// Why the agent of `node` gave no answer, and since when it is away.
+/// Converts a failed query of `node` into an API error. For a disconnected agent, adds when it was
+/// last seen.
 fn refused(state: &MeshState, node: &NodeName, why: &NoAnswer) -> Failure {
     let (kind, code) = match why {
         NoAnswer::Away(_) => (Kind::Unavailable, "agent_away"),
@@ -177,5 +180,5 @@ fn refused(state: &MeshState, node: &NodeName, why: &NoAnswer) -> Failure {
     Failure::new(kind, code, format!("node {node}: {why}{heard}"))
 }
 
-/// The code for who asks too much at once.
+/// The error code for a caller with too many concurrent queries.
 const CROWDED: &str = "too_many_questions";

@@ -1,4 +1,5 @@
-//! From a route's id to its handler: exhaustive, so that a route without one does not compile.
+//! Maps route IDs to handlers. The match is exhaustive, so a route without a handler does not
+//! compile.
 
 use axum::body::Body;
 use axum::http::Version;
@@ -85,7 +86,7 @@ fn metrics(call: &Call) -> Result<Answer, Failure> {
     Ok(Answer::of(body, kind, None))
 }
 
-/// The metrics of this server, in the form that `accept` likes best.
+/// Renders this server's metrics in the format that `accept` prefers.
 pub(super) fn metrics_page(call: &Call, accept: &str) -> Result<Page, Failure> {
     let (server, node) = (&call.server, &call.server.node);
     server.metrics.raft(&node.metrics(), node.leader().is_some());

@@ -1,7 +1,7 @@
-//! Certificates for nodes and services: enrolment by a join token, renewal, issuance.
+//! Handlers for node and service certificates: enrollment with a join token, renewal and issuance.
 //!
-//! A request for a certificate gives a public key and the proof that its sender holds it; whom the
-//! certificate names comes from the state.
+//! A certificate request only supplies a public key and proof of possession. The identity in the
+//! certificate comes from the state.
 
 use std::time::Duration;
 
@@ -41,7 +41,8 @@ pub(super) async fn enrol(call: &Call) -> Result<Answer, Failure> {
     catch_up(call, revision).await;
     let state = call.server.node.state();
     let id = state.node_id(&node).ok_or_else(Failure::not_initialised)?;
-    // a token that is used up gives its bearer a certificate as often as he asks
+    // Rate-limit this, because the holder of a used token can request a certificate any number of
+    // times.
     call.server.attempt_limits.take_issue(&format!("node {node}"), 0)?;
     let leaf = sign(call, &state, &id, &key)?;
     let mesh = mesh(&state)?;
@@ -87,8 +88,8 @@ pub(super) fn renew(call: &Call) -> Result<Answer, Failure> {
 pub(super) async fn issue(call: &Call) -> Result<Answer, Failure> {
     let IssueRequest { service, csr_pem } = call.json()?;
     let node = own(call)?;
-    // By the newest state: a server that is cut off must not certify what was taken away since, and
-    // one that lags not refuse what was just registered.
+    // Use the latest state. A partitioned server must not certify something that has since been
+    // removed, and a lagging server must not reject something that was just registered.
     call.server.node.linearizable(ENROL_FRESH_MAX).await?;
     let state = call.server.node.state();
     let known = state.nodes.get(&node).ok_or_else(|| Failure::not_found("node", &node))?;
@@ -115,8 +116,8 @@ pub(super) async fn issue(call: &Call) -> Result<Answer, Failure> {
     leaf_answer(&state, &leaf)
 }
 
-/// Refuses who does not show the secret of the token `id`. What the token is still good for, its use
-/// tells.
+/// Rejects a client that does not present the secret of token `id`. Expiry, use count and scope are
+/// checked when the token is used.
 pub(super) async fn check_token(call: &Call, id: &TokenId, secret: &str) -> Result<(), Failure> {
     let (node, budgets, address) = (&call.server.node, &call.server.attempt_limits, call.address());
     let secret = tokens::secret_hash(secret);
@@ -125,7 +126,7 @@ pub(super) async fn check_token(call: &Call, id: &TokenId, secret: &str) -> Resu
         return budgets.may_try(address);
     }
     budgets.take_guess(address)?;
-    // one that was made a moment ago may not be here yet
+    // A token that was just created may not have reached this server yet.
     node.linearizable(ENROL_FRESH_MAX).await?;
     match is_right() {
         true => {
@@ -136,8 +137,8 @@ pub(super) async fn check_token(call: &Call, id: &TokenId, secret: &str) -> Resu
     }
 }
 
-/// Uses up the join token `id` by the command that `kind` makes with the hash of the secret shown.
-/// A refusal of the token, or of a malformed secret, counts as a failed attempt.
+/// Consumes the join token `id` with the command that `kind` builds from the hash of the presented
+/// secret. A rejected token or a malformed secret counts as a failed attempt.
 pub(super) async fn use_token(
     call: &Call, id: &TokenId, secret: &str, kind: impl FnOnce(KeyHash) -> CommandKind,
 ) -> Result<Outcome, Failure> {
@@ -162,7 +163,8 @@ pub(super) async fn use_token(
         ))
     );
     match (is_right, refused) {
-        // Counted afterwards, as far as there is room: he may try no more then.
+        // Count the failure afterwards. If the limit is already reached, the client is locked out
+        // anyway.
         (true, true) => drop(budgets.take_guess(address)),
         (false, false) => budgets.give_back(address),
         (true, false) | (false, true) => {}
@@ -170,23 +172,25 @@ pub(super) async fn use_token(
     Ok(outcome?)
 }
 
-/// Waits until this server, perhaps a follower, has `revision` too: whom it took in comes back in a
-/// moment. What is still missing then shows by itself.
+/// Waits until this server, which may be a follower, has applied `revision`, because the client
+/// that it just admitted will be back shortly. A timeout is not reported here; later requests
+/// reveal it.
 pub(super) async fn catch_up(call: &Call, revision: Revision) {
     let mut changed = call.server.node.changed();
-    // Cancel safe; late, or stopping: both show later.
+    // Cancel safe. A timeout or a shutdown shows up in later requests.
     let _ = timeout(ENROL_FRESH_MAX, changed.wait_for(|now| *now >= revision)).await;
 }
 
-/// Certificates that `node` may ask for in a minute because of what it hosts: one for each instance when it
-/// starts, and those that are renewed, from a fourth of their life on where that is short.
+/// Returns how many extra certificates `node` may request per minute for its instances: one per
+/// instance at startup, plus renewals, which start after a quarter of the lifetime if the lifetime
+/// is short.
 fn renewals(call: &Call, state: &MeshState, node: &NodeName) -> usize {
     let life = call.server.leaf_ttl.as_secs().max(1);
     let each = 1 + usize::try_from(240_u64.div_ceil(life)).unwrap_or(usize::MAX);
     state.instances_on(node).count().saturating_mul(each)
 }
 
-/// The key of the certificate that the caller showed.
+/// Returns the key of the caller's certificate.
 fn key_of(call: &Call) -> Result<KeyHash, Failure> {
     let identity = call.peer.as_ref().and_then(|peer| peer.identity.as_ref());
     identity
@@ -194,8 +198,8 @@ fn key_of(call: &Call) -> Result<KeyHash, Failure> {
         .ok_or_else(|| Failure::new(Kind::Unauthenticated, "unauthenticated", "no certificate"))
 }
 
-/// Refuses to sign while this host's clock is off: others would not believe the certificate yet, or
-/// no more.
+/// Refuses to sign while this host's clock is skewed, because peers would see the certificate as
+/// not yet valid or as expired.
 pub(super) fn check_clock(call: &Call) -> Result<(), Failure> {
     let Some(off_ms) = call.server.clock_skew.too_far() else { return Ok(()) };
     let (seconds, how) =
@@ -208,7 +212,7 @@ pub(super) fn check_clock(call: &Call) -> Result<(), Failure> {
     Err(Failure::new(Kind::Unavailable, "clock_off", text))
 }
 
-/// Signs a leaf of `id` for the holder of `key`.
+/// Signs a leaf certificate for `id` and `key`.
 pub(super) fn sign(
     call: &Call, state: &MeshState, id: &SpiffeId, key: &CsrKey,
 ) -> Result<Leaf, Failure> {
@@ -216,14 +220,14 @@ pub(super) fn sign(
     sign_on(call, state, holder.as_ref(), (id, key))
 }
 
-/// The same for what lives on the node that enrolled with the key `holder`.
+/// Signs a leaf certificate for an identity on the node that enrolled with the key `holder`.
 fn sign_on(
     call: &Call, state: &MeshState, holder: Option<&KeyHash>, (id, key): (&SpiffeId, &CsrKey),
 ) -> Result<Leaf, Failure> {
     check_clock(call)?;
     let issuer = call.server.credentials.issuer(state)?;
     let role = id.issuer_role();
-    // a server that joins may be started later, and looks at its own certificate now and then only
+    // A joining server may be started much later, and checks its own certificate only occasionally.
     let life = if role == Some(CaRole::Server) { LEAF_LIFETIME } else { call.server.leaf_ttl };
     let leaf = issuer.issue_on(holder, id, key, (life, clock::now()))?;
     if let Some(role) = role {

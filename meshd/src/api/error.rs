@@ -1,4 +1,4 @@
-//! [`Failure`]: the one table from what went wrong to a status and a stable code.
+//! Maps every API error to an HTTP status and a stable error code.
 
 use axum::http::StatusCode;
 use mesh_core::api::RouteSpec;
@@ -9,32 +9,32 @@ use mesh_raft::{BackupError, ProposeError, ReadError};
 use crate::ca::{CsrError, IssueError, StageError};
 use crate::credentials::NoIssuer;
 
-/// Whose turn it is.
+/// The class of an API error, which determines its HTTP status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// The request is wrong.
+    /// The request is invalid.
     Invalid,
-    /// Nobody known asks.
+    /// The caller is not authenticated.
     Unauthenticated,
-    /// Somebody known may not.
+    /// The caller is authenticated but lacks permission.
     Forbidden,
-    /// No such thing.
+    /// The resource does not exist.
     NotFound,
-    /// No such method there.
+    /// The path does not support this method.
     Method,
-    /// The body did not come in time.
+    /// The request body did not arrive in time.
     Slow,
-    /// Somebody else was first.
+    /// The request conflicts with the current state.
     Conflict,
-    /// Over a bound.
+    /// The request exceeds a size limit.
     TooLarge,
-    /// Too often.
+    /// The caller exceeded a rate limit.
     TooMany,
-    /// Surely not done: try again later.
+    /// The request had no effect and can be retried later.
     Unavailable,
-    /// Perhaps done: read before trying again.
+    /// The request may have taken effect. The caller should read the state before retrying.
     Unknown,
-    /// Ours.
+    /// An internal server error.
     Internal,
 }
 
@@ -57,17 +57,17 @@ impl Kind {
     }
 }
 
-/// Why a request has no good answer.
+/// The error that an API request failed with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Failure {
     pub(super) kind: Kind,
-    /// Stable, for programs.
+    /// A stable, machine-readable error code.
     pub(super) code: &'static str,
-    /// For people.
+    /// A human-readable message.
     pub(super) message: String,
-    /// What in the request is wrong, if one thing is.
+    /// The invalid request field, if the error concerns a single field.
     pub(super) field: Option<String>,
-    /// After how many seconds to try again, where that is known.
+    /// Seconds to wait before retrying, if known.
     pub(super) retry_after: Option<u64>,
 }
 
@@ -76,12 +76,12 @@ impl Failure {
         Self { kind, code, message: message.into(), field: None, retry_after: None }
     }
 
-    /// Says when to try again.
+    /// Sets the number of seconds to wait before retrying.
     pub(super) fn retry_after(self, seconds: u64) -> Self {
         Self { retry_after: Some(seconds), ..self }
     }
 
-    /// `field` of the request is wrong.
+    /// Creates an error for an invalid request field.
     pub(super) fn field(field: &str, message: impl Into<String>) -> Self {
         let field = Some(field.to_owned());
         Self { field, ..Self::new(Kind::Invalid, "invalid", message) }
@@ -95,7 +95,7 @@ impl Failure {
         Self::new(Kind::NotFound, "not_found", text)
     }
 
-    /// Something of ours: the caller is told no details.
+    /// Logs an internal error and returns a response that reveals no details.
     pub(super) fn internal(error: &(dyn std::error::Error + 'static)) -> Self {
         let error = mesh_net::telemetry::Chain(error);
         tracing::error!(%error, "a request failed");
@@ -200,7 +200,8 @@ impl From<StageError> for Failure {
             StageError::NotInitialised => Self::not_initialised(),
             StageError::Import(_) => Self::field("cert_pem", error.to_string()),
             StageError::NoRequest => Self::new(Kind::Conflict, "ca_rotation", error.to_string()),
-            // what was brought is at fault, or what the mesh could make of it
+            // The fault lies with the imported certificate, or with what the mesh could issue from
+            // it.
             StageError::Trial { .. } => {
                 Self::new(Kind::Conflict, "ca_rotation", mesh_net::tls::describe(&error))
             }

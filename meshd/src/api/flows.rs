@@ -1,4 +1,5 @@
-//! Who calls whom. A viewer sees all, an operator what its services have a part in.
+//! Handlers for flows and service-graph edges. A viewer sees all of them, and an operator sees
+//! those that involve its services.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use super::error::Failure;
 use super::request::Call;
 use crate::flows::Asked;
 
-/// How far back flows are told unless asked otherwise.
+/// The default look-back period of a flow query.
 const FLOWS_SINCE: Duration = Duration::from_secs(300);
 
 pub(super) fn flows(call: &Call) -> Result<Answer, Failure> {
@@ -34,7 +35,7 @@ pub(super) fn edges(call: &Call) -> Result<Answer, Failure> {
     Answer::json(&edges, call.server.node.state().revision)
 }
 
-/// Does what takes long while others go on: this server may have to lead.
+/// Runs slow work without blocking other tasks, because this server may be the Raft leader.
 fn aside<T>(work: impl FnOnce() -> T) -> T {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
@@ -48,14 +49,14 @@ fn asked<F: Fn(&FlowKey) -> bool>(call: &Call, shows: F) -> Asked<F> {
     Asked { since_ms, shows, series: call.query.series }
 }
 
-/// Whether a flow is of the service that is asked for, and the caller's affair.
+/// Returns whether a flow involves the requested service and the caller may see it.
 fn shows(call: &Call, key: &FlowKey) -> bool {
     let ends = [&key.src, &key.dst];
     let asked = call.query.service.as_ref();
     asked.is_none_or(|service| ends.contains(&&service.to_string())) && may_see(&call.by, ends)
 }
 
-/// Whether `by` may see what was called between these.
+/// Returns whether `by` may see traffic between the two `ends`.
 pub(super) fn may_see(by: &Principal, ends: [&String; 2]) -> bool {
     let Some(Role::Operator { services }) = by.role() else { return true };
     let own = |name: &String| {

@@ -1,4 +1,4 @@
-//! The API's port: TLS, HTTP/1.1 and HTTP/2 with bounds, and an orderly end.
+//! The API listener: TLS, HTTP/1.1 and HTTP/2 with resource limits, and graceful shutdown.
 
 use std::convert::Infallible;
 use std::io;
@@ -32,36 +32,39 @@ use super::{Peer, Server, router};
 use crate::bind::ListenError;
 
 const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
-/// Handshakes at once, each counted for a moment only, lest the slow keep out the others; and
-/// how long one may wait for its turn: clients give up after two seconds.
+/// The limit on concurrent TLS handshakes. Each one only counts briefly, so that slow clients
+/// cannot lock out others. The wait for a slot is limited too, because clients give up after two
+/// seconds.
 const HANDSHAKES_AT_ONCE: usize = 64;
 const HANDSHAKE_COUNTED: Duration = Duration::from_millis(100);
 const HANDSHAKE_WAIT_MAX: Duration = Duration::from_millis(1_500);
 const HEADER_MAX: Duration = Duration::from_secs(10);
-/// Who shows no certificate may have one connection of so many, lest agents find no room ...
+/// Clients without a certificate may hold at most one in this many connections, so that agents
+/// always find a slot.
 const STRANGERS_SHARE: usize = 4;
-/// ... and is let go once it has asked nothing for so long.
+/// A connection without a certificate is closed after this long without a request.
 const STRANGER_REST: Duration = Duration::from_secs(60);
 const PING_EVERY: Duration = Duration::from_secs(20);
 const PONG_MAX: Duration = Duration::from_secs(5);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// How long requests under way may take to end.
+/// How long in-flight requests may take to finish on shutdown.
 const DRAIN_MAX: Duration = Duration::from_secs(4);
 
-/// The port, bound and ready to serve.
+/// The bound API listener, ready to serve.
 pub(crate) struct Listener {
     listener: TcpListener,
-    /// Dropped with the one above: who connects while this server restarts waits for it.
+    /// Dropped together with `listener`. Clients that connect while this server restarts wait in
+    /// the backlog.
     held: Listening<StdListener>,
     acceptor: TlsAcceptor,
     connections_max: usize,
 }
 
 impl Listener {
-    /// Opens the API's port, or goes on with the one that the process before had.
+    /// Binds the API port, or takes over the socket of the previous process.
     ///
     /// # Errors
-    /// [`ListenError`].
+    /// `ListenError` if the port cannot be bound or TLS cannot be set up.
     pub(crate) async fn bind(
         address: SocketAddr, listeners: &Listeners, identity: &Arc<SvidSource>,
         trust: &Arc<TrustStore>, connections_max: usize,
@@ -75,13 +78,13 @@ impl Listener {
         Ok(Self { listener, held, acceptor: TlsAcceptor::from(config), connections_max })
     }
 
-    /// Where it listens.
+    /// Returns the local address of the listener.
     pub(crate) fn address(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
     }
 }
 
-/// Serves until `stop`; then lets requests end for [`DRAIN_MAX`].
+/// Serves until `stop`, then gives in-flight requests up to `DRAIN_MAX` to finish.
 pub(crate) async fn serve(
     server: Arc<Server>, listener: Listener, mut stop: Stop,
 ) -> Result<(), Infallible> {
@@ -108,7 +111,7 @@ pub(crate) async fn serve(
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!(%error, "the API cannot accept");
-                // Out of descriptors, most likely: let some close.
+                // Most likely out of file descriptors. Wait for some to close.
                 sleep(ACCEPT_PAUSE).await;
                 continue;
             }
@@ -184,18 +187,19 @@ async fn connection(
     });
     let connection = builder.serve_connection(TokioIo::new(Gathered::new(stream)), answer);
     tokio::pin!(connection);
-    // The connection is polled on after the signal, not dropped.
+    // After the signal the connection is polled further, not dropped.
     tokio::select! {
         ended = connection.as_mut() => return ended.map_err(|e| describe(&*e)),
         () = draining.cancelled() => {}
         () = rested(&asked), if !is_known => {}
     }
-    // what is under way is answered to its end
+    // In-flight requests run to completion.
     connection.as_mut().graceful_shutdown();
     connection.await.map_err(|e| describe(&*e))
 }
 
-/// Waits until nothing was `asked` for [`STRANGER_REST`]. Pings keep a connection, too.
+/// Waits until the request counter `asked` has not changed for `ANONYMOUS_IDLE_MAX`. This is needed
+/// because pings alone also keep a connection open.
 async fn rested(asked: &AtomicUsize) {
     let mut before = 0;
     loop {
@@ -208,8 +212,9 @@ async fn rested(asked: &AtomicUsize) {
     }
 }
 
-/// Makes a handshake when it is its turn. So many at once that each is done soon: if all were
-/// begun, all might come too late, and begin again. `refused` hears of a certificate that is no good.
+/// Performs the TLS handshake once a permit is available. Concurrency is limited so that each
+/// handshake finishes quickly; if all started at once, all might time out and be retried. `refused`
+/// is called for an invalid certificate.
 async fn shake_hands(
     stream: TcpStream, acceptor: &TlsAcceptor, handshakes: &Semaphore, refused: impl Fn(&str),
 ) -> Result<TlsStream<TcpStream>, String> {
@@ -217,7 +222,7 @@ async fn shake_hands(
     let turn = turn.map_err(|_| format!("no turn within {HANDSHAKE_WAIT_MAX:?}"))?;
     let handshake = timeout(HANDSHAKE_MAX, acceptor.accept(stream));
     tokio::pin!(handshake);
-    // Who is slow waits for its own bytes, and takes nobody's turn meanwhile.
+    // A slow client gives up its permit, so that it does not hold up other handshakes.
     let counted = timeout(HANDSHAKE_COUNTED, handshake.as_mut()).await;
     drop(turn);
     let done = match counted {
@@ -235,8 +240,8 @@ async fn shake_hands(
     })
 }
 
-/// What ALPN settled on, with bounds for callers nobody knows yet: hyper's own are for trusted
-/// ones.
+/// Returns a builder for the protocol that ALPN negotiated, with limits for unauthenticated
+/// clients. The defaults of hyper assume trusted clients.
 fn builder(stream: &TlsStream<TcpStream>) -> Builder<TokioExecutor> {
     let is_h2 = stream.get_ref().1.alpn_protocol() == Some(H2);
     let mut builder = Builder::new(TokioExecutor::new());
@@ -259,11 +264,12 @@ fn builder(stream: &TlsStream<TcpStream>) -> Builder<TokioExecutor> {
         .max_send_buf_size(64 << 10)
         .keep_alive_interval(PING_EVERY)
         .keep_alive_timeout(PONG_MAX);
-    // Told by ALPN, never by looking at bytes that may not come.
+    // Choose the protocol by ALPN, never by sniffing bytes that may not arrive.
     if is_h2 { builder.http2_only() } else { builder.http1_only() }
 }
 
-/// Certificates that the API takes. A service's is known, and may do nothing yet.
+/// The certificate roles that the API accepts. A service certificate is authenticated but has no
+/// permissions yet.
 const CALLERS: [CaRole; 4] = CaRole::ALL;
 const H2: &[u8] = b"h2";
 const HTTP1: &[u8] = b"http/1.1";

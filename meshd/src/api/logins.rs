@@ -1,4 +1,5 @@
-//! Certificates of operators: a person shows a token once, and a short-lived certificate from then on.
+//! Operator login: an operator presents a token once and uses a short-lived certificate from then
+//! on.
 
 use std::time::Duration;
 
@@ -20,10 +21,11 @@ use super::read::mesh;
 use super::request::Call;
 use crate::ca::{CsrKey, Leaf};
 
-/// Least life of an operator's certificate.
+/// The minimum lifetime of an operator's certificate.
 const LOGIN_SECONDS_MIN: u64 = 60;
 
-/// The certificate is made first, and counts once it is on record.
+/// Issues an operator certificate. It is signed first and becomes usable once the login is
+/// recorded.
 pub(super) async fn login(call: &Call) -> Result<Answer, Failure> {
     check_clock(call)?;
     let LoginRequest { operator, ttl_seconds, csr_pem } = call.json()?;
@@ -51,11 +53,12 @@ pub(super) async fn login(call: &Call) -> Result<Answer, Failure> {
     leaf_answer(&state, &leaf)
 }
 
-/// As long as asked, but no longer than the token.
+/// Returns the requested lifetime, capped at the remaining lifetime of the token.
 fn life(state: &MeshState, token: &TokenId, asked_ms: u64, now: UnixMillis) -> Duration {
     let end = state.tokens.get(token).map(|token| token.expires_at);
     let left = end.map_or(asked_ms, |end| end.since(now).min(asked_ms));
-    // one that is about to end gives a certificate that is on record for as long
+    // A token that is about to expire yields a certificate and a login record with the same short
+    // lifetime.
     Duration::from_millis(left.max(1000))
 }
 

@@ -1,4 +1,4 @@
-//! What operators decide about nodes that are out of service, lost or long gone.
+//! Operator handlers that drain nodes, accept the loss of nodes and prune long-gone nodes.
 
 use std::time::Duration;
 
@@ -60,8 +60,8 @@ fn those(state: &MeshState, are: impl Fn(&Node) -> bool) -> Vec<NodeName> {
     state.nodes.values().filter(|node| are(node)).map(|node| node.name.clone()).collect()
 }
 
-/// Writes nothing where there is nothing to do, and many nodes by a few commands: one that is cut off
-/// in between is to be asked again.
+/// Proposes the command in batches of nodes, and writes nothing if there are none. A request that
+/// is interrupted between batches must be repeated.
 async fn propose(
     call: &Call, state: &MeshState, nodes: Vec<NodeName>,
     kind: impl Fn(Vec<NodeName>) -> CommandKind,

@@ -1,4 +1,4 @@
-//! What agents say of their nodes, and what operators decide about them.
+//! Handlers through which agents update their nodes and operators manage them.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -17,19 +17,20 @@ use super::error::{Failure, Kind};
 use super::request::Call;
 
 pub(super) const REASON_BYTES_MAX: usize = 256;
-/// Bytes of all instances of one node: 4 KiB for each, where it has the most that it may.
+/// The total size of one node's instances: 4 KiB each at the maximum instance count.
 const NODE_BYTES_MAX: usize = 4 << 20;
-/// 21 bytes, for a zero in front is common, as pairs with colons between.
+/// The length of 21 colon-separated hex bytes. The extra byte allows for a leading zero, which is
+/// common.
 const SERIAL_CHARS_MAX: usize = 62;
 
-/// Writes `kind` on behalf of the caller.
+/// Proposes `kind` on behalf of the caller.
 pub(super) async fn write(call: &Call, kind: CommandKind) -> Result<Answer, Failure> {
     let outcome = call.propose(kind).await?;
     let revision = outcome.revision()?;
     Answer::json(&Written { revision }, revision)
 }
 
-/// The node that calls.
+/// Returns the name of the calling node.
 pub(super) fn own(call: &Call) -> Result<NodeName, Failure> {
     match &call.by {
         Principal::Node(node) => Ok(node.clone()),
@@ -68,7 +69,8 @@ pub(super) async fn sync(call: &Call) -> Result<Answer, Failure> {
     written
 }
 
-/// How many services `upsert` names that the state never knew: it keeps the address of each for good.
+/// Counts the services in `upsert` that the state has never seen. The state keeps an address for
+/// each of them permanently.
 fn new_names(state: &MeshState, upsert: &[InstanceSpec]) -> u32 {
     let names: BTreeSet<&ServiceName> = upsert.iter().map(|spec| &spec.service).collect();
     let is_known = |name: &ServiceName| {
@@ -78,7 +80,8 @@ fn new_names(state: &MeshState, upsert: &[InstanceSpec]) -> u32 {
     u32::try_from(new).unwrap_or(u32::MAX)
 }
 
-/// Refuses more than one node may take up of the state, which every server and every backup holds.
+/// Rejects a sync that would take the node over its share of the state, which every server and
+/// every backup has to store.
 fn check_room(state: &MeshState, sync: &SyncInstances1) -> Result<(), Failure> {
     let SyncInstances1 { node, upsert, remove } = sync;
     if upsert.is_empty() {
@@ -87,7 +90,8 @@ fn check_room(state: &MeshState, sync: &SyncInstances1) -> Result<(), Failure> {
     let changed: BTreeSet<&InstanceId> = upsert.iter().map(|spec| &spec.id).chain(remove).collect();
     let replaced = state.instances_named(node, &changed);
     let (gone, new) = (bytes(replaced.iter().map(|instance| &instance.spec))?, bytes(upsert)?);
-    // What is removed does not count here: several requests under way may each remove the same.
+    // Removals do not count here, because several in-flight requests may each remove the same
+    // instance.
     if let ([was], [is]) = (&replaced[..], &upsert[..])
         && was.spec.id == is.id
         && new <= gone
@@ -105,7 +109,7 @@ fn check_room(state: &MeshState, sync: &SyncInstances1) -> Result<(), Failure> {
     Err(Failure::new(Kind::TooLarge, "too_large", text))
 }
 
-/// What `specs` take up of the state.
+/// Returns the encoded size of `specs` in the state.
 fn bytes<'a>(specs: impl IntoIterator<Item = &'a InstanceSpec>) -> Result<usize, Failure> {
     let each = specs.into_iter().map(msgpack::len);
     each.sum::<Result<_, _>>().map_err(|error| Failure::internal(&error))
@@ -135,7 +139,8 @@ pub(super) async fn revoke(call: &Call) -> Result<Answer, Failure> {
     write(call, CommandKind::Revoke1(revocation)).await
 }
 
-/// A serial as verifiers know it: they compare texts, so that another spelling would deny nobody.
+/// Normalizes a serial number to the form that verifiers use. They compare strings, so any other
+/// spelling would revoke nothing.
 fn normal(what: Revoked) -> Result<Revoked, Failure> {
     let Revoked::Serial(text) = what else { return Ok(what) };
     let text = text.to_ascii_lowercase();
@@ -159,7 +164,7 @@ fn normal(what: Revoked) -> Result<Revoked, Failure> {
     }
 }
 
-/// Refuses what no agent can be dialled at.
+/// Rejects an address and port at which no agent can be reached.
 pub(super) fn check_address(address: IpAddr, port: u16) -> Result<(), Failure> {
     if port == 0 {
         return Err(Failure::field("port", "port is 0, expected 1 to 65535"));
@@ -171,7 +176,7 @@ pub(super) fn check_address(address: IpAddr, port: u16) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Refuses a text for people that is too long.
+/// Rejects a free-text field that is too long.
 pub(super) fn check_text(field: &str, text: &str, max: usize) -> Result<(), Failure> {
     match text.len() {
         found if found > max => {
@@ -192,14 +197,14 @@ mod tests {
     use crate::testing::{World, name, spec};
 
     #[test]
-    fn a_node_takes_up_so_much_of_the_state_and_no_more() {
+    fn node_size_in_state_is_limited() {
         let (keys, value) = (0..META_KEYS_MAX, "x".repeat(META_BYTES_MAX));
         let keys: Vec<String> = keys.map(|key| key.to_string()).collect();
         let meta: Vec<_> = keys.iter().map(|key| (key.as_str(), value.as_str())).collect();
         let mut world = World::new();
         world.node("n-1", &["*"], 1);
         world.host("n-1", "old", "web", &meta);
-        // there is room for it alone, and not beside the old one
+        // This instance fits on its own, but not next to the old one.
         let rest = "x".repeat(NODE_BYTES_MAX - META_KEYS_MAX * META_BYTES_MAX / 2);
         let put = |id: &str, remove: &[&str]| {
             let upsert = vec![spec(id, "web", &[("k", rest.as_str())])];
@@ -214,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_new_that_the_state_never_knew() {
+    fn only_never_seen_services_count_as_new() {
         for level in [1, 2] {
             let mut world = World::new();
             if level > 1 {
@@ -234,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn serials_are_denied_as_verifiers_spell_them() {
+    fn serials_are_normalized_for_verifiers() {
         let serial = |text: &str| match normal(Revoked::Serial(text.to_owned())) {
             Ok(Revoked::Serial(text)) => Some(text),
             _ => None,

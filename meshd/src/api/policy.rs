@@ -1,4 +1,5 @@
-//! Putting policy in force: text is parsed and checked here, and what it says is written.
+//! Handlers that apply policy. The text is parsed and validated here, and the parsed result is
+//! written to the log.
 
 mod diff;
 mod history;
@@ -31,7 +32,7 @@ use super::request::Call;
 const MESSAGE_BYTES_MAX: usize = 1024;
 const POLICY_FRESH_MAX: Duration = Duration::from_secs(5);
 
-/// What to put in force and what to remove.
+/// The policy files to apply and to remove.
 struct Change {
     expected: Option<u64>,
     files: Vec<PolicyFile>,
@@ -55,8 +56,8 @@ pub(super) async fn delete(call: &Call) -> Result<Answer, Failure> {
     put_anew(call, expected, (false, None), change).await
 }
 
-/// [`put`] of a change of the newest state. Where somebody else wrote meanwhile it is made anew of
-/// what is in force then, unless the caller expects a version.
+/// Runs `apply_change` against the latest state. If another write got in first, the change is
+/// recomputed from the new state, unless the caller expects a specific version.
 async fn put_anew(
     call: &Call, expected: Option<u64>, how: (bool, Option<u64>),
     change: impl Fn(&MeshState) -> Result<Change, Failure> + Send + Sync + 'static,
@@ -72,8 +73,8 @@ async fn put_anew(
     }
 }
 
-/// Makes the change of `state`, checks it, and unless it is a dry run puts it in force; to be
-/// confirmed, where seconds are given.
+/// Computes the change from `state`, validates it, and applies it unless this is a dry run. If
+/// `confirm_seconds` is set, the change must be confirmed within that time.
 async fn put(
     call: &Call, state: Arc<MeshState>, (dry_run, confirm_seconds): (bool, Option<u64>),
     change: impl FnOnce(&MeshState) -> Result<Change, Failure> + Send + 'static,
@@ -97,7 +98,7 @@ async fn put(
     write(call, change, diff, confirm_seconds).await
 }
 
-/// The state with everything written so far, so that the answer's difference is the real one.
+/// Returns the state including all writes so far, so that the diff in the response is accurate.
 async fn newest(call: &Call) -> Result<Arc<MeshState>, Failure> {
     call.server.node.linearizable(POLICY_FRESH_MAX).await?;
     Ok(call.server.node.state())
@@ -116,7 +117,7 @@ async fn write(
     answer(now, diff, warnings, trial.map(|trial| trial.until))
 }
 
-/// Writes `kind`, which makes a version: its number, and the state with it.
+/// Proposes `kind`, which creates a policy version. Returns the version and its state revision.
 async fn propose(call: &Call, kind: CommandKind) -> Result<(u64, Revision), Failure> {
     match call.propose(kind).await? {
         Outcome::Policy { revision, version } => {
@@ -161,15 +162,16 @@ fn check_sizes(files: &[(String, String)]) -> Result<(), Failure> {
     }
 }
 
-/// Whether `name` is a relative path without detours and odd characters.
+/// Returns whether `name` is a relative path without `.` or `..` segments, backslashes or control
+/// characters.
 fn is_file_name(name: &str) -> bool {
     let plain = |c: char| !c.is_control() && c != '\\';
     let part = |part: &str| !part.is_empty() && part != "." && part != "..";
     (1..=255).contains(&name.len()) && name.chars().all(plain) && name.split('/').all(part)
 }
 
-/// The change that puts the files given in force. Only files `known` at the first look are pruned: what
-/// somebody else adds meanwhile is not the caller's to take out.
+/// Returns the change that applies the files of `request`. Only files that existed on the first
+/// attempt (`known`) are pruned, so files that others add in the meantime stay.
 fn read(
     request: &ApplyRequest, state: &MeshState, known: &OnceLock<BTreeSet<String>>,
 ) -> Result<Change, Failure> {
@@ -182,14 +184,14 @@ fn read(
     let mut warnings = beside(state, &parsed, |name| !given(name) && !remove.contains(name));
     warnings.extend(diff::warnings(state, &parsed));
     warnings.truncate(DIFF_WARNINGS_MAX);
-    // what is not given is known of this version only
+    // The set of files to prune is only valid for this version.
     let expected = expected.or(prune.then_some(state.policy.version));
     Ok(Change { expected, files: parsed, remove, message: message.clone(), warnings })
 }
 
-/// Warns of new files that seem to be ones of which `stays` holds, given from another folder: what
-/// the old ones say goes on to hold beside them. No error, for folders may have files of one name
-/// about one service.
+/// Warns about new files that look like active files (those for which `stays` is true) applied from
+/// another directory, because the old files would stay active next to them. This is not an error,
+/// because two directories may have files with the same name for the same service.
 fn beside(state: &MeshState, files: &[PolicyFile], stays: impl Fn(&String) -> bool) -> Vec<String> {
     let is_new = |file: &&PolicyFile| !state.policy.files.contains_key(&file.name);
     let of_one = |file: &PolicyFile| {
@@ -209,18 +211,19 @@ fn beside(state: &MeshState, files: &[PolicyFile], stays: impl Fn(&String) -> bo
     files.iter().filter(is_new).flat_map(of_one).take(DIFF_WARNINGS_MAX).collect()
 }
 
-/// Whether the path `whole` ends with the path `end`, and has folders before it.
+/// Returns whether the path `whole` ends with the path `end` and has directories before it.
 fn is_end(end: &str, whole: &str) -> bool {
     whole.strip_suffix(end).is_some_and(|folders| folders.ends_with('/'))
 }
 
-/// Whether both speak of one service. A file that says nothing any more may have spoken of any.
+/// Returns whether both files concern a common service. A file that is empty may previously have
+/// concerned any service.
 fn is_about_same(new: &PolicyFile, old: &PolicyFile) -> bool {
     let services: BTreeSet<_> = old.objects.iter().map(PolicyObject::service).collect();
     new.objects.is_empty() || new.objects.iter().any(|one| services.contains(one.service()))
 }
 
-/// Parses the files; all that is wrong in any of them is said at once.
+/// Parses the files and reports the errors in all of them at once.
 fn parse(files: &[(String, String)]) -> Result<Vec<PolicyFile>, Failure> {
     let (mut parsed, mut wrong): (Vec<PolicyFile>, Vec<Diagnostic>) = Default::default();
     for (name, source) in files {
@@ -241,7 +244,8 @@ fn refuse(wrong: &[Diagnostic]) -> Result<(), Failure> {
     Err(Failure::new(Kind::Invalid, "policy_invalid", texts.join("\n")))
 }
 
-/// Checks the whole set as it would be, and that the caller may change what changes.
+/// Validates the resulting policy set, and checks that the caller may write everything that
+/// changes.
 fn check(state: &MeshState, change: &Change, by: &Principal) -> Result<Diff, Failure> {
     let now = state.policy.version;
     if let Some(expected) = change.expected.filter(|expected| *expected != now) {
@@ -274,7 +278,7 @@ fn check(state: &MeshState, change: &Change, by: &Principal) -> Result<Diff, Fai
     Ok(diff(before.values().copied(), after.values().copied()))
 }
 
-/// Rejects keys that not all servers know yet.
+/// Rejects keys that some servers do not support yet.
 fn check_level(state: &MeshState, files: &[PolicyFile]) -> Result<(), Failure> {
     let (now, needed) = (state.feature_level, ProxyOptions::LEVEL);
     for object in files.iter().flat_map(|file| &file.objects).filter(|_| now < needed) {
@@ -290,7 +294,7 @@ fn check_level(state: &MeshState, files: &[PolicyFile]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The change that removes `ids`, which name objects or whole files.
+/// Returns the change that removes `ids`, which name objects or whole files.
 fn without(state: &MeshState, expected: Option<u64>, ids: &[String]) -> Result<Change, Failure> {
     let (mut files, mut remove, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
     let mut missing: Vec<&String> = ids.iter().collect();
@@ -303,7 +307,7 @@ fn without(state: &MeshState, expected: Option<u64>, ids: &[String]) -> Result<C
         let objects = &in_force.file.objects;
         missing.retain(|id| !objects.iter().any(|object| object.id() == **id));
         let is_removed = |object: &PolicyObject| {
-            // The options of a service are keys of its table, and go with it.
+            // A service's options are keys of its table, so they are removed with it.
             let is_options = matches!(object, PolicyObject::Options(_));
             ids.contains(&object.id())
                 || (is_options && ids.contains(&format!("service.{}", object.service())))
@@ -316,7 +320,7 @@ fn without(state: &MeshState, expected: Option<u64>, ids: &[String]) -> Result<C
             remove.push(name.clone());
             continue;
         }
-        // Where an object stands changes with the text, so it is read again.
+        // Object positions change with the text, so parse it again.
         let file = text::parse(name, &text::print(&kept)).map_err(|wrong| {
             let why = wrong.first().map_or_else(String::new, ToString::to_string);
             Failure::new(Kind::Internal, "internal", format!("{name} cannot be rewritten: {why}"))
@@ -329,7 +333,7 @@ fn without(state: &MeshState, expected: Option<u64>, ids: &[String]) -> Result<C
     }
     let message =
         format!("removed {}", ids.join(", ")).chars().take(MESSAGE_BYTES_MAX / 4).collect();
-    // what else stands in the files is written as it is in this version
+    // The rest of each file is written back as it is in this version.
     let expected = expected.or(Some(state.policy.version));
     Ok(Change { expected, files, remove, message, warnings })
 }
@@ -360,10 +364,10 @@ mod tests {
     }
 
     #[test]
-    fn a_file_given_from_another_folder_is_warned_of_while_the_old_one_stays() {
+    fn file_from_another_directory_warns_while_old_one_stays() {
         let rule = "[[allow.orders]]\nfrom = [\"web\"]\n";
         let other = "[[allow.pay]]\nfrom = [\"web\"]\n";
-        // what is in force, what is given, and whether it is warned of
+        // The active file, the applied file, its text, and whether a warning is expected.
         let cases = [
             ("team/orders.toml", "orders.toml", rule, true),
             ("orders.toml", "team/orders.toml", rule, true),
@@ -384,14 +388,14 @@ mod tests {
             };
             assert_eq!(is_warned(&state, false), want, "{new} beside {old}: {text}");
             assert!(!is_warned(&state, true), "{new} in place of {old}");
-            // it was said once
+            // The warning is only given once.
             add(&mut state, new, text);
             assert!(!is_warned(&state, false), "{new} again, beside {old}");
         }
     }
 
     #[test]
-    fn what_others_add_meanwhile_is_not_pruned() {
+    fn concurrently_added_files_are_not_pruned() {
         let declared = |name: &str| format!("[service.{name}]\n");
         let mut state = MeshState::default();
         let request = apply_of("a", &declared("a"), true);
@@ -401,7 +405,7 @@ mod tests {
             add(&mut state, name, &declared(name));
         }
         assert_eq!(removed(&state), ["b", "d"]);
-        // somebody else was first: b is gone, and c is new
+        // Another write got in first: it removed b and added c.
         state.policy.files.remove("b");
         add(&mut state, "c", &declared("c"));
         assert_eq!(removed(&state), ["d"]);

@@ -1,5 +1,5 @@
-//! [`Rates`]: how often each caller may ask, and how many blocking queries may wait for it, so that
-//! one that runs wild takes nothing from the others.
+//! Per-caller limits on request rate and on waiting blocking queries, so that one runaway caller
+//! cannot starve the others.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -13,20 +13,21 @@ use mesh_core::trust::Principal;
 use super::attempt_limit::canonical;
 use super::error::{Failure, Kind};
 
-/// Requests that one caller may make at once, and how often beyond that.
+/// The request burst allowed per caller, and the interval between requests beyond that.
 const REQUESTS_AT_ONCE: u32 = 2_000;
 const REQUEST_EVERY: Duration = Duration::from_millis(2);
-/// Callers whose requests are counted at once: more than there may be nodes and connections.
+/// The number of callers that the rate limiter tracks, which exceeds the limits on nodes and
+/// connections.
 const CALLERS_MAX: usize = 65_536;
-/// Services of names that were never used before, which one node may bring at once, and how often
-/// beyond that: each takes an address for good.
+/// The burst of never-used service names that one node may register, and the interval beyond that.
+/// Each name takes an address permanently.
 const NAMES_AT_ONCE: u32 = 1_024;
 const NAME_EVERY: Duration = Duration::from_secs(60);
-/// Blocking queries of one caller.
+/// The maximum number of blocking queries per caller.
 pub(super) const WATCHES_EACH_MAX: usize = 256;
 pub(super) const WATCH_RETRY_SECONDS: u64 = 5;
 
-/// Who counts as one caller: a principal, or the network of somebody unknown.
+/// The key that identifies a caller: a principal, or the network of an unauthenticated client.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Who {
     Known(String),
@@ -41,7 +42,7 @@ impl Who {
             | Principal::Node(_)
             | Principal::ExpiredNode(_)
             | Principal::Service(_) => Self::Known(by.to_string()),
-            // whoever logs in by many names has no more than its token
+            // All logins made with one token share that token's limit.
             Principal::Token { id: token, .. } | Principal::Operator { token, .. } => {
                 Self::Known(format!("token:{token}"))
             }
@@ -49,7 +50,7 @@ impl Who {
     }
 }
 
-/// What every caller has asked of this server lately. State kind: *ephemeral*.
+/// The recent API usage of every caller on this server. State kind: *ephemeral*.
 #[derive(Debug)]
 pub(crate) struct Rates {
     begin: Instant,
@@ -58,16 +59,17 @@ pub(crate) struct Rates {
     watches: Mutex<HashMap<Who, usize>>,
 }
 
-/// By caller: when its requests so far would be over if they came evenly (the generic cell rate
-/// algorithm of ITU-T I.371). Who is not there has asked nothing for a while.
+/// The theoretical arrival time per caller, as in the generic cell rate algorithm (ITU-T I.371). A
+/// caller without an entry has made no recent requests.
 #[derive(Debug, Default)]
 struct Requests {
     over: HashMap<Who, Duration>,
-    /// How many callers there are before those of the past are forgotten.
+    /// The number of entries at which idle callers are swept.
     sweep_at: usize,
 }
 
-/// By node: when the new names that it brought would be over if they came evenly, as [`Requests`].
+/// The theoretical arrival time per node for registering new service names. Works like
+/// `RequestRateLimiter`.
 #[derive(Debug, Default)]
 struct Names(HashMap<NodeName, Duration>);
 
@@ -77,10 +79,11 @@ impl Rates {
         Self { begin: Instant::now(), requests, names, watches }
     }
 
-    /// Counts a request of `by`, who calls from `address`.
+    /// Counts a request from `by` at `address`.
     ///
     /// # Errors
-    /// 429 with the time to wait, beyond [`REQUESTS_AT_ONCE`] and then one per [`REQUEST_EVERY`].
+    /// 429 with a retry delay, above a burst of `REQUESTS_AT_ONCE` and then one per
+    /// `REQUEST_EVERY`.
     pub(super) fn take_request(&self, by: &Principal, address: IpAddr) -> Result<(), Failure> {
         let now = self.begin.elapsed();
         lock(&self.requests).take(Who::of(by, address), now).map_err(|wait| {
@@ -89,17 +92,17 @@ impl Rates {
         })
     }
 
-    /// As if `by` had used up all that it may ask for `time` to come.
+    /// Acts as if `by` had used up its request allowance for the next `time`.
     #[cfg(test)]
     pub(super) fn exhaust(&self, by: &Principal, address: IpAddr, time: Duration) {
         let over = self.begin.elapsed() + REQUEST_EVERY * REQUESTS_AT_ONCE + time;
         lock(&self.requests).over.insert(Who::of(by, address), over);
     }
 
-    /// Counts `count` services of new names that `node` registers.
+    /// Counts `count` new service names that `node` registers.
     ///
     /// # Errors
-    /// 409 with the time to wait, beyond [`NAMES_AT_ONCE`] and then one per [`NAME_EVERY`].
+    /// 409 with a retry delay, above a burst of `NAMES_AT_ONCE` and then one per `NAME_EVERY`.
     pub(super) fn take_names(&self, node: &NodeName, count: u32) -> Result<(), Failure> {
         let now = self.begin.elapsed();
         lock(&self.names).take(node, count, now).map_err(|wait| {
@@ -112,15 +115,15 @@ impl Rates {
         })
     }
 
-    /// Takes back what was counted for a registration that came to nothing.
+    /// Refunds the names that were counted for a registration that failed.
     pub(super) fn return_names(&self, node: &NodeName, count: u32) {
         lock(&self.names).put_back(node, count);
     }
 
-    /// Room for a blocking query of `by`, until what is returned is dropped.
+    /// Reserves a blocking query slot for `by` until the returned permit is dropped.
     ///
     /// # Errors
-    /// 429 while [`WATCHES_EACH_MAX`] of its queries wait.
+    /// 429 while `WATCHES_EACH_MAX` of its queries are waiting.
     pub(super) fn watch(&self, by: &Principal, address: IpAddr) -> Result<Watching<'_>, Failure> {
         let who = Who::of(by, address);
         let mut watches = lock(&self.watches);
@@ -136,7 +139,7 @@ impl Rates {
 }
 
 impl Requests {
-    /// How long `who` has to wait, if it may not ask at `now`.
+    /// Counts a request from `who` at `now`, or returns how long it has to wait.
     fn take(&mut self, who: Who, now: Duration) -> Result<(), Duration> {
         if self.over.len() >= self.sweep_at {
             self.over.retain(|_, over| *over > now);
@@ -157,7 +160,7 @@ impl Requests {
 }
 
 impl Names {
-    /// How long `node` has to wait, if it may not bring `count` at `now`.
+    /// Counts `count` new names from `node` at `now`, or returns how long it has to wait.
     fn take(&mut self, node: &NodeName, count: u32, now: Duration) -> Result<(), Duration> {
         if count == 0 {
             return Ok(());
@@ -181,7 +184,7 @@ impl Names {
     }
 }
 
-/// A blocking query that waits.
+/// A permit for one waiting blocking query.
 #[derive(Debug)]
 pub(super) struct Watching<'a> {
     rates: &'a Rates,
@@ -200,7 +203,7 @@ impl Drop for Watching<'_> {
     }
 }
 
-/// Whole seconds, at least one.
+/// Rounds up to whole seconds, at least one.
 fn seconds(wait: Duration) -> u64 {
     wait.as_secs() + 1
 }
@@ -222,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_has_so_many_at_once_and_then_one_at_a_time() {
+    fn requests_allow_a_burst_then_a_steady_rate() {
         let (mut requests, mut now) = (Requests::default(), Duration::from_secs(7));
         for count in 0..REQUESTS_AT_ONCE {
             assert_eq!(requests.take(node("a"), now), Ok(()), "{count}");
@@ -232,14 +235,14 @@ mod tests {
         now += REQUEST_EVERY;
         assert_eq!(requests.take(node("a"), now), Ok(()));
         assert_eq!(requests.take(node("a"), now), Err(REQUEST_EVERY));
-        // whoever rests has all of it again, and no more
+        // After an idle period the full burst is available again, but no more.
         now += Duration::from_secs(3600);
         let passed = (0..2 * REQUESTS_AT_ONCE).filter(|_| requests.take(node("a"), now).is_ok());
         assert_eq!(passed.count(), REQUESTS_AT_ONCE as usize);
     }
 
     #[test]
-    fn callers_of_the_past_are_forgotten_and_their_number_is_bounded() {
+    fn idle_callers_are_swept_and_entries_are_bounded() {
         let (mut requests, now) = (Requests::default(), Duration::from_secs(1));
         for count in 0..CALLERS_MAX {
             assert_eq!(requests.take(node(&count.to_string()), now), Ok(()), "{count}");
@@ -252,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_brings_so_many_new_names_and_then_one_at_a_time() {
+    fn new_names_allow_a_burst_then_a_steady_rate() {
         let (mut names, mut now) = (Names::default(), Duration::from_secs(7));
         let (a, b) = ("a".parse().unwrap(), "b".parse().unwrap());
         assert_eq!(names.take(&a, NAMES_AT_ONCE, now), Ok(()));
@@ -283,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_and_all_who_logged_in_by_it_are_one_caller() {
+    fn token_and_its_logins_are_one_caller() {
         let (home, token) = ([10, 0, 0, 1].into(), "t".parse().unwrap());
         let by_token = Principal::Token { id: "t".parse().unwrap(), role: Role::Admin };
         let name = "alice".parse().unwrap();
@@ -292,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_are_told_apart_by_their_network() {
+    fn anonymous_callers_are_keyed_by_network() {
         let of = |by: &Principal, text: &str| Who::of(by, text.parse().unwrap());
         let stranger = Principal::Anonymous;
         assert_eq!(of(&stranger, "2001:db8::1"), of(&stranger, "2001:db8::2"));

@@ -1,4 +1,4 @@
-//! Reads: what is shown of a state, and when it is fresh and new enough to be shown.
+//! Read handlers, with their consistency modes and blocking queries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,13 +30,13 @@ use crate::controllers::autopilot;
 use crate::controllers::backups::{self, Backups};
 use crate::liveness;
 
-/// Long enough for an election; the answer is to come within five seconds.
+/// Long enough for an election, while still responding within five seconds.
 const CONSISTENT_MAX: Duration = Duration::from_secs(4);
 const WAIT_DEFAULT: Duration = Duration::from_secs(60);
-/// Events in one answer, unless asked for fewer.
+/// The default and maximum number of events per response.
 const PAGE_MAX: usize = 1_000;
 
-/// One of the routes that can wait for a change.
+/// Handles a route that supports blocking queries.
 pub(super) async fn watched(call: &Call) -> Result<Answer, Failure> {
     check_freshness(call).await?;
     if let Some(index) = call.query.index {
@@ -52,7 +52,7 @@ pub(super) async fn watched(call: &Call) -> Result<Answer, Failure> {
     show(call, &state)
 }
 
-/// Has what this server shows be as new as the call asks.
+/// Ensures that this server's state is as fresh as the request demands.
 async fn check_freshness(call: &Call) -> Result<(), Failure> {
     if call.query.consistent {
         return Ok(call.server.node.linearizable(CONSISTENT_MAX).await?);
@@ -60,7 +60,7 @@ async fn check_freshness(call: &Call) -> Result<(), Failure> {
     check_leader(call)
 }
 
-/// Refuses, unless asked for `stale`, while this server knows no leader.
+/// Fails while this server knows no leader, unless the request allows `stale` reads.
 fn check_leader(call: &Call) -> Result<(), Failure> {
     if call.query.stale || call.server.node.leader().is_some() {
         return Ok(());
@@ -69,9 +69,10 @@ fn check_leader(call: &Call) -> Result<(), Failure> {
     Err(Failure::new(Kind::Unavailable, "no_leader", text))
 }
 
-/// Waits until what is asked changed after `index`, or for the time asked.
+/// Waits until the requested data has changed since `index`, or the wait time has passed.
 ///
-/// Returns at once if `index` is of another epoch: after a restore, what was held means nothing.
+/// Returns immediately if `index` is from another epoch, because a restore invalidates earlier
+/// revisions.
 async fn wait(call: &Call, index: Revision) -> Result<(), Failure> {
     let node = &call.server.node;
     let _own = call.server.rate_limits.watch(&call.by, call.address())?;
@@ -98,7 +99,7 @@ async fn wait(call: &Call, index: Revision) -> Result<(), Failure> {
         if other_epoch || modified(call, &state) > index {
             return Ok(());
         }
-        // Cancel safe, both.
+        // Both branches are cancel safe.
         tokio::select! {
             news = timeout_at(end, changed.changed()) => if !matches!(news, Ok(Ok(()))) {
                 return Ok(());
@@ -108,18 +109,20 @@ async fn wait(call: &Call, index: Revision) -> Result<(), Failure> {
     }
 }
 
-/// Up to a sixteenth of `wait`, so that many who began together do not end together.
+/// Returns up to a sixteenth of `wait`, so that queries that started together do not time out
+/// together.
 fn jitter(wait: Duration) -> Duration {
     let mut byte = [0];
     let drawn = aws_lc_rs::rand::fill(&mut byte).map_or(0, |()| u32::from(byte[0]));
     wait / 16 * drawn / 255
 }
 
-/// The last change of what is asked, or of anything where that is not kept.
+/// Returns the revision of the last change to the requested data, or the state's revision if that
+/// is not tracked.
 fn modified(call: &Call, state: &MeshState) -> Revision {
     let of_policy = || {
         let services = state.policy.services.values().map(|entry| entry.modified).max();
-        // also one that changed no service, or took one away
+        // Include versions that changed no service or removed one.
         let version = state.policy.versions.get_max().map(|(_, version)| version.revision);
         services.max(version).unwrap_or(Revision::ZERO)
     };
@@ -132,7 +135,8 @@ fn modified(call: &Call, state: &MeshState) -> Revision {
         RouteId::Audit => audit::modified(state, &call.query),
         RouteId::Service | RouteId::Health => call.name().map_or(state.revision, of_service),
         RouteId::Policy | RouteId::PolicyObject | RouteId::PolicyVersion => of_policy(),
-        // with them it says whether the last one is on trial, which ends without another
+        // The version list shows whether the last version is pending confirmation, which can end
+        // without a new version.
         _ => state.revision,
     }
 }
@@ -196,7 +200,7 @@ pub(super) fn status(call: &Call) -> Result<Answer, Failure> {
     Answer::json(&status, status.revision)
 }
 
-/// How this server is.
+/// Returns the status of this server.
 pub(super) fn server_status(call: &Call) -> Result<ServerStatus, Failure> {
     let (node, in_force) = (&call.server.node, call.server.node.in_force());
     let state = &in_force.state;
@@ -287,8 +291,8 @@ fn bundle(state: &MeshState) -> Result<BundleAnswer, Failure> {
     })
 }
 
-/// The servers on record, with what this server knows of the membership, and the leader of how they
-/// fare.
+/// Returns the recorded servers, with this server's view of the membership and the leader's view of
+/// their health.
 pub(super) fn servers(
     call: &Call, state: &MeshState, healths: &BTreeMap<u64, ServerHealth>,
 ) -> Vec<ServerInfo> {
@@ -362,7 +366,8 @@ fn service(state: &MeshState, name: &ServiceName) -> Result<ServiceAnswer, Failu
 }
 
 fn health(state: &MeshState, name: &ServiceName, passing: bool) -> Vec<InstanceHealth> {
-    // Both are in node and instance order; endpoints only lack those whose node is not known.
+    // Both are sorted by node and instance. The endpoints only lack the instances whose node is
+    // unknown.
     let mut endpoints = compile::endpoints(state, name).endpoints.into_iter().peekable();
     let of = |instance: &Arc<Instance>| {
         let same = |e: &Endpoint| e.node == instance.node && e.instance == instance.spec.id;
@@ -425,7 +430,7 @@ fn policy_object(state: &MeshState, id: &str) -> Result<PolicyText, Failure> {
     let objects = state.policy.files.values().flat_map(|in_force| &in_force.file.objects);
     let found = objects.into_iter().find(|object| object.id() == id);
     let object = found.ok_or_else(|| Failure::not_found("policy object", id))?;
-    // The options of a service are written in its table.
+    // A service's options are written in its table.
     let options =
         state.options(object.service()).filter(|_| matches!(object, PolicyObject::Service(_)));
     let printed: Vec<_> =
@@ -447,7 +452,7 @@ mod tests {
             world.host(node, "a", "web", &[]);
             world.host(node, "b", "web", &[]);
         }
-        // its instances have no endpoints
+        // The instances on this node have no endpoints.
         world.state.nodes.remove("n-2");
         let shown = health(&world.state, &name("web"), false);
         assert_eq!(shown.len(), 4);

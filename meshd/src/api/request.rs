@@ -1,4 +1,5 @@
-//! [`Call`]: one request, read: who, the segment of the path, the query and the body.
+//! Parses an API request into an `ApiRequest`: the caller, the path parameter, the query and the
+//! body.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -31,62 +32,62 @@ const JOIN_BYTES_MAX: usize = 64 << 10;
 const BODY_WAIT: Duration = Duration::from_secs(30);
 const RESTORE_WAIT: Duration = Duration::from_secs(120);
 
-/// One request of somebody who may make it.
+/// An authorized API request.
 pub(super) struct Call {
     pub(super) server: Arc<Server>,
     pub(super) spec: &'static RouteSpec,
     pub(super) by: Principal,
-    /// The request's id, as its answer and the log name it.
+    /// The request ID, which appears in the response and in the log.
     pub(super) id: RequestId,
     pub(super) peer: Option<Peer>,
-    /// The token that was shown, as it came.
+    /// The raw `Authorization` header.
     pub(super) authorization: Option<HeaderValue>,
     pub(super) version: Version,
-    /// Which forms of an answer are liked, as the request says.
+    /// The value of the `Accept` header.
     pub(super) accept: String,
-    /// The feature level that an agent states for its stream; 0 if it states none.
+    /// The feature level that an agent declares for its stream, or 0 if it declares none.
     pub(super) agent_level: u32,
     pub(super) query: Query,
-    /// What stands for `{name}` in the path.
+    /// The value of the `{name}` path parameter.
     segment: Option<String>,
     body: Bytes,
 }
 
-/// The query's parameters; each route knows some.
+/// The query parameters. Each route accepts a subset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Query {
-    /// Wait for something newer.
+    /// Wait for a revision newer than this one.
     pub(super) index: Option<Revision>,
-    /// For so long.
+    /// The maximum time to wait.
     pub(super) wait: Option<Duration>,
-    /// Also from a server that is cut off.
+    /// Allow a response from a server that has no leader.
     pub(super) stale: bool,
-    /// Everything that was written before.
+    /// Include every write that completed before the request.
     pub(super) consistent: bool,
-    /// Only instances that may be used.
+    /// Return only usable instances.
     pub(super) passing: bool,
-    /// An object of policy.
+    /// The ID of a policy object.
     pub(super) id: Option<String>,
-    /// Versions of policy below this one.
+    /// Return policy versions below this one.
     pub(super) before: Option<u64>,
-    /// Entries of the audit log after this one.
+    /// Return audit log entries after this one.
     pub(super) after: Option<u64>,
-    /// Whose audit log.
+    /// The audit log to read.
     pub(super) of: AuditOf,
-    /// At most so many.
+    /// The maximum number of results.
     pub(super) limit: Option<u64>,
-    /// How far back.
+    /// How far back to look.
     pub(super) since: Option<Duration>,
-    /// Of one service.
+    /// Restrict the results to one service.
     pub(super) service: Option<ServiceName>,
-    /// Step by step.
+    /// Return a time series.
     pub(super) series: bool,
-    /// Only what was refused by a rule or a limit.
+    /// Return only traffic that a rule or a rate limit rejected.
     pub(super) denied: bool,
 }
 
 impl Call {
-    /// Reads all of a request but the body of a stream, which is handed back unread.
+    /// Reads the whole request. The body of a streaming route is returned unread.
     pub(super) async fn read(
         server: &Arc<Server>, spec: &'static RouteSpec, by: Principal, id: RequestId, head: &Parts,
         body: Body,
@@ -146,17 +147,17 @@ impl Call {
         self.server.node.propose(by, kind).await
     }
 
-    /// This request's id, if every server reads it in the log.
+    /// Returns this request's ID if all servers can read it from the log.
     pub(super) fn id(&self) -> Option<RequestId> {
         (self.server.node.state().feature_level >= ASKED_LEVEL).then(|| self.id.clone())
     }
 
-    /// From where the caller calls.
+    /// Returns the caller's IP address.
     pub(super) fn address(&self) -> IpAddr {
         address_of(self.peer.as_ref())
     }
 
-    /// The body as JSON, strictly.
+    /// Parses the body as strict JSON.
     pub(super) fn json<T: DeserializeOwned>(&self) -> Result<T, Failure> {
         serde_json::from_slice(&self.body).map_err(|error| {
             let text = format!("the body is not as expected: {error}");
@@ -164,12 +165,12 @@ impl Call {
         })
     }
 
-    /// The body as bytes.
+    /// Returns the raw body.
     pub(super) fn bytes(&self) -> Bytes {
         self.body.clone()
     }
 
-    /// The name in the path.
+    /// Parses the path parameter.
     pub(super) fn name<T>(&self) -> Result<T, Failure>
     where
         T: std::str::FromStr,
@@ -247,7 +248,7 @@ impl Query {
     }
 }
 
-/// The parameters that a route knows.
+/// Returns the query parameters that a route accepts.
 pub(super) fn known(spec: &RouteSpec) -> Vec<&'static str> {
     let mut known = match spec.watch {
         true => vec!["index", "wait", "stale", "consistent"],
@@ -270,15 +271,16 @@ pub(super) fn known(spec: &RouteSpec) -> Vec<&'static str> {
     known
 }
 
-/// From where a peer calls; nowhere, if it came by no connection.
+/// Returns the peer's IP address, or the unspecified address if the request did not come over a
+/// connection.
 pub(super) fn address_of(peer: Option<&Peer>) -> IpAddr {
     peer.map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |peer| peer.address.ip())
 }
 
-/// The feature level that knows commands with their request.
+/// The feature level that introduced request IDs in commands.
 pub(super) const ASKED_LEVEL: u32 = 2;
 
-/// `?stale` and `?stale=true` are the same.
+/// Parses a boolean flag. `?stale` and `?stale=true` are equivalent.
 fn on(value: &str) -> Option<bool> {
     match value {
         "" | "true" | "1" => Some(true),
@@ -287,32 +289,33 @@ fn on(value: &str) -> Option<bool> {
     }
 }
 
-/// How long a blocking query may wait.
+/// Parses the wait time of a blocking query.
 fn wait(value: &str) -> Option<Duration> {
     time(value).filter(|wait| *wait <= Duration::from_secs(WAIT_SECONDS_MAX))
 }
 
-/// How far back flows are asked for.
+/// Parses the look-back period of a flow query.
 fn since(value: &str) -> Option<Duration> {
     time(value).filter(|since| *since <= Duration::from_millis(EDGES_MS_MAX))
 }
 
-/// `1500ms`, `30s`, `5m`, `1h`, or seconds.
+/// Parses `1500ms`, `30s`, `5m`, `1h`, or a bare number of seconds.
 fn time(value: &str) -> Option<Duration> {
     let unit = if value.bytes().all(|b| b.is_ascii_digit()) { "s" } else { "" };
     mesh_core::time::parse_millis(&format!("{value}{unit}")).map(Duration::from_millis)
 }
 
-/// The part of `path` that stands for `{name}` in `pattern`.
+/// Returns the segment of `path` that matches `{name}` in `pattern`.
 fn segment(pattern: &str, path: &str) -> Option<String> {
     let mut pairs = pattern.split('/').zip(path.split('/'));
     pairs.find(|(pattern, _)| pattern.starts_with('{')).map(|(_, found)| found.to_owned())
 }
 
-/// Bytes that the body of a route may have.
+/// Returns the maximum body size of a route, in bytes.
 fn body_max(id: RouteId) -> usize {
     if id == RouteId::ApplyPolicy {
-        // JSON escapes newlines and quotes: room for that, the texts are measured later.
+        // Leave headroom for JSON escaping of newlines and quotes. The texts themselves are
+        // measured later.
         POLICY_APPLY_BYTES_MAX * 3 / 2
     } else if id == RouteId::RestoreSnapshot {
         RESTORE_BYTES_MAX
@@ -320,7 +323,7 @@ fn body_max(id: RouteId) -> usize {
         id,
         RouteId::Enrol | RouteId::JoinServer | RouteId::Renew | RouteId::Issue | RouteId::Login
     ) {
-        // Anybody may send the first two: a certificate request and some names.
+        // The first two routes are unauthenticated. The bodies only hold a CSR and a few names.
         JOIN_BYTES_MAX
     } else {
         API_BODY_BYTES_MAX
@@ -342,7 +345,7 @@ async fn collect(id: RouteId, body: Body) -> Result<Bytes, Failure> {
     })
 }
 
-/// The first thing that an error names in backquotes: the field.
+/// Returns the first backquoted word of an error message, which is the field name.
 fn quoted(text: &str) -> Option<String> {
     let (_, rest) = text.split_once('`')?;
     let (field, _) = rest.split_once('`')?;
@@ -399,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_may_not_send_much() {
+    fn public_routes_have_small_body_limits() {
         let open = ROUTES.iter().filter(|route| route.permission == Permission::Public);
         for route in open.filter(|route| route.request != Kinds::None) {
             assert!(body_max(route.id) <= 64 << 10, "{}", route.path);
@@ -407,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn the_segment_is_found() {
+    fn path_parameter_is_extracted() {
         let name = segment("/v1/nodes/{node}/policy", "/v1/nodes/web-7/policy");
         assert_eq!(name.as_deref(), Some("web-7"));
         assert_eq!(segment("/v1/nodes", "/v1/nodes"), None);

@@ -1,4 +1,4 @@
-//! `GET /v1/scrape`: one job of Prometheus finds the whole mesh here.
+//! `GET /v1/scrape`: Prometheus HTTP service discovery, so that one job scrapes the whole mesh.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,8 +15,8 @@ pub(super) fn targets(call: &Call) -> Result<Answer, Failure> {
     Answer::json(&groups(&state), state.revision)
 }
 
-/// Every agent, at the port where others call it, and every server. Those that are gone too: that
-/// they do not answer is what an alert goes by.
+/// Returns a target for every agent, at its inbound port, and for every server. Gone nodes are
+/// included, because alerts depend on their scrapes failing.
 fn groups(state: &MeshState) -> Vec<ScrapeGroup> {
     let nodes = state.nodes.values().map(|node| {
         let zone = node.zone.as_ref().map(|zone| ("zone", zone.to_string()));

@@ -1,4 +1,4 @@
-//! The control servers: taking one in, taking one out, handing leadership over.
+//! Handlers that add and remove control servers and transfer leadership.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ use crate::credentials::roots_pem;
 
 pub(super) async fn join(call: &Call) -> Result<Answer, Failure> {
     let request: JoinServerRequest = call.json()?;
-    // Anybody may ask: nothing is worked out, and nothing told, before the token is good.
+    // This route is unauthenticated, so do no work and reveal nothing until the token is verified.
     check_token(call, &request.token, &request.secret).await?;
     check_clock(call)?;
     let JoinServerRequest { token, secret, name, api_address, raft_address, .. } = &request;
@@ -38,7 +38,7 @@ pub(super) async fn join(call: &Call) -> Result<Answer, Failure> {
         return Err(Failure::field("feature_level", text));
     }
     let key = CsrKey::from_pem(&request.csr_pem)?;
-    // Before the token is used up, so that a bad key costs none.
+    // Do this before consuming the token, so that a bad key does not waste it.
     let wrapped_kek = call.server.credentials.kek.wrap(&request.wrap_key);
     let wrapped_kek = wrapped_kek.map_err(|e| Failure::field("wrap_key", e.to_string()))?;
     let replaces = replaced(call, name, &key.hash()).await?;
@@ -83,8 +83,9 @@ pub(super) async fn join(call: &Call) -> Result<Answer, Failure> {
     Answer::json(&answer, revision)
 }
 
-/// The Raft id that the newcomer takes the name from: a server that lost its disk comes back with a
-/// new key. One that answers has lost nothing, even if it is behind or of an older release.
+/// Returns the Raft ID of the server whose name the joining server takes over. A server that lost
+/// its disk comes back with a new key. A server that still responds has lost nothing, even if it is
+/// behind or runs an older release.
 async fn replaced(call: &Call, name: &ServerName, key: &KeyHash) -> Result<Option<u64>, Failure> {
     let state = call.server.node.state();
     let known = state.servers.get(name).filter(|known| known.key != *key);
@@ -103,7 +104,7 @@ async fn replaced(call: &Call, name: &ServerName, key: &KeyHash) -> Result<Optio
     Ok(Some(known.id))
 }
 
-/// Gives nobody the place of a server that answers, or of which nobody knows whether it does.
+/// Refuses to replace a server that still responds or whose status is unknown.
 fn check_place(name: &ServerName, silent_ms: Option<u64>) -> Result<(), Failure> {
     match silent_ms {
         Some(silent_ms) if silent_ms > SILENT_MS_MAX => Ok(()),
@@ -124,7 +125,7 @@ fn check_place(name: &ServerName, silent_ms: Option<u64>) -> Result<(), Failure>
     }
 }
 
-/// The feature level that `ReplaceServer1` is of.
+/// The feature level that introduced `ReplaceServer1`.
 const REPLACES_FROM: u32 = 2;
 
 pub(super) async fn transfer(call: &Call) -> Result<Answer, Failure> {
@@ -158,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_is_taken_only_from_a_server_that_is_known_to_be_silent() {
+    fn only_a_known_unreachable_server_can_be_replaced() {
         let name = "ctl-2".parse().unwrap();
         let kind = |silent_ms| check_place(&name, silent_ms).map_err(|failure| failure.kind);
         assert_eq!(kind(Some(SILENT_MS_MAX + 1)), Ok(()));

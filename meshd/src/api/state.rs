@@ -22,35 +22,35 @@ use crate::query::QueryRouter;
 
 /// The subsystems of a running server, as API handlers use them, and the API's own limits.
 pub(crate) struct Server {
-    /// Its part in the cluster: state, writes, members.
+    /// The Raft node, which provides state, writes and membership.
     pub(crate) node: Node,
     pub(crate) autopilot: Arc<Autopilot>,
-    /// How scheduled backups fare, if it makes any.
+    /// The status of scheduled backups, if they are configured.
     pub(crate) backups: Option<Arc<Backups>>,
-    /// How far its clock is off. Ephemeral.
+    /// This server's clock skew. Ephemeral.
     pub(crate) clock_skew: Arc<Off>,
     pub(crate) credentials: Arc<Credentials>,
     pub(crate) distributor: Arc<Distributor>,
-    /// What happened. Ephemeral.
+    /// Recent events. Ephemeral.
     pub(crate) events: Arc<Events>,
-    /// What agents counted of their calls. Ephemeral.
+    /// Traffic counts reported by agents. Ephemeral.
     pub(crate) flows: Arc<Flows>,
     pub(crate) liveness: Arc<LivenessTracker>,
     pub(crate) queries: Arc<QueryRouter>,
-    /// Attempts that may still be made.
+    /// The remaining budgets for attempts.
     pub(crate) attempt_limits: Budgets,
-    /// What each caller asked lately.
+    /// The recent request rate of each client.
     pub(crate) rate_limits: Rates,
-    /// Blocking queries that may still wait.
+    /// Permits for blocking queries.
     pub(crate) blocking_queries: Semaphore,
-    /// How long certificates of agents and their services are good for.
+    /// The lifetime of agent and service certificates.
     pub(crate) leaf_ttl: Duration,
-    /// What it goes by, for people.
+    /// The configuration in human-readable form.
     pub(crate) config_dump: String,
-    /// What is counted.
+    /// The server's metrics.
     pub(crate) metrics: Metrics,
-    /// Where it is read.
+    /// The registry from which metrics are scraped.
     pub(crate) registry: Arc<Mutex<Registry>>,
-    /// Tells streams and waiting queries to end.
+    /// Cancelled to end streams and blocking queries.
     pub(crate) stop: CancellationToken,
 }

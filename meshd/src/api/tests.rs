@@ -1,4 +1,4 @@
-//! The API as clients meet it: a server of its own over TLS on loopback.
+//! API tests that run a real server over TLS on loopback.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "tests fail by panicking")]
 
 mod abuse;

@@ -1,4 +1,4 @@
-//! Tokens: made, listed without their secrets, forgotten.
+//! Handlers that create, list and delete tokens. Listings never include secrets.
 
 use std::time::Duration;
 

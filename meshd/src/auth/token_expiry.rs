@@ -1,26 +1,26 @@
-//! What is to be said of the API's tokens before they end. Pure.
+//! Expiry warnings for API tokens. This module is pure.
 //!
-//! A token for an hour ends as it was meant to; one that was made to last is missed when it is gone.
+//! Only long-lived tokens get a warning, because a short-lived token is expected to expire.
 
 use mesh_core::state::MeshState;
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::{Role, Token, TokenGrant};
 use mesh_net::tls::OFFLINE_GRACE_MS;
 
-/// Tokens of a shorter life end as they were meant to: a week.
+/// Tokens with a lifetime below this (a week) are meant to expire, and get no expiry warning.
 const LASTING_MS: u64 = 7 * 86_400_000;
-/// Permille of a token's life that are left when its end is warned of.
+/// The remaining share of a token's lifetime, in permille, at which the expiry warning starts.
 const WARN_PERMILLE: u64 = 100;
-/// Tokens named in one answer.
+/// The maximum number of tokens named in the warnings of one response.
 const WARNINGS_MAX: usize = 8;
 
-/// When the last of the admins' tokens ends; none if none is left at `now`.
+/// Returns when the last admin token expires, or `None` if none is valid at `now`.
 pub(crate) fn last_admin(state: &MeshState, now: UnixMillis) -> Option<UnixMillis> {
     let admins = state.tokens.values().filter(|token| role(token) == Some(&Role::Admin));
     admins.map(|token| token.expires_at).filter(|end| *end > now).max()
 }
 
-/// What ends soon, and what to do about it.
+/// Returns warnings about tokens that expire soon, each with a remedy.
 pub(crate) fn warnings(state: &MeshState, now: UnixMillis) -> Vec<String> {
     let mut soon = state.tokens.values().filter_map(|token| warning(state, token, now));
     let mut said: Vec<String> = soon.by_ref().take(WARNINGS_MAX).collect();
@@ -42,10 +42,11 @@ fn ends_soon(token: &Token, now: UnixMillis) -> bool {
     role(token).is_some() && life >= LASTING_MS && left > 0 && left <= life / 1000 * WARN_PERMILLE
 }
 
-/// Until when servers show the former anchor that `token` names, if it is to last longer than that.
+/// Returns when servers stop presenting the retired root CA that `token` may be pinned to, if the
+/// token outlives that time.
 ///
-/// Goes by when the anchor was retired: a token that was made while the next one signed already names
-/// that. Which one it names is not on record, so that the warning says "may".
+/// This is an estimate from the root's retirement time. A token created after the next root began
+/// signing is already pinned to that one, but the pin is not stored, so the warning says "may".
 fn loses_anchor(state: &MeshState, token: &Token, now: UnixMillis) -> Option<UnixMillis> {
     let former = state.former_anchors().iter().find(|former| token.made_at < former.retired_at)?;
     let until = former.retired_at.plus(OFFLINE_GRACE_MS);
@@ -107,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_made_to_last_is_warned_of_before_it_ends() {
+    fn long_lived_token_warns_before_expiry() {
         let api = |role| TokenGrant::Api { role };
         let state = state([
             token("admin", api(Role::Admin), 90),
@@ -127,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn what_outlasts_the_anchor_that_it_names_is_warned_of() {
+    fn token_outliving_its_pinned_root_warns() {
         let api = || TokenGrant::Api { role: Role::Viewer };
         let mut late = token("late", api(), 365);
         late.made_at = MADE.plus(3 * DAY);
@@ -151,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_an_end_to_what_is_said() {
+    fn number_of_warnings_is_limited() {
         let grant = || TokenGrant::Api { role: Role::Viewer };
         let many = (0..WARNINGS_MAX + 3).map(|number| token(&format!("t{number}"), grant(), 10));
         let said = warnings(&state(many), MADE.plus(10 * DAY - 1));

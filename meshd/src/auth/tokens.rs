@@ -1,7 +1,7 @@
-//! Making tokens, and checking the secrets that their bearers show.
+//! Creates tokens and verifies their secrets.
 //!
-//! State keeps of a token its id and the SHA-256 of its secret; the secret itself is in the one
-//! text handed to the bearer. 32 random bytes need no slow hash.
+//! The state stores only a token's id and the SHA-256 of its secret. The secret itself appears only
+//! in the string given to the bearer. It has 32 random bytes, so no slow hash is needed.
 
 use std::time::Duration;
 
@@ -15,31 +15,32 @@ use mesh_net::hash;
 use mesh_net::token::{JoinToken, TokenKind};
 use zeroize::Zeroizing;
 
-/// Characters of a token's id.
+/// The length of a token id.
 const ID_LEN: usize = 12;
-/// 32 letters and digits without those that look alike (`l` and `1`, `o` and `0`), so that five
-/// bits of a random byte choose one without bias.
+/// The alphabet of token ids. It omits look-alikes (`l` and `1`, `o` and `0`) and has 32
+/// characters, so that five random bits select one without bias.
 const ID_ALPHABET: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
 
-/// The system gives no randomness.
+/// The system's random number generator failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("cannot get random bytes from the system")]
 pub struct NoRandomness;
 
-/// A new token: what the state keeps, and what its bearer gets. The latter is wiped when dropped,
-/// and its `Debug` leaves the secret out.
+/// A new token: the record to store and the credential for the bearer. The credential is zeroed on
+/// drop, and its `Debug` output omits the secret.
 #[derive(Clone, Debug)]
 pub struct NewToken {
-    /// For the command that records it.
+    /// The record to store in the replicated state.
     pub record: Token,
-    /// For its bearer, once, by [`JoinToken::to_text`].
+    /// The credential, shown to the bearer once with `JoinToken::to_text`.
     pub bearer: JoinToken,
 }
 
-/// Makes a token at `made_at` that grants `grant` for `life`, pinned to the CA with this `root`.
+/// Creates a token for `grant` that is valid from `made_at` for `life` and is pinned to the CA
+/// `root`.
 ///
 /// # Errors
-/// [`NoRandomness`].
+/// `NoRandomness`.
 pub fn create(
     grant: TokenGrant, (made_at, life): (UnixMillis, Duration), note: String, root: &CertDer,
 ) -> Result<NewToken, NoRandomness> {
@@ -54,28 +55,28 @@ pub fn create(
     Ok(NewToken { record, bearer })
 }
 
-/// The hash by which the state knows the secret that a request shows as 64 hex digits; `None` if
-/// it is none.
+/// Returns the stored hash for a secret given as 64 hex digits, or `None` if it is malformed.
 pub fn secret_hash(secret_hex: &str) -> Option<KeyHash> {
     let mut secret = Zeroizing::new([0; 32]);
     hex::decode_to_slice(secret_hex, &mut *secret).ok()?;
     Some(hash::key_hash(&*secret))
 }
 
-/// Whether `shown` is the hash of the secret of `token`, and `token` had not ended at `now`.
+/// Returns whether `shown` is the hash of the token's secret and the token has not expired at
+/// `now`.
 pub fn is_valid(token: &Token, shown: &KeyHash, now: UnixMillis) -> bool {
-    // Both are looked at, so that time does not tell which failed.
+    // Evaluate both conditions, so that timing does not reveal which one failed.
     let same = hash::equal(&token.secret.0, &shown.0);
     same & (now < token.expires_at)
 }
 
-/// Whether `shown` is the hash of the secret of the token `id` of `state`, whatever it is still
-/// good for.
+/// Returns whether `shown` is the hash of the secret of token `id`, even if that token is expired
+/// or used.
 pub fn is_secret_of(state: &MeshState, id: &TokenId, shown: &KeyHash) -> bool {
     state.tokens.get(id).is_some_and(|token| hash::equal(&token.secret.0, &shown.0))
 }
 
-/// The kind of text that carries a token for `grant`.
+/// Returns the token kind for `grant`.
 fn kind(grant: &TokenGrant) -> TokenKind {
     match grant {
         TokenGrant::JoinNode { .. } => TokenKind::JoinNode,
@@ -108,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_carries_its_kind_its_pin_and_the_secret_of_its_record() {
+    fn token_carries_kind_ca_pin_and_secret() {
         let cases = [
             (
                 TokenGrant::JoinNode { node: None, policy: NodePolicy::default() },
@@ -149,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_secret_opens_and_only_until_the_end() {
+    fn token_is_valid_only_with_secret_and_before_expiry() {
         let token = new(TokenGrant::Api { role: Role::Admin }).record;
         let right = token.secret;
         assert!(is_valid(&token, &right, UnixMillis(99)));

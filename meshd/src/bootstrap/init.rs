@@ -1,4 +1,4 @@
-//! `mesh init`: makes a new mesh, of which this host is the first server.
+//! `mesh init`: creates a new mesh with this host as its first server.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -21,71 +21,73 @@ use crate::config::{Config, KekSource, load_kek, load_passphrase};
 use crate::disk::{Disk, DiskError};
 use crate::raft_parts::parts;
 
-/// A cluster of one elects itself within an election timeout.
+/// A single-node cluster elects itself within one election timeout.
 const COMMIT_MAX: Duration = Duration::from_secs(20);
-/// How long the first admin token lasts unless asked otherwise: 90 days.
+/// The default lifetime of the first admin token: 90 days.
 pub const TOKEN_LIFE: Duration = Duration::from_secs(90 * 86_400);
 
-/// What the new mesh is to be.
+/// The options for a new mesh.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitOptions {
     /// The settings of its first server.
     pub config: Config,
-    /// The namespace of all identities, for good; `None` makes `<12 hex>.mesh.internal`.
+    /// The trust domain of all identities, which cannot be changed later. `None` generates `<12
+    /// hex>.mesh.internal`.
     pub trust_domain: Option<TrustDomain>,
-    /// This datacenter, for good.
+    /// The name of this datacenter, which cannot be changed later.
     pub datacenter: Datacenter,
-    /// What happens to calls that no rule allows.
+    /// How traffic that no rule allows is handled.
     pub access: AccessMode,
-    /// Where the first admin token goes (0600); `ca.pem` is written beside it.
+    /// Where to write the first admin token (0600). `ca.pem` is written next to it.
     pub token_out: PathBuf,
-    /// How long that token lasts, a year at most.
+    /// The lifetime of that token, at most a year.
     pub token_life: Duration,
-    /// The highest feature level that this server will speak, which is the mesh's at first.
+    /// The highest feature level that this server supports, which is also the mesh's initial level.
     pub level: u32,
 }
 
-/// What was made.
+/// The result of `init`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitAnswer {
-    /// The namespace of all identities.
+    /// The trust domain of all identities.
     pub trust_domain: TrustDomain,
-    /// SHA-256 of the root certificate, as tokens carry it.
+    /// The SHA-256 of the root certificate, as it appears in tokens.
     pub ca_sha256: KeyHash,
-    /// The first admin token.
+    /// The file with the first admin token.
     pub token_file: PathBuf,
-    /// When it ends.
+    /// When that token expires.
     pub token_ends: UnixMillis,
-    /// The root certificate as PEM.
+    /// The file with the root certificate in PEM.
     pub ca_file: PathBuf,
 }
 
-/// Why no mesh was made. Nothing of it is usable then; the data directory must be emptied first.
+/// The reason why `init` failed. Nothing that it wrote is usable, and the data directory must be
+/// emptied before another attempt.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum InitError {
     /// The data directory is in use, or cannot be written.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// A file that would be written exists.
+    /// An output file already exists.
     #[error("{} exists already: move it away, or name another with --token-out", .0.display())]
     Exists(PathBuf),
-    /// The key-encryption key cannot be made or read.
+    /// The key-encryption key cannot be created or read.
     #[error("cannot make or read the key-encryption key")]
     Kek(#[from] Box<KekError>),
-    /// The CA cannot be made.
+    /// The CA cannot be created.
     #[error("cannot make the CA")]
     Ca(#[from] Box<CaError>),
-    /// This server's certificate cannot be made.
+    /// This server's certificate cannot be issued.
     #[error("cannot make this server's certificate: {0}")]
     Leaf(String),
-    /// The random trust domain.
+    /// The generated trust domain is invalid.
     #[error(transparent)]
     TrustDomain(#[from] InvalidTrustDomain),
-    /// The system gives no randomness.
+    /// The system provides no randomness.
     #[error(transparent)]
     Random(#[from] NoRandomness),
-    /// The Raft port is taken.
+    /// The Raft port is in use.
     #[error(transparent)]
     Listen(#[from] Box<ListenError>),
     /// Raft cannot start.
@@ -94,7 +96,7 @@ pub enum InitError {
     /// The first command was not written.
     #[error("cannot write the first state")]
     Propose(#[from] Box<ProposeError>),
-    /// The log was not closed well.
+    /// The log was not closed cleanly.
     #[error("cannot close the log: {0}")]
     Close(String),
     /// The token or the CA certificate cannot be written.
@@ -105,10 +107,10 @@ pub enum InitError {
     Thread(#[from] tokio::task::JoinError),
 }
 
-/// Makes a new mesh. Afterwards the server is started by [`crate::run()`].
+/// Creates a new mesh. Start the server afterwards with `run`.
 ///
 /// # Errors
-/// [`InitError`].
+/// `InitError` if any step fails.
 pub async fn init(options: InitOptions) -> Result<InitAnswer, InitError> {
     let made = {
         let options = options.clone();
@@ -150,10 +152,10 @@ pub async fn init(options: InitOptions) -> Result<InitAnswer, InitError> {
     let (text, root) = (bearer.to_text(), pem::certificates([&ca.root]));
     let write = move || {
         files::write_atomic(&ca_file, root.as_bytes())?;
-        // public: operators and tools verify by it
+        // The file is public, because operators and tools use it to verify servers.
         Disk::world_readable(&ca_file)?;
         files::write_atomic(&token_file, format!("{}\n", text.as_str()).as_bytes())?;
-        // Last: from here on the server can start.
+        // Write this last, because it allows the server to start.
         made.disk.write_membership(&made.identity)?;
         Ok::<_, InitError>(())
     };
@@ -161,7 +163,7 @@ pub async fn init(options: InitOptions) -> Result<InitAnswer, InitError> {
     Ok(answer)
 }
 
-/// What is on disk before the first command.
+/// Everything that is prepared before the first command is proposed.
 struct Made {
     disk: Disk,
     identity: ServerIdentity,
@@ -199,7 +201,7 @@ fn make(options: &InitOptions) -> Result<Made, InitError> {
     Ok(Made { disk, identity, server_key: request.hash(), ca })
 }
 
-/// The key-encryption key: a new one, unless one lies there.
+/// Loads the key-encryption key, or creates it if there is none.
 fn make_kek(config: &Config) -> Result<Kek, KekError> {
     match &config.kek {
         KekSource::File(path) if !path.exists() => {
@@ -217,7 +219,7 @@ fn random_trust_domain() -> Result<TrustDomain, InitError> {
     Ok(format!("{}.mesh.internal", hex::encode(bytes)).parse()?)
 }
 
-/// Runs the cluster of one just long enough to write its first command.
+/// Runs a single-node cluster just long enough to commit the first command.
 async fn commit(
     options: &InitOptions, disk: &Disk, identity: &ServerIdentity, command: CommandKind,
 ) -> Result<(), InitError> {

@@ -1,4 +1,4 @@
-//! `meshd join`: makes this host a further server of a mesh.
+//! `meshd join`: adds this host to a mesh as an additional server.
 
 use std::path::PathBuf;
 
@@ -17,23 +17,23 @@ use crate::ca::{Kek, KekError, WrapKey};
 use crate::config::{Config, KekSource, load_kek, load_passphrase};
 use crate::disk::{Disk, DiskError};
 
-/// Which mesh to join, and as what.
+/// The mesh to join and this server's settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinOptions {
     /// The settings of this server.
     pub config: Config,
     /// The file with the join token.
     pub token_file: PathBuf,
-    /// The API of any server of the mesh, as `host:port`.
+    /// The API address of any server in the mesh, as `host:port`.
     pub server: String,
-    /// The highest feature level that this server will speak.
+    /// The highest feature level that this server supports.
     pub level: u32,
 }
 
-/// What this server is now.
+/// The result of `join`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinAnswer {
-    /// The mesh.
+    /// The trust domain of the mesh.
     pub trust_domain: TrustDomain,
     /// This server's Raft id.
     pub id: u64,
@@ -51,39 +51,39 @@ pub enum JoinError {
     /// The token cannot be read.
     #[error("cannot read the join token")]
     TokenFile(#[from] FileError),
-    /// It is no token.
+    /// The file does not contain a token.
     #[error("{} holds no join token", path.display())]
     Token {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// Why.
+        /// The parse error.
         #[source]
         source: InvalidToken,
     },
-    /// It is a token for something else.
+    /// The token is not a server join token.
     #[error("the token is for {found}, expected one of `mesh token create --server {expected}`")]
     TokenKind {
-        /// What it is for.
+        /// The purpose of the token.
         found: &'static str,
-        /// This server.
+        /// This server's name.
         expected: String,
     },
-    /// No key.
+    /// The key or the certificate request cannot be created.
     #[error(transparent)]
     Csr(#[from] CsrError),
-    /// The server did not take this one in.
+    /// The join request failed.
     #[error("the mesh did not take this server in")]
     Call(#[from] Box<ClientError>),
-    /// The answer's certificates are not those the token names.
+    /// The certificates in the response do not match the CA that the token pins.
     #[error("the roots of the answer are not the CA that the token names")]
     OtherCa,
-    /// The answer's certificates do not parse.
+    /// The certificates in the response cannot be parsed.
     #[error("the answer's certificates are not usable")]
     Tls(#[from] Box<TlsError>),
     /// The key-encryption key was not wrapped to this server.
     #[error("cannot unwrap the key-encryption key")]
     Wrap(#[from] WrapError),
-    /// The key-encryption key cannot be kept.
+    /// The key-encryption key cannot be stored.
     #[error("cannot keep the key-encryption key")]
     Kek(#[from] Box<KekError>),
     /// A thread for blocking work failed.
@@ -91,11 +91,11 @@ pub enum JoinError {
     Thread(#[from] tokio::task::JoinError),
 }
 
-/// Joins. Afterwards the server is started by [`crate::run()`], and the leader takes it into the
-/// cluster as soon as its Raft port answers.
+/// Joins the mesh. Start the server afterwards with `run`; the leader admits it to the cluster as
+/// soon as its Raft port responds.
 ///
 /// # Errors
-/// [`JoinError`]. A token that was sent is used up, but for this same request.
+/// `JoinError`. Once sent, the token is used up, except for a repeat of this same request.
 pub async fn join(options: JoinOptions) -> Result<JoinAnswer, JoinError> {
     let JoinOptions { config, token_file, server, level } = options;
     let disk = Disk::new(&config.data_dir);
@@ -123,7 +123,7 @@ pub async fn join(options: JoinOptions) -> Result<JoinAnswer, JoinError> {
     tokio::task::spawn_blocking(move || keep(&disk, &config, &key, &kek, answer)).await?
 }
 
-/// Makes the data directory and reads the token.
+/// Creates the data directory and reads the token.
 fn prepare(disk: &Disk, config: &Config, path: PathBuf) -> Result<JoinToken, JoinError> {
     let text = Secret::from_file(&path)?;
     let token: JoinToken =
@@ -139,8 +139,9 @@ fn prepare(disk: &Disk, config: &Config, path: PathBuf) -> Result<JoinToken, Joi
     Err(JoinError::TokenKind { found, expected: config.name.to_string() })
 }
 
-/// The chain was verified against the pin; the roots to trust from now on must hold it too, or the
-/// chain show it as a former root: the token may be older than the last rotation.
+/// Checks that the pinned root, against which the TLS chain was verified, is among the roots to
+/// trust from now on. It may instead appear in the chain as a retired root, because the token may
+/// predate the last rotation.
 fn check_roots(answer: &JoinServerAnswer, token: &JoinToken) -> Result<(), JoinError> {
     let roots = roots_from_pem(&answer.roots_pem).map_err(Box::new)?;
     let shown = roots_from_pem(&answer.chain_pem).map_err(Box::new)?;
@@ -162,16 +163,17 @@ fn keep(
     Ok(JoinAnswer { trust_domain, id, servers })
 }
 
-/// Keeps the mesh's key where the settings want it. Another one that lies there is set aside: the
-/// token is used up, so that to refuse would cost a new one each time.
+/// Stores the mesh's key where the settings specify. A different key at that path is set aside
+/// rather than reported as an error, because the token is already used up and each failure would
+/// cost a new one.
 fn keep_kek(config: &Config, kek: &Kek) -> Result<(), KekError> {
     match &config.kek {
-        // A server that joins again has it already.
+        // A server that rejoins already has the key.
         KekSource::File(_) if has_same(config, kek) => Ok(()),
         KekSource::File(path) => {
             let passphrase = load_passphrase(config)?;
             if let Some(aside) = Kek::set_aside(path)? {
-                // no log is kept while a server joins, and somebody has to know
+                // Logging is not set up during a join, and the operator needs to know this.
                 eprintln!(
                     "the former key-encryption key {} is {} now: keep it as long as backups of \
                      another mesh may need it",
@@ -181,7 +183,8 @@ fn keep_kek(config: &Config, kek: &Kek) -> Result<(), KekError> {
             }
             kek.store(path, &config.data_dir, passphrase.as_ref())
         }
-        // Whoever uses a credential brings the mesh's key there; it must be readable.
+        // With a systemd credential, the operator installs the mesh's key. Check that it is
+        // readable.
         KekSource::Credential => load_kek(config).map(drop),
     }
 }
@@ -196,9 +199,9 @@ mod tests {
 
     use super::*;
 
-    /// As after a `mesh init` on a host that was to join.
+    /// This happens after running `mesh init` on a host that was meant to join.
     #[test]
-    fn the_key_of_another_mesh_is_not_in_the_way() {
+    fn key_of_another_mesh_is_set_aside() {
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join("kek");
         let data = home.path().join("data");
@@ -206,7 +209,7 @@ mod tests {
         config.kek = KekSource::File(path.clone());
         let (former, kek) = (Kek::generate().unwrap(), Kek::generate().unwrap());
         former.store(&path, &data, None).unwrap();
-        // the second time it is there already
+        // On the second pass the key is already in place.
         for _ in 0..2 {
             keep_kek(&config, &kek).unwrap();
             assert!(has_same(&config, &kek));

@@ -1,4 +1,4 @@
-//! `mesh server recover`: goes on with this server alone when a majority is lost for good.
+//! `mesh server recover`: continues with this server alone after a permanent loss of quorum.
 
 use std::time::Duration;
 
@@ -16,51 +16,52 @@ use crate::disk::{Disk, DiskError};
 
 pub(crate) const DIAL_MAX: Duration = Duration::from_secs(1);
 
-/// What this server would go on with, and without.
+/// A recovery plan: what this server would keep and what it would lose.
 #[derive(Debug)]
 pub struct Plan {
     recovery: Recovery,
     disk: Disk,
-    /// How this server is reached from then on: by its settings, for it may have moved.
+    /// This server's addresses after recovery. They come from its configuration, because it may
+    /// have moved.
     node: ServerNode,
     /// This server.
     pub server: ServerName,
-    /// The other voters, each with whether its Raft port answers.
+    /// The other voters, each with whether its Raft port is reachable.
     pub others: Vec<(ServerName, bool)>,
 }
 
-/// Why it cannot.
+/// An error planning or running a recovery.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PlanError {
-    /// The data directory is of no use.
+    /// The data directory is unusable.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// Its log is of no use, or cannot be written.
+    /// The Raft log is unusable or cannot be written.
     #[error(transparent)]
     Recover(#[from] Box<RecoverError>),
-    /// There is nothing to recover from.
+    /// A majority of voters is reachable, so no recovery is needed.
     #[error(
         "{} answer, and {needed} of {voters} voters are a majority: start meshd here rather; going on alone would split the mesh in two",
         .answer.join(", ")
     )]
     Majority {
-        /// Those that answer, this server among them.
+        /// The reachable voters, including this server.
         answer: Vec<String>,
-        /// How many decide.
+        /// The size of a majority.
         needed: usize,
-        /// How many vote.
+        /// The number of voters.
         voters: usize,
     },
-    /// A thread for blocking work failed.
+    /// A blocking task failed.
     #[error("cannot work on the disk")]
     Thread(#[from] tokio::task::JoinError),
 }
 
-/// Reads this server's disk, which nothing else may use meanwhile, and looks who else answers.
+/// Reads this server's data directory, which must not be in use, and probes the other voters.
 ///
 /// # Errors
-/// [`PlanError`], also if those that answer are a majority; nothing is changed.
+/// `PlanError`, including when a majority is reachable. Nothing is changed.
 pub async fn plan(config: &Config) -> Result<Plan, PlanError> {
     let disk = Disk::new(&config.data_dir);
     let of_task = disk.clone();
@@ -69,7 +70,7 @@ pub async fn plan(config: &Config) -> Result<Plan, PlanError> {
         let me = disk.membership()?;
         let server = me.name.clone();
         let recovery = Recovery::open(&disk.raft(), me, FEATURE_LEVEL).map_err(Box::new);
-        // opening it writes, too
+        // Opening the log also writes files.
         disk.give_back()?;
         Ok::<_, PlanError>((server, recovery?))
     };
@@ -94,7 +95,7 @@ pub async fn plan(config: &Config) -> Result<Plan, PlanError> {
 }
 
 impl Plan {
-    /// What may be lost and what happens, for people.
+    /// Returns a human-readable description of the recovery and of what may be lost.
     pub fn text(&self) -> String {
         let state = self.recovery.state();
         let (last, uncertain) = (self.recovery.last(), self.recovery.uncertain());
@@ -131,11 +132,11 @@ impl Plan {
         asked.unwrap_or(least).max(least)
     }
 
-    /// Makes this server the only one, in an epoch above its own, and no lower than `epoch`. It is
-    /// started afterwards as ever.
+    /// Makes this server the only member, in an epoch that is higher than its current one and at
+    /// least `epoch`. The server can then be started normally.
     ///
     /// # Errors
-    /// [`PlanError`]; then all is as it was.
+    /// `PlanError`, in which case nothing has changed.
     pub async fn carry_out(self, epoch: Option<u64>) -> Result<Revision, PlanError> {
         let epoch = self.epoch(epoch);
         let Self { recovery, disk, node, .. } = self;
@@ -148,9 +149,9 @@ impl Plan {
     }
 }
 
-/// The first epoch that nobody can have had at `now`. One more than this server knows of does not do:
-/// another server may have gone on alone before, which this one never heard of. So it is the age of
-/// the mesh, which has risen since.
+/// Returns the lowest epoch that no server can have used by `now`. Incrementing the local epoch is
+/// not enough, because another server may have been recovered without this one's knowledge. The age
+/// of the mesh in seconds is used instead, since it has grown since any earlier recovery.
 pub(crate) fn least_epoch(state: &MeshState, now: UnixMillis) -> u64 {
     let made = state.mesh.as_ref().map_or(now, |mesh| mesh.created_at);
     (now.since(made) / 1000).max(state.revision.epoch + 1)
@@ -169,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_two_recoveries_begin_the_same_epoch() {
+    fn recoveries_never_share_an_epoch() {
         let made = UnixMillis(1_800_000_000_000);
         let mesh = Mesh {
             trust_domain: "td".parse().unwrap(),
@@ -188,7 +189,7 @@ mod tests {
             mesh: mesh.clone(),
             ..MeshState::default()
         };
-        // ctl-2 goes on alone and is lost; then ctl-3, which never heard of that
+        // ctl-2 is recovered and then lost. ctl-3 is recovered later without knowing about that.
         let first = least_epoch(&state(1), made.plus(86_400_000));
         let second = least_epoch(&state(1), made.plus(86_460_000));
         assert!(first > 1 && second > first, "{first}, {second}");

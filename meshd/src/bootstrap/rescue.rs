@@ -1,7 +1,8 @@
-//! `mesh token rescue`: an admin token by the key of this host's server, for root when none is left.
+//! `mesh token rescue`: lets root create an admin token with the local server's key when no admin
+//! token is left.
 //!
-//! Whoever can read that key can read the one to the CA's keys too: this gives him nothing that he
-//! did not have, and stands in the audit log.
+//! Anyone who can read that key can also read the key-encryption key, so this grants no new
+//! privilege. The operation is recorded in the audit log.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -13,29 +14,29 @@ use mesh_net::client::{ClientBuilder, ClientError, ErrorKind, Trust};
 use crate::config::Config;
 use crate::disk::{Disk, DiskError};
 
-/// A cluster that has just started elects a leader within this, also with `wan`.
+/// A cluster that has just started elects a leader within this time, even with the `wan` profile.
 const LEADER_WITHIN: Duration = Duration::from_secs(20);
 const AGAIN_AFTER: Duration = Duration::from_millis(300);
 
-/// Why there is no token.
+/// An error creating a rescue token.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RescueError {
-    /// The data directory is of no use, or not to be read by this user.
+    /// The data directory is unusable, or this user cannot read it.
     #[error("cannot take the key of this host's server; only root and the user of meshd can")]
     Disk(#[from] DiskError),
-    /// The server did not make one.
+    /// The server did not create a token.
     #[error("the server on this host made no token: is meshd running, and has it a leader?")]
     Call(#[from] Box<ClientError>),
-    /// A thread for blocking work failed.
+    /// A blocking task failed.
     #[error("cannot work on the disk")]
     Thread(#[from] tokio::task::JoinError),
 }
 
-/// Has the server of `config`, which must run on this host, make an admin token for `life`.
+/// Asks the local server described by `config` for an admin token with lifetime `life`.
 ///
 /// # Errors
-/// [`RescueError`].
+/// `RescueError`.
 pub async fn admin_token(
     config: &Config, life: Duration,
 ) -> Result<CreateTokenAnswer, RescueError> {
@@ -52,11 +53,11 @@ pub async fn admin_token(
         ttl_seconds: life.as_secs(),
         note: format!("by root on {}", config.name),
     };
-    // Typed right after the server was started, this comes before a leader.
+    // Right after the server has started, there may be no leader yet.
     let until = Instant::now() + LEADER_WITHIN;
     loop {
         match client.create_token(&request).await {
-            // Who does not answer at all does not run.
+            // Retry only if the server responded. Otherwise it is not running.
             Err(why @ ClientError::Api { .. })
                 if why.kind() == ErrorKind::Unavailable && Instant::now() < until =>
             {
@@ -67,7 +68,7 @@ pub async fn admin_token(
     }
 }
 
-/// Where this host reaches a listener.
+/// Returns the address at which this host can connect to `listener`.
 fn local(listener: SocketAddr) -> SocketAddr {
     let ip = match listener.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
@@ -84,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_listener_for_everybody_is_reached_by_loopback() {
+    fn wildcard_listener_is_reached_over_loopback() {
         let cases = [
             ("0.0.0.0:7300", "127.0.0.1:7300"),
             ("[::]:7300", "[::1]:7300"),

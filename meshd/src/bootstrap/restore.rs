@@ -1,5 +1,5 @@
-//! `mesh server recover --backup`: a mesh whose servers are all lost begins anew on this one, with what
-//! a backup has. And what a backup must be for any mesh to go on with it.
+//! `mesh server recover --backup`: restores a mesh that has lost all its servers onto this one.
+//! Also validates a backup before any restore.
 
 use std::sync::Arc;
 
@@ -20,36 +20,36 @@ use crate::ca::{CsrKey, Issuer, Kek, KekError, LEAF_LIFETIME, pem};
 use crate::config::{Config, load_kek};
 use crate::disk::{Disk, DiskError};
 
-/// How far ahead of this server's clock a backup's may be: no two are the same.
+/// How far a backup's clock may be ahead of this server's, since no two clocks agree exactly.
 const CLOCK_AHEAD_MS_MAX: u64 = 24 * 3_600_000;
 
-/// Why no mesh begins with a backup.
+/// An error restoring from a backup.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RestoreError {
-    /// The file is no backup that this release reads.
+    /// The file is not a backup that this release can read.
     #[error(transparent)]
     Backup(#[from] Box<BackupError>),
     /// The key-encryption key cannot be read.
     #[error("cannot read the key-encryption key, without which nobody can use a backup")]
     Kek(#[from] Box<KekError>),
-    /// No mesh could live on with it.
+    /// The backup failed validation.
     #[error("the backup is of no use here: {0}")]
     Unfit(String),
-    /// The backup is of a newer release.
+    /// The backup was made by a newer release.
     #[error(transparent)]
     Level(#[from] LevelUnknown),
-    /// The mesh has a server.
+    /// A server of the mesh is still reachable.
     #[error(
         "{} of this mesh still answers: go on with what is there (`mesh server recover` on that host, if it has \
          no majority), or stop it if it is of no use",
         .0.join(", ")
     )]
     Alive(Vec<String>),
-    /// The state refuses what is done to it.
+    /// The state machine rejected the change.
     #[error("the backup cannot be gone on with: {0}")]
     State(#[from] Rejected),
-    /// This server's certificate cannot be made.
+    /// This server's certificate cannot be issued.
     #[error("cannot make this server's certificate: {0}")]
     Leaf(String),
     /// The data directory is in use, or cannot be written.
@@ -58,13 +58,13 @@ pub enum RestoreError {
     /// The log cannot be written.
     #[error(transparent)]
     Recover(#[from] Box<RecoverError>),
-    /// A thread for blocking work failed.
+    /// A blocking task failed.
     #[error("cannot work on the disk")]
     Thread(#[from] tokio::task::JoinError),
 }
 
-/// Whether a mesh can live on with `backup`: a whole file may be made to harm, and once it is in the log
-/// there is no way back.
+/// Checks that a mesh can run on `backup`. Even an intact file may be malicious, and a restore
+/// cannot be undone once it is in the log.
 pub(crate) fn check(backup: &MeshState, kek: &Kek) -> Result<(), String> {
     let (clock, wall) = (backup.clock, clock::now());
     if clock.since(wall) > CLOCK_AHEAD_MS_MAX {
@@ -74,7 +74,7 @@ pub(crate) fn check(backup: &MeshState, kek: &Kek) -> Result<(), String> {
         return Err("it holds no initialised mesh".to_owned());
     };
     backup.verify_audit().map_err(|why| format!("its audit log is no chain: {why}"))?;
-    // also the CA of a rotation that the backup was made in
+    // If the backup was made during a rotation, check the second CA too.
     let other = backup.rotation().map(|rotation| rotation.other());
     for ca in other.into_iter().chain([&mesh.ca]) {
         Issuer::open(&mesh.trust_domain, ca, kek).map_err(|error| {
@@ -85,17 +85,17 @@ pub(crate) fn check(backup: &MeshState, kek: &Kek) -> Result<(), String> {
     TrustStore::new(&bundle).map(drop).map_err(|error| describe(&error))
 }
 
-/// A mesh that can begin anew. Not printed: it holds a key.
+/// A validated restore plan. It does not implement `Debug`, because it holds a key.
 pub struct Plan {
     config: Config,
     backup: MeshState,
     kek: Kek,
 }
 
-/// Reads a backup, and whether this host can go on with it. Nothing is written.
+/// Decodes a backup and checks that this host can restore it. Writes nothing.
 ///
 /// # Errors
-/// [`RestoreError`].
+/// `RestoreError`.
 pub async fn plan(config: &Config, bytes: Vec<u8>) -> Result<Plan, RestoreError> {
     let config = config.clone();
     let read = move || {
@@ -116,7 +116,7 @@ pub async fn plan(config: &Config, bytes: Vec<u8>) -> Result<Plan, RestoreError>
 }
 
 impl Plan {
-    /// What begins, and what is lost, for people.
+    /// Returns a human-readable description of the restore and of what is lost.
     pub fn text(&self) -> String {
         let Self { config, backup, .. } = self;
         let mesh = backup.mesh.as_ref();
@@ -137,11 +137,11 @@ impl Plan {
         )
     }
 
-    /// Makes this host the only server of the mesh, in an epoch above any that was, and no lower than
-    /// `epoch`. It is started afterwards as ever.
+    /// Makes this host the only server of the mesh, in an epoch that is higher than any earlier one
+    /// and at least `epoch`. The server can then be started normally.
     ///
     /// # Errors
-    /// [`RestoreError`]; the data directory must be emptied then.
+    /// `RestoreError`, after which the data directory must be emptied.
     pub async fn carry_out(self, epoch: Option<u64>) -> Result<Revision, RestoreError> {
         tokio::task::spawn_blocking(move || self.write(epoch)).await?
     }
@@ -175,13 +175,13 @@ impl Plan {
         let epoch = epoch.unwrap_or(0).max(least_epoch(&state, clock::now()));
         let recovery = Recovery::anew(&disk.raft(), me.clone(), state).map_err(Box::new)?;
         let revision = recovery.carry_out(epoch, node).map_err(Box::new)?;
-        // last: from here on the server can start
+        // Write this last, because it allows the server to start.
         disk.write_membership(&me)?;
         Ok(revision)
     }
 }
 
-/// Makes this server's key and certificate; the key's hash.
+/// Creates this server's key and certificate, and returns the key's hash.
 fn certify(
     config: &Config, backup: &MeshState, disk: &Disk, kek: &Kek,
 ) -> Result<KeyHash, RestoreError> {

@@ -1,4 +1,4 @@
-//! Making a CA: a root, and below it one intermediate per role.
+//! Creates a CA: a root, and one intermediate per role below it.
 
 use std::collections::BTreeMap;
 
@@ -24,37 +24,37 @@ use super::key::{CaKey, Curve};
 use super::seal::{KeyName, SealError};
 use super::{Kek, subject};
 
-/// Life of a root: ten years, in milliseconds.
+/// The lifetime of a root: ten years, in milliseconds.
 const ROOT_LIFE_MS: u64 = 10 * 365 * DAY_MS;
-/// Life of an intermediate: a year, in milliseconds. It is replaced at half of that.
+/// The lifetime of an intermediate: one year, in milliseconds. It is replaced halfway through.
 const INTERMEDIATE_LIFE_MS: u64 = 365 * DAY_MS;
-/// Life of a cross-certificate: longer than a rotation and the grace after it take.
+/// The lifetime of a cross-certificate, which exceeds a rotation plus the grace period after it.
 const CROSS_LIFE_MS: u64 = 2 * 365 * DAY_MS;
 const DAY_MS: u64 = 86_400_000;
-/// How far certificates begin before they are made, for clocks that run behind.
+/// How far certificates are backdated, to allow for clocks that run behind.
 pub(super) const BACKDATE_MS: u64 = 300_000;
-/// CA certificates that may stand between the root and a leaf: the intermediate, and while the root
-/// is rotated the cross-certificate of the new one.
+/// The number of CA certificates allowed between the root and a leaf: the intermediate and, during
+/// a root rotation, the cross-certificate of the new root.
 pub(super) const ROOT_PATH_LEN: u8 = 2;
-/// The same below a cross-certificate.
+/// The number of CA certificates allowed between a cross-certificate and a leaf.
 const CROSS_PATH_LEN: u8 = 1;
-/// Bytes of a serial: 159 random bits after a zero one, so that it is positive (RFC 5280
-/// §4.1.2.2).
+/// The length of a serial in bytes: a zero bit that keeps it positive, then 159 random bits (RFC
+/// 5280 §4.1.2.2).
 const SERIAL_LEN: usize = 20;
-/// The attribute type serialNumber of names (X.520 §6.2.9).
+/// The OID of the `serialNumber` name attribute (X.520 §6.2.9).
 const NAME_SERIAL: &[u64] = &[2, 5, 4, 5];
 
-/// Why a CA was not made or opened.
+/// The reason why a CA could not be created or opened.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CaError {
     /// A key could not be sealed or opened.
     #[error(transparent)]
     Seal(#[from] SealError),
-    /// A key opens, but is no ECDSA key on P-256 or P-384.
+    /// A key was unsealed, but is not an ECDSA key on P-256 or P-384.
     #[error("the {0} is not PKCS#8 of an ECDSA key on P-256 or P-384")]
     KeyForm(KeyName),
-    /// A key is not the one its certificate is for.
+    /// A key does not match its certificate.
     #[error("the {0} does not belong to its certificate, expected the private key of it")]
     KeyMismatch(KeyName),
     /// The state has no issuer for a role.
@@ -63,30 +63,30 @@ pub enum CaError {
     /// A certificate of the CA cannot be read.
     #[error("the certificate of the {name} is malformed: {why}")]
     Certificate {
-        /// Whose key it is for.
+        /// The key that the certificate is for.
         name: KeyName,
-        /// What the parser said.
+        /// The parser's error message.
         why: String,
     },
     /// A certificate could not be encoded or signed.
     #[error("cannot sign a certificate")]
     Sign(#[from] rcgen::Error),
-    /// A time outside what certificates can hold.
+    /// A time is outside the range that certificates can represent.
     #[error("time {0} does not fit a certificate, expected a year before 9999")]
     Time(UnixMillis),
-    /// The system gives no randomness, or the library refuses.
+    /// The system provides no randomness, or the crypto library failed.
     #[error("cannot make a key or random numbers")]
     Crypto,
 }
 
-/// Makes a CA for `trust_domain`, its keys sealed under `kek`, as of `now`.
+/// Creates a CA for `trust_domain` as of `now`, with its keys sealed under `kek`.
 ///
-/// `datacenter` stands in the names of its certificates, for people. The root (ECDSA P-384, ten
-/// years) signs one intermediate per role (ECDSA P-256, a year), whose URI name says the
-/// role. No name constraints: TLS stacks refuse those on URIs.
+/// `datacenter` appears in the certificate subjects for information only. The root (ECDSA P-384,
+/// ten years) signs one intermediate per role (ECDSA P-256, one year), whose URI SAN identifies the
+/// role. There are no name constraints, because TLS stacks reject URI name constraints.
 ///
 /// # Errors
-/// [`CaError`].
+/// `CaError` if a key cannot be generated or sealed, or a certificate cannot be signed.
 pub fn create(
     trust_domain: &TrustDomain, datacenter: &Datacenter, kek: &Kek, now: UnixMillis,
 ) -> Result<CertAuthority, CaError> {
@@ -100,7 +100,7 @@ pub fn create(
     Ok(CertAuthority { root, root_key: sealed, intermediates })
 }
 
-/// What every certificate of one mesh's CA goes by.
+/// The parameters shared by all certificates of one mesh's CA.
 #[derive(Clone, Copy)]
 pub(super) struct Of<'a> {
     pub(super) trust_domain: &'a TrustDomain,
@@ -114,13 +114,13 @@ impl Of<'_> {
         KeyName { trust_domain: self.trust_domain.clone(), role }
     }
 
-    /// A new root's names and uses, without life and serial of its own.
+    /// Returns the names and key usages of a new root. The caller sets the validity.
     pub(super) fn root_params(&self) -> Result<CertificateParams, CaError> {
         let uri = format!("spiffe://{}", self.trust_domain);
         ca_params("mesh root CA", self.datacenter, &uri, ROOT_PATH_LEN)
     }
 
-    /// One new intermediate per role below `root`, which `key` signs.
+    /// Creates one intermediate per role below `root`, signed with `key`.
     pub(super) fn intermediates(
         &self, root: &CertDer, key: CaKey,
     ) -> Result<BTreeMap<CaRole, Intermediate>, CaError> {
@@ -141,7 +141,7 @@ impl Of<'_> {
         CaRole::ALL.into_iter().map(one).collect()
     }
 
-    /// The key of `root` (for which `key` stands), certified by the root `by`.
+    /// Creates a cross-certificate for `root`, whose key is `key`, signed by the root `by`.
     pub(super) fn cross(
         &self, root: &CertDer, key: &CaKey, by: &CertDer, by_key: CaKey,
     ) -> Result<CertDer, CaError> {
@@ -149,7 +149,8 @@ impl Of<'_> {
         let malformed = |why| CaError::Certificate { name: name.clone(), why };
         let (_, cert) =
             X509Certificate::from_der(&root.0).map_err(|why| malformed(why.to_string()))?;
-        // subject and key identifier as they stand in the root, so that either is found by them
+        // Copy the subject and key identifier from the root, so that path building finds either
+        // certificate.
         let subject = subject::subject(&cert);
         let mut params = CertificateParams::default();
         params.distinguished_name =
@@ -171,7 +172,7 @@ impl Of<'_> {
     }
 }
 
-/// From when to when the certificate of `name` is valid.
+/// Returns the validity period of the certificate for `name`.
 pub(super) fn lives(cert: &CertDer, name: &KeyName) -> Result<Lives, CaError> {
     let (_, cert) = X509Certificate::from_der(&cert.0)
         .map_err(|why| CaError::Certificate { name: name.clone(), why: why.to_string() })?;
@@ -183,17 +184,18 @@ pub(super) fn lives(cert: &CertDer, name: &KeyName) -> Result<Lives, CaError> {
     })
 }
 
-/// SHA-256 of the public key in the certificate of `name`, as the deny list has it.
+/// Returns the SHA-256 of the public key in the certificate for `name`, in the form that the deny
+/// list uses.
 pub(super) fn key_hash(cert: &CertDer, name: &KeyName) -> Result<KeyHash, CaError> {
     let (_, cert) = X509Certificate::from_der(&cert.0)
         .map_err(|why| CaError::Certificate { name: name.clone(), why: why.to_string() })?;
     Ok(hash::key_hash(cert.public_key().raw))
 }
 
-/// What root and intermediates have in common; validity is the caller's to set.
+/// Returns the parameters common to the root and the intermediates. The caller sets the validity.
 ///
-/// The subject holds the serial, so that no two CA certificates ever share a subject: verifiers
-/// try every anchor of equal subject, and give up after some.
+/// The subject contains the serial, so that no two CA certificates share a subject. Verifiers try
+/// every root with a matching subject and give up after a few.
 fn ca_params(
     common: &str, datacenter: &Datacenter, uri: &str, path_len: u8,
 ) -> Result<CertificateParams, CaError> {
@@ -213,7 +215,7 @@ fn ca_params(
     Ok(params)
 }
 
-/// Makes `params` valid from shortly before `now` to `not_after`, to the second.
+/// Makes `params` valid from shortly before `now` until `not_after`, in whole seconds.
 fn set_validity(
     params: &mut CertificateParams, now: UnixMillis, not_after: UnixMillis,
 ) -> Result<(), CaError> {
@@ -222,20 +224,21 @@ fn set_validity(
     Ok(())
 }
 
-/// `at` as certificates hold it, the milliseconds dropped.
+/// Converts `at` to a certificate time, dropping the milliseconds.
 pub(super) fn date_time(at: UnixMillis) -> Result<OffsetDateTime, CaError> {
     let seconds = i64::try_from(at.0 / 1000).map_err(|_| CaError::Time(at))?;
     OffsetDateTime::from_unix_timestamp(seconds).map_err(|_| CaError::Time(at))
 }
 
-/// A serial that begins as those of the node with `holder`; 95 random bits follow.
+/// Returns a serial that starts with the tag of the node whose key is `holder`, followed by 95
+/// random bits.
 pub(super) fn serial_of(holder: &KeyHash) -> Result<[u8; SERIAL_LEN], CaError> {
     let mut serial = random_serial()?;
     serial[..SERIAL_TAG_LEN].copy_from_slice(&serial_tag(holder));
     Ok(serial)
 }
 
-/// 159 random bits, big-endian, the first bit zero.
+/// Returns a zero bit followed by 159 random bits, big-endian.
 pub(super) fn random_serial() -> Result<[u8; SERIAL_LEN], CaError> {
     let mut serial = [0; SERIAL_LEN];
     rand::fill(&mut serial).map_err(|_| CaError::Crypto)?;

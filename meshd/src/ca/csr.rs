@@ -1,7 +1,7 @@
-//! Certificate requests (PKCS#10, RFC 2986): proof that the asker holds a key, and that key.
+//! Parses certificate requests (PKCS#10, RFC 2986) into a public key with proof of possession.
 //!
-//! Nothing else of a request is used. The names, constraints and extensions that it asks for are
-//! not even looked at: a certificate says what the registry says.
+//! Nothing else in a request is used. The requested names, constraints and extensions are ignored,
+//! because the content of a certificate comes from the registry.
 
 use aws_lc_rs::signature::{
     ECDSA_P256_SHA256_ASN1, ECDSA_P256_SHA384_ASN1, ECDSA_P384_SHA256_ASN1, ECDSA_P384_SHA384_ASN1,
@@ -18,59 +18,60 @@ use x509_parser::oid_registry::{
 use x509_parser::prelude::FromDer;
 use x509_parser::x509::SubjectPublicKeyInfo;
 
-/// Bytes of a request in PEM.
+/// The maximum size of a PEM certificate request.
 pub const CSR_BYTES_MAX: usize = 16 << 10;
 
-/// A public key whose holder proved to hold it. Only [`CsrKey::from_pem`] makes one.
+/// A public key whose possession has been proven. Only `CsrKey::from_pem` creates one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CsrKey {
     spki: Vec<u8>,
 }
 
-/// Why a certificate request was refused.
+/// The reason why a certificate request was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CsrError {
-    /// Larger than any honest request.
+    /// The request is larger than any legitimate one.
     #[error("certificate request has {found} bytes, expected at most {CSR_BYTES_MAX}")]
     Length {
-        /// Bytes found.
+        /// The size of the request in bytes.
         found: usize,
     },
-    /// Not exactly one request in PEM.
+    /// The input is not exactly one PEM request.
     #[error(
         "certificate request is not one PEM block, expected -----BEGIN CERTIFICATE REQUEST-----"
     )]
     Pem,
-    /// Not a request.
+    /// The input is not a valid PKCS#10 request.
     #[error("certificate request is malformed: {0}, expected PKCS#10 in DER")]
     Malformed(String),
-    /// A key that the mesh does not certify.
+    /// The mesh does not certify this type of key.
     #[error(
         "certificate request has a key of type {found}, expected ECDSA P-256 or P-384 with an uncompressed point, or Ed25519"
     )]
     Key {
-        /// The object identifier of its algorithm.
+        /// The OID of the key algorithm.
         found: String,
     },
-    /// A signature of another kind than the key's.
+    /// The signature algorithm does not match the key type.
     #[error(
         "certificate request is signed with {found}, expected ECDSA with SHA-256 or SHA-384, or Ed25519"
     )]
     Algorithm {
-        /// The object identifier of the signature's algorithm.
+        /// The OID of the signature algorithm.
         found: String,
     },
-    /// The asker does not hold the key.
+    /// The signature does not prove possession of the key.
     #[error("certificate request is not signed by the key in it")]
     Proof,
 }
 
 impl CsrKey {
-    /// Reads a request in PEM, verifies that it is signed by the key in it, and keeps that key.
+    /// Parses a PEM request, verifies that it is signed by the key it contains, and returns that
+    /// key.
     ///
     /// # Errors
-    /// [`CsrError`].
+    /// `CsrError` if the request is malformed, unsupported or not signed by its key.
     pub fn from_pem(pem: &str) -> Result<Self, CsrError> {
         if pem.len() > CSR_BYTES_MAX {
             return Err(CsrError::Length { found: pem.len() });
@@ -82,12 +83,12 @@ impl CsrKey {
         }
     }
 
-    /// The public key (SPKI, DER), in the one encoding that the mesh knows.
+    /// Returns the public key (SPKI, DER) in the single encoding that the mesh accepts.
     pub fn spki(&self) -> &[u8] {
         &self.spki
     }
 
-    /// The name of the key: SHA-256 of [`CsrKey::spki`].
+    /// Returns the key's identifier: the SHA-256 of `CsrKey::spki`.
     pub fn hash(&self) -> KeyHash {
         hash::key_hash(&self.spki)
     }
@@ -111,7 +112,7 @@ impl CsrKey {
     }
 }
 
-/// The kinds of key that the mesh certifies.
+/// The key types that the mesh certifies.
 #[derive(Clone, Copy, Debug)]
 enum Kind {
     P256,
@@ -119,10 +120,10 @@ enum Kind {
     Ed25519,
 }
 
-/// What each kind's SPKI begins with, and the bytes of key that follow (RFC 5480 §2.1.1 and §2.2
-/// with the uncompressed point's 04; RFC 8410 §4).
+/// The SPKI prefix of each key type, and the number of key bytes that follow it (RFC 5480 §2.1.1
+/// and §2.2, including the 04 of an uncompressed point; RFC 8410 §4).
 ///
-/// Compared whole, so that one key has one encoding and one [`KeyHash`].
+/// The whole prefix is compared, so that each key has exactly one encoding and one `KeyHash`.
 const KINDS: [(Kind, &[u8], usize); 3] = [
     (
         Kind::P256,
@@ -137,7 +138,7 @@ const KINDS: [(Kind, &[u8], usize); 3] = [
     (Kind::Ed25519, b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00", 32),
 ];
 
-/// The kind of `spki` and the key within it.
+/// Returns the key type of `spki` and the raw key.
 fn key_kind<'a>(spki: &'a SubjectPublicKeyInfo<'_>) -> Result<(Kind, &'a [u8]), CsrError> {
     let known = KINDS.into_iter().find(|(_, prefix, len)| {
         spki.raw.starts_with(prefix) && spki.raw.len() == prefix.len() + len
@@ -146,7 +147,7 @@ fn key_kind<'a>(spki: &'a SubjectPublicKeyInfo<'_>) -> Result<(Kind, &'a [u8]), 
     known.map(|(kind, _, _)| (kind, &*spki.subject_public_key.data)).ok_or_else(unknown)
 }
 
-/// How a signature by a key of `kind` that claims to be `oid` is verified.
+/// Returns the algorithm that verifies a signature of type `oid` by a key of type `kind`.
 fn verification(kind: Kind, oid: &Oid<'_>) -> Result<&'static dyn VerificationAlgorithm, CsrError> {
     let known: &[(Oid<'_>, &'static dyn VerificationAlgorithm)] = match kind {
         Kind::P256 => &[

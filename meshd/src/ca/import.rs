@@ -1,7 +1,8 @@
-//! An anchor that somebody else's CA has signed: which certificate it is, and whether it will do.
+//! Selects and validates a root CA certificate that an external CA has signed.
 //!
-//! Only the certificate with our own key becomes the anchor. Those above it, which may come along,
-//! are not even parsed as anchors: whoever else that CA certifies is nobody to the mesh.
+//! Only the certificate with the mesh's own key becomes the trust anchor. Certificates above it may
+//! be included but are never treated as anchors, so the mesh trusts nothing else that the external
+//! CA certifies.
 
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::CertDer;
@@ -16,50 +17,50 @@ use x509_parser::prelude::FromDer;
 use super::key::CaKey;
 use super::subject;
 
-/// Certificates in what is imported: the anchor's, and those above it that come along.
+/// The maximum number of certificates in an import: the new root and any above it.
 const IMPORT_CERTS_MAX: usize = 16;
-/// Least life that an imported anchor has left: 30 days.
+/// The minimum remaining lifetime of an imported root: 30 days.
 const ANCHOR_LIFE_MIN_MS: u64 = 30 * 86_400_000;
 
-/// Why a certificate does not become the anchor.
+/// The reason why a certificate cannot become the root CA.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ImportError {
-    /// No certificates, too many, or none that parse.
+    /// The input has no certificates, too many, or one that cannot be parsed.
     #[error("it is not 1 to {IMPORT_CERTS_MAX} certificates in PEM: {0}")]
     Pem(String),
-    /// None of them is for the key of the request.
+    /// None of the certificates is for the key of the request.
     #[error(
         "none of its {found} certificates is for the key of the request, expected the one that was made from `mesh ca csr`"
     )]
     OtherKey {
-        /// How many there were.
+        /// The number of certificates in the input.
         found: usize,
     },
-    /// It is no CA, or may have no CA below it.
+    /// The certificate is not a CA or does not allow the mesh's intermediates below it.
     #[error("the certificate {found}, expected {expected}")]
     Profile {
-        /// What it says.
+        /// What is wrong with the certificate.
         found: String,
-        /// What it must.
+        /// What is required.
         expected: &'static str,
     },
-    /// It ends too soon, or has not begun.
+    /// The certificate expires too soon or is not yet valid.
     #[error("the certificate is valid from {not_before} to {not_after}, expected {expected}")]
     Life {
-        /// Its begin.
+        /// The start of its validity.
         not_before: UnixMillis,
-        /// Its end.
+        /// The end of its validity.
         not_after: UnixMillis,
-        /// What would do.
+        /// What is required.
         expected: &'static str,
     },
 }
 
-/// The certificate in `pem` that is for `key`, if it can be the anchor at `now`.
+/// Returns the certificate in `pem` that is for `key`, if it can serve as the root CA at `now`.
 ///
 /// # Errors
-/// [`ImportError`].
+/// `ImportError` if there is no such certificate, or its profile or validity is unsuitable.
 pub(super) fn anchor(pem: &str, key: &CaKey, now: UnixMillis) -> Result<CertDer, ImportError> {
     let certs: Vec<CertificateDer<'_>> = CertificateDer::pem_slice_iter(pem.as_bytes())
         .take(IMPORT_CERTS_MAX + 1)
@@ -116,7 +117,7 @@ fn check_profile(cert: &X509Certificate<'_>, bytes: usize) -> Result<(), ImportE
     }
     for extension in cert.extensions() {
         match extension.parsed_extension() {
-            // TLS stacks refuse every certificate with a URI name below such a CA
+            // TLS stacks reject every certificate with a URI name below such a CA.
             ParsedExtension::NameConstraints(_) => {
                 return refuse("has name constraints".to_owned(), "none");
             }

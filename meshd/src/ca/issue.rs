@@ -1,4 +1,4 @@
-//! Issuing leaves: short-lived, for one identity each.
+//! Issues short-lived leaf certificates, each for one identity.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,11 +22,12 @@ use super::key::CaKey;
 use super::seal::KeyName;
 use super::{CsrKey, Kek, pem};
 
-/// The life of a leaf unless asked otherwise, and the longest: a former anchor stays for that long.
+/// The default and maximum lifetime of a leaf certificate. The previous root stays trusted for this
+/// long.
 pub const LEAF_LIFETIME: Duration = Duration::from_secs(86_400);
 
-/// The CA, opened: signs leaves. Holds the intermediates' keys, in memory only; not the root's,
-/// which issuing does not need.
+/// An opened CA that signs leaf certificates. It holds the intermediate keys, in memory only, and
+/// not the root key, which issuing does not need.
 pub struct Issuer {
     trust_domain: TrustDomain,
     root: CertDer,
@@ -34,12 +35,13 @@ pub struct Issuer {
     chains: Chains,
 }
 
-/// What chains carry beside leaf and intermediate while anchors change, and after.
+/// The cross-certificates that chains carry in addition to the leaf and intermediate, during and
+/// after a root rotation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Chains {
-    /// Those of every leaf.
+    /// The cross-certificates in every leaf's chain.
     pub leaves: Vec<CertDer>,
-    /// Those that servers show.
+    /// The cross-certificates that servers present.
     pub servers: Vec<CertDer>,
 }
 
@@ -51,53 +53,54 @@ struct RoleIssuer {
     not_after: UnixMillis,
 }
 
-/// An issued certificate with what verifiers need beside it.
+/// An issued certificate with the chain that verifiers need.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leaf {
-    /// Whom it names.
+    /// The identity in the certificate.
     pub id: SpiffeId,
-    /// The leaf, then its intermediate, then the cross-certificate while anchors change.
+    /// The leaf, its intermediate, and the cross-certificate during a root rotation.
     pub chain: Vec<CertDer>,
     /// SHA-256 of its public key.
     pub key: KeyHash,
-    /// Its serial: big-endian, no leading zero byte, as hex.
+    /// The serial in hex: big-endian, without leading zero bytes.
     pub serial: String,
-    /// When it begins, to the second.
+    /// The start of its validity, in whole seconds.
     pub not_before: UnixMillis,
-    /// When it ends, to the second.
+    /// The end of its validity, in whole seconds.
     pub not_after: UnixMillis,
 }
 
-/// Why no leaf was issued.
+/// The reason why a leaf certificate was not issued.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum IssueError {
-    /// The identity is another mesh's.
+    /// The identity belongs to another mesh.
     #[error("{id} is of another trust domain, expected {expected}")]
     TrustDomain {
-        /// The identity asked for.
+        /// The requested identity.
         id: SpiffeId,
-        /// Ours.
+        /// This mesh's trust domain.
         expected: TrustDomain,
     },
-    /// The identity is an intermediate's.
+    /// The identity is that of an intermediate CA.
     #[error("{0} names a CA, expected a service, node or server")]
     NotALeaf(SpiffeId),
-    /// The intermediate ended, or has not begun: a clock is wrong or a rotation was missed.
+    /// The intermediate has expired or is not yet valid, because a clock is wrong or a rotation was
+    /// missed.
     #[error(
         "the intermediate for {id} is valid from {not_before} to {not_after}, expected it to be at {now}: check this host's clock"
     )]
     IssuerValidity {
-        /// The identity asked for.
+        /// The requested identity.
         id: SpiffeId,
-        /// The intermediate's begin.
+        /// The start of the intermediate's validity.
         not_before: UnixMillis,
-        /// The intermediate's end.
+        /// The end of the intermediate's validity.
         not_after: UnixMillis,
-        /// Now.
+        /// The current time.
         now: UnixMillis,
     },
-    /// A lifetime below a second.
+    /// The requested lifetime is less than one second.
     #[error("lifetime is {0:?}, expected at least one second")]
     Lifetime(Duration),
     /// The CA failed.
@@ -109,7 +112,7 @@ impl Issuer {
     /// Opens `ca` with `kek`.
     ///
     /// # Errors
-    /// [`CaError`]: the key-encryption key is another one, or the CA is not whole.
+    /// `CaError` if the key-encryption key is wrong or the CA is incomplete.
     pub fn open(
         trust_domain: &TrustDomain, ca: &CertAuthority, kek: &Kek,
     ) -> Result<Self, CaError> {
@@ -123,22 +126,22 @@ impl Issuer {
         Ok(Self { trust_domain, root, roles, chains: Chains::default() })
     }
 
-    /// The CA of `state`, opened with `kek`.
+    /// Opens the CA of `state` with `kek`.
     ///
     /// # Errors
-    /// As [`Issuer::open`].
+    /// The errors of `Issuer::open`.
     pub fn of_mesh(mesh: &Mesh, state: &MeshState, kek: &Kek) -> Result<Self, CaError> {
         let chains = Chains { leaves: state.crosses(), servers: state.crosses_of_servers() };
         Ok(Self { chains, ..Self::open(&mesh.trust_domain, &mesh.ca, kek)? })
     }
 
-    /// Issues a leaf that says that the holder of `key` is `id`, from five minutes before `now`
-    /// until `lifetime` after it, but no longer than its intermediate lasts.
+    /// Issues a leaf certificate that binds `key` to `id`. It is valid from up to five minutes
+    /// before `now` until `lifetime` after it, but never longer than its intermediate.
     ///
-    /// Whether the asker may have `id` is the caller's to decide.
+    /// The caller decides whether the requester may have `id`.
     ///
     /// # Errors
-    /// [`IssueError`].
+    /// `IssueError` if the identity or lifetime is invalid, or the CA cannot sign.
     pub fn issue(
         &self, id: &SpiffeId, key: &CsrKey, lifetime: Duration, now: UnixMillis,
     ) -> Result<Leaf, IssueError> {
@@ -147,11 +150,11 @@ impl Issuer {
         self.issue_on(holder, id, key, (lifetime, now))
     }
 
-    /// The same for what lives on the node that enrolled with the key `holder`: the serial tells
-    /// whose it is, so that a node can be refused with all that it holds.
+    /// Like `issue`, for an identity on the node that enrolled with the key `holder`. The serial
+    /// identifies that node, so that the node can be revoked together with all of its certificates.
     ///
     /// # Errors
-    /// [`IssueError`].
+    /// The errors of `Issuer::issue`.
     pub fn issue_on(
         &self, holder: Option<&KeyHash>, id: &SpiffeId, key: &CsrKey,
         (lifetime, now): (Duration, UnixMillis),
@@ -178,13 +181,13 @@ impl Issuer {
         })
     }
 
-    /// The anchor that leaves of this CA verify against.
+    /// Returns the root CA that this issuer's leaf certificates chain to.
     pub fn root(&self) -> &CertDer {
         &self.root
     }
 
-    /// The chain of `leaf` with the root behind it, as PEM: for a server that joiners reach
-    /// knowing nothing but the root's hash, and hosts that know a former root.
+    /// Returns the chain of `leaf` followed by the root, as PEM. Servers present this for joining
+    /// hosts that only know the root's hash, and for hosts that know a previous root.
     pub fn pem_with_root(&self, leaf: &Leaf) -> String {
         let own = leaf.chain.iter().take(2);
         pem::certificates(own.chain(&self.chains.servers).chain([&self.root]))
@@ -200,7 +203,7 @@ impl Issuer {
     }
 }
 
-/// Names the CA, never its keys.
+/// Identifies the CA without printing its keys.
 impl fmt::Debug for Issuer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { trust_domain, root, roles: _, chains: _ } = self;
@@ -221,8 +224,8 @@ impl RoleIssuer {
         Ok(Self { cert: found.cert.clone(), issuer, not_before, not_after })
     }
 
-    /// From when to when a leaf for `id` issued `now` is valid: within this intermediate's own
-    /// validity, which the library that signs does not look at.
+    /// Returns the validity period of a leaf for `id` issued at `now`. It is clamped to this
+    /// intermediate's validity, which the signing library does not check.
     fn validity(
         &self, id: &SpiffeId, lifetime: Duration, now: UnixMillis,
     ) -> Result<(UnixMillis, UnixMillis), IssueError> {
@@ -235,7 +238,8 @@ impl RoleIssuer {
         }
         let whole = |at: UnixMillis| UnixMillis(at.0 / 1000 * 1000);
         let life = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX);
-        // what is renewed at four tenths of all its life has at most a fourth of it before now
+        // These certificates are renewed at 40% of their total validity, so backdate them by at
+        // most a quarter of the lifetime.
         let is_renewed = matches!(id.issuer_role(), Some(CaRole::Node | CaRole::Service));
         let back = if is_renewed { BACKDATE_MS.min(life / 4) } else { BACKDATE_MS };
         let begin = now.0.saturating_sub(back);
@@ -246,17 +250,17 @@ impl RoleIssuer {
 }
 
 impl Leaf {
-    /// The chain as PEM: the leaf, then its intermediate.
+    /// Returns the chain as PEM: the leaf, then its intermediate.
     pub fn pem(&self) -> String {
         pem::certificates(&self.chain)
     }
 }
 
-/// The profile of leaves (X.509-SVID §2 to §5): exactly one URI name. Servers and nodes have DNS names
-/// beside it, which nobody in the mesh looks at.
+/// Returns the leaf profile (X.509-SVID §2 to §5), which has exactly one URI SAN. Servers and nodes
+/// also have DNS names, which the mesh itself ignores.
 fn leaf_params(id: &SpiffeId, serial: &[u8]) -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::default();
-    // No subject: the URI name is the name, and is critical for want of a subject.
+    // The subject is empty. The URI SAN is the identity, and is therefore marked critical.
     params.distinguished_name = DistinguishedName::new();
     params.serial_number = Some(SerialNumber::from_slice(serial));
     let names: &[&str] = match id.subject {

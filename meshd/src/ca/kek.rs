@@ -1,8 +1,9 @@
-//! The key-encryption key: what the CA's sealed keys open with.
+//! The key-encryption key (KEK), which decrypts the sealed CA keys.
 //!
-//! It lies outside the data directory, so that neither a disk image of it nor a backup of the
-//! state can sign. Every server holds the same one; `mesh init` makes it, a joining server gets
-//! it [wrapped](wrap). On disk it may lie sealed by a [passphrase].
+//! It is stored outside the data directory, so that neither a disk image of that directory nor a
+//! backup of the state is enough to sign certificates. All servers hold the same key. `mesh init`
+//! creates it, and a joining server receives it wrapped to a one-time key. On disk it can be sealed
+//! with a passphrase.
 
 mod file;
 mod passphrase;
@@ -17,9 +18,9 @@ pub use passphrase::Passphrase;
 pub use wrap::{WrapError, WrapKey};
 use zeroize::Zeroizing;
 
-/// The key-encryption key: 32 random bytes, wiped when dropped.
+/// The key-encryption key: 32 random bytes, zeroized on drop.
 ///
-/// Neither shown nor serialised:
+/// It can be neither printed nor serialized:
 /// ```compile_fail,E0277
 /// fn show(kek: &meshd::ca::Kek) -> String { format!("{kek:?}") }
 /// ```
@@ -28,117 +29,117 @@ use zeroize::Zeroizing;
 /// ```
 pub struct Kek(Zeroizing<[u8; Self::LEN]>);
 
-/// Why there is no key-encryption key.
+/// The reason why the key-encryption key cannot be loaded or stored.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum KekError {
-    /// It could not be read or written.
+    /// The file could not be read or written.
     #[error("cannot {action} the key-encryption key {}", path.display())]
     Io {
         /// `read`, `create`, `sync` or `set aside`.
         action: &'static str,
-        /// Where.
+        /// The path of the file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Others than its owner could read it, or someone else owns it.
+    /// The file is accessible to other users, or belongs to another user.
     #[error("key-encryption key {}: {found}, expected {expected}", path.display())]
     Access {
-        /// Where.
+        /// The path of the file.
         path: PathBuf,
-        /// What stands there.
+        /// The file type, owner or mode that was found.
         found: String,
-        /// What is safe.
+        /// What is required.
         expected: &'static str,
     },
-    /// It lies where backups and disk images of the data go.
+    /// The file is inside the data directory, so it would end up in backups and disk images.
     #[error(
         "key-encryption key {} lies inside the data directory {}, expected it elsewhere, such as in /etc/mesh",
         path.display(), data.display()
     )]
     InDataDirectory {
-        /// Where it lies.
+        /// The path of the file.
         path: PathBuf,
         /// The data directory.
         data: PathBuf,
     },
-    /// It is not a key.
+    /// The file does not contain a key.
     #[error(
         "key-encryption key {} has {found} bytes or others than 0-9 a-f, expected 64 hex digits and a newline",
         path.display()
     )]
     Form {
-        /// Where.
+        /// The path of the file.
         path: PathBuf,
-        /// Bytes found, at most one more than are looked at.
+        /// The number of bytes read, which is at most one more than the read limit.
         found: usize,
     },
-    /// It is sealed by a passphrase, and there is none.
+    /// The key is sealed with a passphrase, but none is configured.
     #[error(
         "key-encryption key {} is sealed by a passphrase, expected kek_passphrase_file to say where that is",
         path.display()
     )]
     Sealed {
-        /// Where.
+        /// The path of the file.
         path: PathBuf,
     },
-    /// There is a passphrase, and the key lies in plain.
+    /// A passphrase is configured, but the key is not sealed.
     #[error(
         "key-encryption key {} lies in plain, expected one sealed by the passphrase: leave kek_passphrase_file out, or let the server join anew with it",
         path.display()
     )]
     NotSealed {
-        /// Where.
+        /// The path of the file.
         path: PathBuf,
     },
-    /// Another passphrase, or a damaged file.
+    /// The passphrase is wrong or the file is damaged.
     #[error(
         "key-encryption key {} does not open by the passphrase: it is another one, or the file is damaged",
         path.display()
     )]
     WrongPassphrase {
-        /// Where.
+        /// The path of the file.
         path: PathBuf,
     },
-    /// It is too short or too long.
+    /// The passphrase is too short or too long.
     #[error("passphrase {} is not 12 to {PASSPHRASE_BYTES_MAX} bytes long", path.display())]
     Passphrase {
-        /// Where.
+        /// The path of the passphrase file.
         path: PathBuf,
     },
-    /// The environment names no directory of credentials.
+    /// The environment does not name a systemd credentials directory.
     #[error(
         "CREDENTIALS_DIRECTORY is not set, expected LoadCredential=NAME:PATH or LoadCredentialEncrypted=NAME:PATH in the unit, with the names kek and kek-passphrase"
     )]
     NoCredentials,
-    /// The system gives no randomness.
+    /// The system provides no randomness.
     #[error("cannot get random bytes from the system")]
     Random,
 }
 
 impl Kek {
-    /// Bytes of the key.
+    /// The key length in bytes.
     pub const LEN: usize = 32;
 
-    /// A new random key, known to nobody else until it is kept somewhere.
+    /// Generates a random key, which exists only in memory until it is stored.
     ///
     /// # Errors
-    /// [`KekError::Random`].
+    /// `KekError::Random` if the system provides no randomness.
     pub fn generate() -> Result<Self, KekError> {
         let mut bytes = Zeroizing::new([0; Self::LEN]);
         rand::fill(&mut *bytes).map_err(|_| KekError::Random)?;
         Ok(Self(bytes))
     }
 
-    /// The key of these bytes; `None` unless there are [`Kek::LEN`].
+    /// Creates a key from `bytes`. Returns `None` unless there are exactly `Kek::LEN`.
     pub(crate) fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let mut key = Zeroizing::new([0; Self::LEN]);
         (bytes.len() == Self::LEN).then(|| key.copy_from_slice(bytes))?;
         Some(Self(key))
     }
 
-    /// The key itself: for ciphers only.
+    /// Returns the raw key, for use in ciphers only.
     pub(crate) fn bytes(&self) -> &[u8; Self::LEN] {
         &self.0
     }

@@ -1,4 +1,4 @@
-//! The CA's own keys: made, sealed, opened, and used to sign.
+//! The CA's signing keys: generation, sealing, unsealing and signing.
 
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{
@@ -14,7 +14,7 @@ use super::Kek;
 use super::authority::CaError;
 use super::seal::{self, KeyName};
 
-/// A signing key of the CA. The library keeps the private half and wipes it when dropped.
+/// A signing key of the CA. The crypto library holds the private key and zeroizes it on drop.
 pub(super) struct CaKey {
     pair: EcdsaKeyPair,
     curve: Curve,
@@ -23,9 +23,9 @@ pub(super) struct CaKey {
 /// The curve of a CA key.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Curve {
-    /// Of intermediates: signs often.
+    /// Used for intermediates, which sign often.
     P256,
-    /// Of roots: signs seldom, lives long.
+    /// Used for roots, which sign rarely and are long-lived.
     P384,
 }
 
@@ -46,20 +46,20 @@ impl Curve {
 }
 
 impl CaKey {
-    /// A new key.
+    /// Generates a key.
     pub(super) fn generate(curve: Curve) -> Result<Self, CaError> {
         let pair = EcdsaKeyPair::generate(curve.signing()).map_err(|_| CaError::Crypto)?;
         Ok(Self { pair, curve })
     }
 
-    /// The key, encrypted under `kek` as the one called `name`.
+    /// Encrypts the key with `kek`, bound to `name`.
     pub(super) fn seal(&self, kek: &Kek, name: &KeyName) -> Result<SealedKey, CaError> {
-        // The document wipes itself when dropped.
+        // The PKCS#8 document zeroizes itself on drop.
         let pkcs8 = self.pair.to_pkcs8v1().map_err(|_| CaError::Crypto)?;
         Ok(seal::seal(kek, name, pkcs8.as_ref())?)
     }
 
-    /// Opens what [`CaKey::seal`] made.
+    /// Decrypts the output of `CaKey::seal`.
     pub(super) fn open(kek: &Kek, name: &KeyName, sealed: &SealedKey) -> Result<Self, CaError> {
         let pkcs8 = seal::open(kek, name, sealed)?;
         [Curve::P256, Curve::P384]
@@ -73,7 +73,7 @@ impl CaKey {
 }
 
 impl CaKey {
-    /// The same, for the certificate `cert`, whose key it must be.
+    /// Like `open`, and also checks that the key matches the certificate `cert`.
     pub(super) fn open_for(
         kek: &Kek, name: &KeyName, sealed: &SealedKey, cert: &CertDer,
     ) -> Result<Self, CaError> {

@@ -1,7 +1,8 @@
-//! Sealing the CA's private keys under the key-encryption key.
+//! Seals the CA's private keys with the key-encryption key.
 //!
-//! A sealed key is a version byte, a nonce and AES-256-GCM ciphertext. What the key is (trust
-//! domain, root or role) is authenticated with it, so that no sealed key passes for another.
+//! A sealed key consists of a version byte, a nonce and AES-256-GCM ciphertext. The key's name
+//! (trust domain, and root or role) is authenticated with it, so that one sealed key cannot be
+//! passed off as another.
 
 use std::fmt;
 
@@ -13,24 +14,26 @@ use zeroize::Zeroizing;
 
 use super::Kek;
 
-/// Bytes of a PKCS#8 key that is worth looking at.
+/// The maximum size of a sealed PKCS#8 key.
 const KEY_LEN_MAX: usize = 16 << 10;
 
-/// The form of sealed keys. A change of it or of the authenticated name is a new version.
+/// The format version of sealed keys. Changing the format or the authenticated name needs a new
+/// version.
 const VERSION: u8 = 1;
 const NONCE_LEN: usize = 12;
 const TAG_LEN: usize = 16;
 
-/// What a sealed key is.
+/// Identifies a sealed key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyName {
-    /// The namespace whose CA it belongs to.
+    /// The trust domain of the CA that the key belongs to.
     pub trust_domain: TrustDomain,
-    /// The intermediate it belongs to; `None`: the root.
+    /// The role of the intermediate, or `None` for the root.
     pub role: Option<CaRole>,
 }
 
-/// `root key of TD` or `ROLE key of TD`; authenticated with the key, so it never changes.
+/// Formats as `root key of TD` or `ROLE key of TD`. This text is authenticated with the key, so it
+/// must never change.
 impl fmt::Display for KeyName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let role = self.role.map_or("root", CaRole::as_str);
@@ -38,45 +41,45 @@ impl fmt::Display for KeyName {
     }
 }
 
-/// Why a key was not sealed or opened.
+/// The reason why a key could not be sealed or unsealed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SealError {
-    /// Another key-encryption key, or a damaged or exchanged sealed key.
+    /// The key-encryption key is wrong, or the sealed key is damaged or was swapped.
     #[error(
         "the {0} does not open with this key-encryption key, expected the one that `mesh init` made: copy it from another server or from where you keep it"
     )]
     Kek(KeyName),
-    /// A newer release sealed it.
+    /// The key was sealed by a newer release.
     #[error("the {name} is sealed in form {found}, expected {VERSION}: upgrade meshd")]
     Version {
-        /// Which key.
+        /// The name of the key.
         name: KeyName,
         /// The version byte.
         found: u8,
     },
-    /// Too short or too long to be one.
+    /// The data is too short or too long to be a sealed key.
     #[error("the sealed {name} has {found} bytes, expected {} to {KEY_LEN_MAX}", 1 + NONCE_LEN + TAG_LEN)]
     Length {
-        /// Which key.
+        /// The name of the key.
         name: KeyName,
-        /// Bytes found.
+        /// The length found, in bytes.
         found: usize,
     },
-    /// The system gives no randomness, or the library refuses.
+    /// The system provides no randomness, or the crypto library failed.
     #[error("cannot seal the {0}")]
     Crypto(KeyName),
 }
 
-/// Seals `pkcs8`, the private key called `name`, under `kek`.
+/// Seals `pkcs8`, the private key called `name`, with `kek`.
 ///
 /// # Errors
-/// [`SealError::Crypto`].
+/// `SealError::Crypto` if encryption fails.
 pub fn seal(kek: &Kek, name: &KeyName, pkcs8: &[u8]) -> Result<SealedKey, SealError> {
     let failed = |_| SealError::Crypto(name.clone());
     let mut nonce = [0; NONCE_LEN];
     rand::fill(&mut nonce).map_err(failed)?;
-    // Allocated whole, so that growing leaves no copy of the key behind.
+    // Allocate everything up front, so that no reallocation leaves a copy of the key behind.
     let mut body = Zeroizing::new(Vec::with_capacity(pkcs8.len() + TAG_LEN));
     body.extend_from_slice(pkcs8);
     cipher(kek, name)?
@@ -85,10 +88,10 @@ pub fn seal(kek: &Kek, name: &KeyName, pkcs8: &[u8]) -> Result<SealedKey, SealEr
     Ok(SealedKey([&[VERSION][..], &nonce, &body].concat()))
 }
 
-/// Opens `sealed`, the private key called `name`; the answer is PKCS#8, wiped when dropped.
+/// Unseals the private key called `name` and returns it as PKCS#8, zeroized on drop.
 ///
 /// # Errors
-/// [`SealError`].
+/// `SealError` if the data is malformed or does not decrypt with `kek`.
 pub fn open(
     kek: &Kek, name: &KeyName, sealed: &SealedKey,
 ) -> Result<Zeroizing<Vec<u8>>, SealError> {
@@ -131,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sealed_key_opens_as_what_it_is_and_nothing_else() {
+    fn sealed_key_opens_only_under_its_own_name() {
         let kek = Kek::generate().unwrap();
         let node = name("td", Some(CaRole::Node));
         let sealed = seal(&kek, &node, b"a private key").unwrap();
@@ -148,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn another_kek_says_what_to_do() {
+    fn wrong_kek_error_names_the_fix() {
         let root = name("td", None);
         let sealed = seal(&Kek::generate().unwrap(), &root, b"a private key").unwrap();
         let error = open(&Kek::generate().unwrap(), &root, &sealed).unwrap_err();
@@ -159,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn every_changed_byte_and_every_cut_is_noticed() {
+    fn modified_or_truncated_key_is_rejected() {
         let kek = Kek::generate().unwrap();
         let root = name("td", None);
         let sealed = seal(&kek, &root, b"a private key").unwrap();
@@ -176,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn the_plain_key_is_nowhere_in_the_sealed_one() {
+    fn sealed_key_does_not_contain_plaintext() {
         let kek = Kek::generate().unwrap();
         let root = name("td", None);
         let (one, two) = (seal(&kek, &root, b"a private key"), seal(&kek, &root, b"a private key"));

@@ -1,7 +1,7 @@
-//! Making the CA to come: a new root or new intermediates, or an anchor that somebody else signs.
+//! Prepares the next CA: a new root, new intermediates, or a root that an external CA signs.
 //!
-//! What is made is tried before it is staged: leaves of it must verify at hosts that know the new
-//! anchor only, and at hosts that know one of the older ones only.
+//! The new CA is tested before it is staged. Its leaf certificates must verify on hosts that only
+//! know the new root, and on hosts that only know one of the older roots.
 
 use std::time::Duration;
 
@@ -21,34 +21,34 @@ use super::issue::{IssueError, Issuer};
 use super::key::{CaKey, Curve};
 use super::{CsrKey, Kek};
 
-/// The life of leaves by which a CA is tried before it is staged.
+/// The lifetime of the test certificates that a CA issues before it is staged.
 const TRIAL_LIFE: Duration = Duration::from_secs(60);
 
-/// Why no CA was staged.
+/// The reason why a new CA could not be staged.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StageError {
     /// There is no mesh yet.
     #[error("the mesh is not initialised")]
     NotInitialised,
-    /// A key or certificate could not be made, or opened.
+    /// A key or certificate could not be created or opened.
     #[error("the CA to come cannot be made")]
     Ca(#[source] Box<CaError>),
-    /// The certificate brought is none that can be the anchor.
+    /// The imported certificate cannot serve as the root CA.
     #[error(transparent)]
     Import(#[from] ImportError),
-    /// Nothing waits for a certificate.
+    /// No certificate request is pending.
     #[error("no anchor waits for a certificate: make a request with `mesh ca csr` first")]
     NoRequest,
-    /// No leaf of it could be made.
+    /// The new CA could not issue a test certificate.
     #[error("the new CA issues no certificates")]
     Issue(#[source] Box<IssueError>),
-    /// Its leaves would be refused.
+    /// The new CA's leaf certificates would be rejected.
     #[error("the new CA does not verify at {at}")]
     Trial {
-        /// Where.
+        /// The hosts on which verification would fail.
         at: &'static str,
-        /// Why.
+        /// The verification error.
         #[source]
         source: Box<TlsError>,
     },
@@ -66,7 +66,7 @@ impl From<IssueError> for StageError {
     }
 }
 
-/// The mesh, and who acts for it, now.
+/// Prepares CA changes for a mesh, as of a given state and time.
 #[derive(Clone, Copy)]
 pub struct Stage<'a> {
     mesh: &'a Mesh,
@@ -75,30 +75,31 @@ pub struct Stage<'a> {
 }
 
 impl<'a> Stage<'a> {
-    /// For the mesh of `state`, with keys sealed under `kek`.
+    /// Creates a stage for the mesh of `state`, whose keys are sealed with `kek`.
     ///
     /// # Errors
-    /// [`StageError::NotInitialised`].
+    /// `StageError::NotInitialised` if there is no mesh yet.
     pub fn new(state: &'a MeshState, kek: &'a Kek, now: UnixMillis) -> Result<Self, StageError> {
         let mesh = state.mesh.as_deref().ok_or(StageError::NotInitialised)?;
         let (trust_domain, datacenter) = (&mesh.trust_domain, &mesh.datacenter);
         Ok(Self { mesh, state, of: Of { trust_domain, datacenter, kek, now } })
     }
 
-    /// A rotation to a new root of our own.
+    /// Prepares a rotation to a new self-signed root.
     ///
     /// # Errors
-    /// [`StageError`].
+    /// `StageError` if the new CA cannot be created or does not verify.
     pub fn root(self) -> Result<StageCa1, StageError> {
         let Of { trust_domain, datacenter, kek, now } = self.of;
         self.to(authority::create(trust_domain, datacenter, kek, now)?)
     }
 
-    /// The same because somebody else may have the keys of the CA in force: it names its issuers, and
-    /// those `before` it, of a rotation that has just ended, unless they are denied already.
+    /// Like `root`, for a CA whose keys may be compromised. The command lists the current issuers
+    /// for revocation, and also the issuers in `before`, from a rotation that has just ended,
+    /// unless they are already revoked.
     ///
     /// # Errors
-    /// [`StageError`].
+    /// The errors of `Stage::root`.
     pub fn replacement(self, before: Vec<KeyHash>) -> Result<StageCa1, StageError> {
         let is_denied =
             |key: &KeyHash| self.state.revoked.iter().any(|known| known.what == Revoked::Key(*key));
@@ -109,29 +110,30 @@ impl<'a> Stage<'a> {
         Ok(StageCa1 { compromised, ..self.root()? })
     }
 
-    /// The keys of all who may issue: of the CA in force, and of the other one of a rotation.
+    /// Returns the keys of all issuers: those of the active CA, and those of the other CA during a
+    /// rotation.
     ///
     /// # Errors
-    /// [`StageError::Ca`].
+    /// `StageError::Ca` if a certificate is malformed.
     pub fn issuers(self) -> Result<Vec<KeyHash>, StageError> {
         let other = self.state.rotation().map(Rotation::other);
         self.keys(other.into_iter().chain([&self.mesh.ca]))
     }
 
-    /// The keys of those who issue no more, while a rotation is active: they can be denied before it
-    /// ends.
+    /// Returns the keys of the issuers that have stopped signing during an active rotation. They
+    /// can be revoked before the rotation ends.
     ///
     /// # Errors
-    /// [`StageError::Ca`].
+    /// `StageError::Ca` if a certificate is malformed.
     pub fn issuers_before(self) -> Result<Vec<KeyHash>, StageError> {
         let active = self.state.rotation().filter(|rotation| rotation.is_active());
         self.keys(active.map(Rotation::other))
     }
 
-    /// A rotation to new intermediates below the root in force.
+    /// Prepares a rotation to new intermediates below the active root.
     ///
     /// # Errors
-    /// [`StageError`].
+    /// The errors of `Stage::root`.
     pub fn intermediates(self) -> Result<StageCa1, StageError> {
         let CertAuthority { root, root_key, .. } = self.mesh.ca.clone();
         let key = CaKey::open_for(self.of.kek, &self.of.name(None), &root_key, &root)?;
@@ -142,14 +144,14 @@ impl<'a> Stage<'a> {
         Ok(StageCa1 { number, scope, next, crosses: Vec::new(), compromised: Vec::new() })
     }
 
-    /// A new anchor's key, and the request for somebody else's CA to sign it.
+    /// Generates the key of a new root, and a CSR for an external CA to sign.
     ///
     /// # Errors
-    /// [`StageError`].
+    /// `StageError::Ca` if the key or the request cannot be created.
     pub fn request(self) -> Result<AnchorRequest1, StageError> {
         let key = CaKey::generate(Curve::P384)?;
         let mut params = self.of.root_params()?;
-        // its serial is the signer's to choose; the one in the subject stays
+        // The signer chooses the certificate's serial. The serial in the subject stays.
         params.serial_number = None;
         let csr_pem = params.serialize_request(&key).and_then(|csr| csr.pem());
         let csr_pem = csr_pem.map_err(CaError::Sign)?;
@@ -157,11 +159,12 @@ impl<'a> Stage<'a> {
         Ok(AnchorRequest1 { key, csr_pem })
     }
 
-    /// A rotation to the anchor that was requested, with the certificate that somebody else's CA
-    /// made of it: the one among `pem` with its key. No other of them is trusted or kept.
+    /// Prepares a rotation to the requested root, using the certificate in `pem` that an external
+    /// CA issued for its key. No other certificate in `pem` is trusted or stored.
     ///
     /// # Errors
-    /// [`StageError`].
+    /// `StageError` if no request is pending, the certificate is unsuitable, or the new CA does not
+    /// verify.
     pub fn import(self, pem: &str) -> Result<StageCa1, StageError> {
         let life = self.state.ca.as_deref();
         let request = life.and_then(|life| life.request.as_ref()).ok_or(StageError::NoRequest)?;
@@ -172,7 +175,7 @@ impl<'a> Stage<'a> {
         self.to(CertAuthority { root, root_key, intermediates })
     }
 
-    /// The keys of all issuers of `cas`.
+    /// Returns the keys of all issuers of `cas`.
     fn keys<'b>(
         self, cas: impl IntoIterator<Item = &'b CertAuthority>,
     ) -> Result<Vec<KeyHash>, StageError> {
@@ -187,7 +190,7 @@ impl<'a> Stage<'a> {
         self.state.ca.as_ref().map_or(0, |life| life.rotations) + 1
     }
 
-    /// The rotation to `next`, which every older anchor signs.
+    /// Prepares the rotation to `next`, which every older root cross-signs.
     fn to(self, next: CertAuthority) -> Result<StageCa1, StageError> {
         let name = self.of.name(None);
         let ours = (&self.mesh.ca.root, &self.mesh.ca.root_key);
@@ -205,7 +208,8 @@ impl<'a> Stage<'a> {
         Ok(StageCa1 { number, scope, next, crosses, compromised })
     }
 
-    /// Tries leaves of `next` at those who know its anchor, and at those who know one before only.
+    /// Checks that leaf certificates of `next` verify on hosts that know its root, and on hosts
+    /// that only know an earlier root.
     fn check(self, next: &CertAuthority, crosses: &[Cross]) -> Result<(), StageError> {
         let issuer = Issuer::open(self.of.trust_domain, next, self.of.kek)?;
         for role in CaRole::ALL {
@@ -219,7 +223,7 @@ impl<'a> Stage<'a> {
         Ok(())
     }
 
-    /// The chain of a leaf of `role`, whose key nobody keeps.
+    /// Issues a test certificate for `role` with a throwaway key, and returns its chain.
     fn trial(self, issuer: &Issuer, role: CaRole) -> Result<Vec<CertDer>, StageError> {
         let Of { trust_domain, datacenter, now, .. } = self.of;
         let subject = match role {

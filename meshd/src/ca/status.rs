@@ -1,4 +1,5 @@
-//! How the CA stands, for people: its certificates, a rotation under way, and what ends soon.
+//! Builds the CA status for operators: its certificates, any rotation in progress, and expiry
+//! warnings.
 
 use std::time::Duration;
 
@@ -21,20 +22,20 @@ use super::LEAF_LIFETIME;
 use super::authority::{CaError, lives};
 use super::seal::KeyName;
 
-/// How far the clocks of servers may be apart: ten minutes.
+/// The maximum assumed clock difference between servers: ten minutes.
 const SKEW_MS: u64 = 600_000;
-/// Permille of a root's life that are left when its end is warned of.
+/// The remaining share of a root's lifetime, in permille, at which the expiry warning starts.
 const ROOT_WARN_PERMILLE: u64 = 100;
-/// The same of an intermediate's, which is replaced at half of its life.
+/// The same threshold for an intermediate, which is replaced halfway through its lifetime.
 const INTERMEDIATE_WARN_PERMILLE: u64 = 400;
 
-/// What rotations go by.
+/// Returns the timing rules for rotations.
 pub(crate) fn rules() -> Rules {
     let leaf = u64::try_from(LEAF_LIFETIME.as_millis()).unwrap_or(u64::MAX);
     Rules { leaf, skew: SKEW_MS, grace: OFFLINE_GRACE_MS }
 }
 
-/// The lives of the intermediates in force.
+/// Returns the validity periods of the active intermediates.
 pub(crate) fn intermediates(mesh: &Mesh) -> Result<Vec<Lives>, CaError> {
     let of = |(role, one): (&_, &mesh_core::trust::Intermediate)| {
         let name = KeyName { trust_domain: mesh.trust_domain.clone(), role: Some(*role) };
@@ -43,7 +44,8 @@ pub(crate) fn intermediates(mesh: &Mesh) -> Result<Vec<Lives>, CaError> {
     mesh.ca.intermediates.iter().map(of).collect()
 }
 
-/// The certificates in force by name: the root, and the intermediate of each role.
+/// Returns the validity periods of the active certificates by name: the root, and the intermediate
+/// of each role.
 pub(crate) fn ends(mesh: &Mesh) -> Result<Vec<(&'static str, Lives)>, CaError> {
     let root = KeyName { trust_domain: mesh.trust_domain.clone(), role: None };
     let roles = mesh.ca.intermediates.keys().map(|role| role.as_str());
@@ -51,7 +53,7 @@ pub(crate) fn ends(mesh: &Mesh) -> Result<Vec<(&'static str, Lives)>, CaError> {
     Ok([("root", lives(&mesh.ca.root, &root)?)].into_iter().chain(all).collect())
 }
 
-/// What ends soon, and what to do about it.
+/// Returns warnings about certificates that expire soon, with the action to take.
 pub(crate) fn warnings(mesh: &Mesh, now: UnixMillis) -> Vec<String> {
     let ends = match ends(mesh) {
         Ok(ends) => ends,
@@ -84,17 +86,18 @@ pub(crate) fn warnings(mesh: &Mesh, now: UnixMillis) -> Vec<String> {
     ends.into_iter().filter_map(warning).collect()
 }
 
-/// Certificates of agents that should have been renewed long ago.
+/// The agent certificates whose renewal is long overdue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Late {
-    /// How many there are.
+    /// The number of overdue certificates.
     pub(crate) count: usize,
-    /// A node that has one of them, and which.
+    /// One example: a node and the identity of its overdue certificate.
     first: Option<(NodeName, String)>,
 }
 
-/// Looks for them in what `agents` report, of certificates that are good for `life`. One that is switched off reports nothing new, and counts
-/// until its certificates have ended.
+/// Finds overdue certificates in the reports of `agents`, given the certificate lifetime `life`. An
+/// agent that is switched off sends no new reports, so it is counted until its certificates have
+/// expired.
 pub(crate) fn late(agents: &[AgentStatus], life: Duration, now: UnixMillis) -> Late {
     let late_ms = u64::try_from(life.as_millis()).unwrap_or(u64::MAX) / LEAF_LATE_PART;
     let leaves = agents
@@ -106,7 +109,7 @@ pub(crate) fn late(agents: &[AgentStatus], life: Duration, now: UnixMillis) -> L
 }
 
 impl Late {
-    /// The same in words, if there are any.
+    /// Returns a warning if any certificates are overdue.
     pub(crate) fn text(&self) -> Option<String> {
         let (node, id) = self.first.as_ref()?;
         Some(format!(
@@ -117,8 +120,8 @@ impl Late {
     }
 }
 
-/// The answer to who asks for the CA; `agents` are those that the leader knows, whose certificates are good
-/// for `life`.
+/// Builds the CA status response. `agents` are the agents that the leader knows, and `life` is the
+/// lifetime of their certificates.
 pub(crate) fn status(
     state: &MeshState, mesh: &Mesh, agents: &[AgentStatus], life: Duration, now: UnixMillis,
 ) -> Result<CaStatus, String> {
@@ -222,7 +225,7 @@ mod tests {
     const DAY: u64 = 86_400_000;
 
     #[test]
-    fn what_ends_soon_is_said_with_what_to_do() {
+    fn expiry_warnings_name_the_action_to_take() {
         let made = UnixMillis(1_800_000_000_000);
         let (trust_domain, datacenter) = ("td".parse().unwrap(), "dc1".parse().unwrap());
         let ca = create(&trust_domain, &datacenter, &Kek::generate().unwrap(), made).unwrap();
@@ -239,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn leaves_that_were_not_renewed_are_counted_and_one_is_named() {
+    fn overdue_leaves_are_counted_and_one_is_named() {
         let now = UnixMillis(1_800_000_000_000);
         let agent = |node: &str, hours: &[u64]| AgentStatus {
             node: node.parse().unwrap(),

@@ -1,5 +1,5 @@
-//! Subjects of CA certificates, written again as they stand: issuers are found by them, byte for
-//! byte.
+//! Re-encodes the subjects of CA certificates exactly, because verifiers find issuers by comparing
+//! subjects byte for byte.
 
 use rcgen::string::{BmpString, Ia5String, PrintableString, TeletexString, UniversalString};
 use rcgen::{DistinguishedName, DnType, DnValue, KeyIdMethod};
@@ -7,8 +7,8 @@ use x509_parser::asn1_rs::{Any, Tag};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::ParsedExtension;
 
-/// The subject of `cert`; `None` if it cannot be written again: with several values in one place,
-/// two of one type, or texts of a type that no CA uses.
+/// Returns the subject of `cert`, or `None` if it cannot be re-encoded: if it has a multi-valued
+/// RDN, two attributes of the same type, or a string type that no CA uses.
 pub(super) fn subject(cert: &X509Certificate<'_>) -> Option<DistinguishedName> {
     let mut name = DistinguishedName::new();
     let mut seen = Vec::new();
@@ -25,7 +25,7 @@ pub(super) fn subject(cert: &X509Certificate<'_>) -> Option<DistinguishedName> {
     Some(name)
 }
 
-/// The key identifier that `cert` has.
+/// Returns the subject key identifier of `cert`.
 pub(super) fn key_identifier(cert: &X509Certificate<'_>) -> Option<KeyIdMethod> {
     let known = cert.extensions().iter().find_map(|extension| match extension.parsed_extension() {
         ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),

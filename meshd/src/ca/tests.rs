@@ -1,4 +1,5 @@
-//! The CA as a whole: profiles, requests, sealing, and verification by the mesh's own verifier.
+//! Tests for the CA as a whole: profiles, requests, sealing, and verification by the mesh's own
+//! verifier.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
 mod csr_validation;
@@ -17,7 +18,7 @@ use zeroize::Zeroizing;
 
 use super::*;
 
-/// A mesh's CA with its key-encryption key at hand.
+/// A mesh's CA together with its key-encryption key.
 struct Mesh {
     trust_domain: TrustDomain,
     kek: Kek,
@@ -55,7 +56,7 @@ impl Mesh {
         SpiffeId::server(&self.trust_domain, &"dc1".parse().unwrap(), &name.parse().unwrap())
     }
 
-    /// A leaf for `id` with a fresh key, and that key.
+    /// Returns a leaf for `id` with a new key, and that key.
     fn leaf(&self, id: &SpiffeId) -> (Leaf, Zeroizing<Vec<u8>>) {
         let (pkcs8, csr) = mesh_net::csr::generate().unwrap();
         let key = CsrKey::from_pem(&csr).unwrap();
@@ -63,7 +64,7 @@ impl Mesh {
     }
 }
 
-/// The wall clock: what the verifier compares with.
+/// Returns the wall-clock time, which the verifier also uses.
 fn now() -> UnixMillis {
     mesh_net::clock::now()
 }

@@ -3,7 +3,7 @@
 use super::{Config, KekSource};
 use crate::ca::{Kek, KekError, Passphrase};
 
-/// Reads the key-encryption key from where the settings say it lies. Blocks.
+/// Reads the key-encryption key from its configured source. Blocks.
 pub(crate) fn load_kek(config: &Config) -> Result<Kek, KekError> {
     let passphrase = load_passphrase(config)?;
     match &config.kek {
@@ -15,7 +15,7 @@ pub(crate) fn load_kek(config: &Config) -> Result<Kek, KekError> {
     }
 }
 
-/// Reads the passphrase that the key-encryption key is sealed by, if it is. Blocks.
+/// Reads the passphrase that protects the key-encryption key, if one is configured. Blocks.
 pub(crate) fn load_passphrase(config: &Config) -> Result<Option<Passphrase>, KekError> {
     let read = |source: &KekSource| match source {
         KekSource::File(path) => Passphrase::load(path),

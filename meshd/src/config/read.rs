@@ -1,4 +1,4 @@
-//! From settings as given to a [`Config`]: typed values, and all that is wrong at once.
+//! Converts raw settings to a typed `Config`, and reports all errors at once.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use mesh_raft::Timing;
 use super::{Autopilot, Backups, Config, ConfigError, KekSource, Limits};
 use crate::ca::LEAF_LIFETIME;
 
-/// The shortest that agents can live with: they renew at half of it.
+/// The shortest lifetime that works for agents, which renew halfway through it.
 const LEAF_LEAST: Duration = Duration::from_secs(20);
 
 pub(super) fn config(given: &Settings, host: &str) -> Result<Config, ConfigError> {
@@ -23,7 +23,7 @@ pub(super) fn config(given: &Settings, host: &str) -> Result<Config, ConfigError
 struct Reader<'a>(settings::Reader<'a>);
 
 impl Reader<'_> {
-    /// `None` if something without a default is wrong.
+    /// Returns `None` if a setting without a default is invalid.
     fn config(&mut self, host: &str) -> Option<Config> {
         let name = self.0.name_or_host("name", host, "server name");
         let data_dir = self.0.path("data_dir").unwrap_or_else(|| "/var/lib/meshd".into());
@@ -62,7 +62,7 @@ impl Reader<'_> {
         Some(config)
     }
 
-    /// A file, or a credential of systemd's.
+    /// Reads a secret's source: a file path, or a systemd credential.
     fn secret(&mut self, key: &'static str) -> Option<KekSource> {
         match self.0.text(key) {
             Some("credential") => Some(KekSource::Credential),
@@ -70,7 +70,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Where others reach `listener`: as set, or its own address if that is one, or the host's name.
+    /// Returns the advertised address of `listener`: the setting, else the listen address if it is
+    /// specific, else the hostname.
     fn advertised(&mut self, key: &'static str, listener: SocketAddr, host: &str) -> String {
         let expected = "host:port as others reach it, such as";
         let text = |text: &str| is_host_port(text).then(|| text.to_owned());

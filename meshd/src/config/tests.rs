@@ -17,7 +17,7 @@ fn an_empty_file_gives_the_defaults() {
 }
 
 #[test]
-fn the_sample_without_its_marks_is_a_settings_file() {
+fn uncommented_sample_is_a_valid_settings_file() {
     let sample = Config::sample();
     assert!(sample.contains("\n#api = \"0.0.0.0:7300\"\n"), "{sample}");
     let lines = sample.lines().map(|line| match line.strip_prefix('#') {
@@ -40,7 +40,7 @@ fn settings_are_read() {
 }
 
 #[test]
-fn only_a_level_that_is_spoken_can_be_held() {
+fn feature_level_must_be_supported() {
     assert_eq!(resolve("").unwrap().feature_level, FEATURE_LEVEL);
     for (level, good) in [(0, false), (1, true), (FEATURE_LEVEL, true), (FEATURE_LEVEL + 1, false)]
     {
@@ -50,7 +50,7 @@ fn only_a_level_that_is_spoken_can_be_held() {
 }
 
 #[test]
-fn what_is_wrong_is_named_with_its_place() {
+fn errors_name_the_file_position() {
     let cases = [
         ("data_dri = \"/x\"", "meshd.toml:1:1: unknown key \"data_dri\", expected \"data_dir\""),
         ("\napi = 7300", "meshd.toml:2:7: api has another type, expected a string"),
@@ -67,4 +67,3 @@ fn what_is_wrong_is_named_with_its_place() {
         assert!(error.contains(want), "{text:?}: {error}");
     }
 }
-

@@ -1,6 +1,7 @@
-//! The leader's task that takes back a version of policy which nobody confirmed in time.
+//! The leader's task that rolls back a policy version that was not confirmed in time.
 //!
-//! It keeps nothing: what is overdue is read off the state, so that whoever leads then does it.
+//! The task is stateless. It reads the deadline from the replicated state, so any leader can do the
+//! rollback.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use mesh_net::tasks::Stop;
 use mesh_raft::Node;
 use tokio::time::MissedTickBehavior;
 
-/// How often the leader looks whether a version of policy is to be taken back.
+/// How often the leader checks whether an unconfirmed policy version must be rolled back.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 const PROPOSE_MAX: Duration = Duration::from_secs(5);
 
@@ -25,7 +26,7 @@ pub(crate) async fn run(node: Node, mut stop: Stop) -> Result<(), Infallible> {
             () = stop.requested() => return Ok(()),
             _ = ticks.tick() => {}
         }
-        // One that is cut off is found again by whoever leads next.
+        // If this is interrupted, the next leader does the rollback.
         tokio::select! {
             () = stop.requested() => return Ok(()),
             () = look(&node) => {}

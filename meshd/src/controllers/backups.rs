@@ -1,8 +1,8 @@
-//! Scheduled backups: each server that has a folder for them makes its own.
+//! Scheduled backups. Every server that has a backup directory writes its own.
 //!
-//! Not the leader alone: leaders change and disks die, and a folder on each of three hosts is three
-//! copies. A backup is what `mesh snapshot save` gives: whole, the CA's keys sealed. Only one task
-//! makes them, so never two at once.
+//! This is not left to the leader, because leaders change and disks fail, and a directory on each
+//! of three hosts gives three copies. A backup has the same content as `mesh snapshot save`: the
+//! whole state, with the CA keys sealed. A single task writes the backups, so they never overlap.
 
 use std::convert::Infallible;
 use std::fs;
@@ -28,12 +28,12 @@ use crate::config::Backups as Settings;
 use crate::metrics::Metrics;
 
 const FRESH_MAX: Duration = Duration::from_secs(10);
-/// The longest sleep: by the wall clock, which may be set, a backup may be due sooner.
+/// The longest sleep. The wall clock may be adjusted, which can make a backup due sooner.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
-/// After one that failed.
+/// The delay before a failed backup is retried.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
-/// Why a backup was not made.
+/// The reason why a scheduled backup failed.
 #[derive(Debug, thiserror::Error)]
 enum Failed {
     #[error("this server has not caught up with the others")]
@@ -55,7 +55,7 @@ enum Failed {
     Thread(#[from] tokio::task::JoinError),
 }
 
-/// How the backups of this server fare.
+/// The settings and status of this server's scheduled backups.
 pub(crate) struct Backups {
     settings: Settings,
     said: Mutex<Said>,
@@ -72,7 +72,7 @@ impl Backups {
         Self { settings, said: Mutex::default() }
     }
 
-    /// What `mesh status` shows.
+    /// Returns the backup status that `mesh status` shows.
     pub(crate) fn info(&self) -> BackupInfo {
         let Settings { folder, every, keep } = &self.settings;
         let said = self.said();
@@ -90,7 +90,7 @@ impl Backups {
     }
 }
 
-/// What to say of a state that takes up over half of what a backup bears.
+/// Returns a warning if the state is larger than half of the backup size limit.
 pub(crate) fn warning(checkpoint_bytes: u64) -> Option<String> {
     let max = RESTORE_BYTES_MAX as u64;
     (checkpoint_bytes > max / 2).then(|| {
@@ -103,7 +103,7 @@ pub(crate) fn warning(checkpoint_bytes: u64) -> Option<String> {
     })
 }
 
-/// Makes backups when they are due; until `stop`.
+/// Writes backups when they are due, until `stop`.
 pub(crate) async fn run(
     backups: Option<Arc<Backups>>, node: Node, metrics: Metrics, mut stop: Stop,
 ) -> Result<(), Infallible> {
@@ -116,7 +116,8 @@ pub(crate) async fn run(
         let settings = backups.settings.clone();
         let mesh = node.state().mesh.clone();
         let wait = wait(backups, node.name(), mesh).await.max(retry);
-        // Both are cancel safe. Long waits are cut, so that a clock that was set counts soon.
+        // Both branches are cancel safe. Long waits are split up, so that a clock adjustment takes
+        // effect soon.
         tokio::select! {
             () = stop.requested() => return Ok(()),
             () = tokio::time::sleep(wait.min(LOOK_EVERY)) => {}
@@ -126,7 +127,8 @@ pub(crate) async fn run(
             continue;
         }
         let made = tokio::select! {
-            // Cut off in between it leaves a file that is no backup by its name.
+            // An interrupted backup only leaves a temporary file, whose name marks it as not a
+            // backup.
             () = stop.requested() => return Ok(()),
             made = make(&node, &settings) => made,
         };
@@ -148,17 +150,19 @@ pub(crate) async fn run(
     }
 }
 
-/// How long until the next one is due, by the newest of `mesh` that lies there.
+/// Returns the time until the next backup is due, based on the newest backup of `mesh` in the
+/// directory.
 async fn wait(backups: &Backups, server: &ServerName, mesh: Option<Arc<Mesh>>) -> Duration {
     let (folder, server, now) = (backups.settings.folder.clone(), server.clone(), clock::now());
     let newest = move || newest(&folder, &server, mesh.as_deref(), now);
     let newest = tokio::task::spawn_blocking(newest).await.ok().flatten();
     let mut said = backups.said();
-    // What this process made counts by its own clock: the folder may go by another host's, and then
-    // the next would be due at once, and push out all that are kept.
+    // A backup written by this process counts by this host's clock. The directory's timestamps may
+    // come from another host's clock, which would make the next backup due immediately and push out
+    // all retained ones.
     let own = said.last.as_ref().map(|last| last.at).filter(|at| *at <= now);
     let at = newest.as_ref().map(|newest| newest.at).max(own);
-    // what a process before this one made counts as well
+    // A backup written by an earlier process counts too.
     said.last = said.last.take().or(newest);
     due(now, at, backups.settings.every)
 }
@@ -168,8 +172,8 @@ fn due(now: UnixMillis, newest: Option<UnixMillis>, every: Duration) -> Duration
     every.saturating_sub(Duration::from_millis(now.since(newest)))
 }
 
-/// The newest backup of `server` in `folder` that was written up to `now`. One of the future is of a
-/// clock that was wrong: it tells nothing of when the next is due.
+/// Returns the newest backup of `server` in `folder` that was written no later than `now`. A backup
+/// from the future comes from a wrong clock and says nothing about when the next one is due.
 fn newest(
     folder: &Path, server: &ServerName, mesh: Option<&Mesh>, now: UnixMillis,
 ) -> Option<BackupDone> {
@@ -184,14 +188,15 @@ fn newest(
 }
 
 async fn make(node: &Node, settings: &Settings) -> Result<BackupDone, Failed> {
-    // It must hold every write that was acknowledged before it was due.
+    // The backup must contain every write that was acknowledged before it was due.
     node.linearizable(FRESH_MAX).await?;
     let (at, bytes) = (clock::now(), node.checkpoint_bytes().await?);
     let (settings, name) = (settings.clone(), node.name().clone());
     tokio::task::spawn_blocking(move || keep(&settings, &name, at, &bytes)).await?
 }
 
-/// Writes a backup, reads it back, and forgets those beyond the number kept. Blocks.
+/// Writes a backup, verifies it by reading it back, and deletes backups beyond the retention count.
+/// Blocks the thread.
 fn keep(
     settings: &Settings, server: &ServerName, at: UnixMillis, bytes: &[u8],
 ) -> Result<BackupDone, Failed> {
@@ -207,7 +212,7 @@ fn keep(
     let path = folder.join(file_name(server, at, state.revision));
     files::write_atomic(&path, bytes)?;
     if files::read_bounded(&path, RESTORE_BYTES_MAX as u64)? != bytes {
-        // it must not push out those that are sound
+        // A corrupt backup must not push out good ones.
         fs::remove_file(&path).map_err(failed("remove", &path))?;
         return Err(Failed::Differs(path));
     }
@@ -221,7 +226,7 @@ fn keep(
     Ok(BackupDone { at, file, bytes: bytes.len() as u64, revision: Some(state.revision) })
 }
 
-/// Such as `mesh-ctl-1-20261122T170100Z-1.42.snap`.
+/// Returns a name such as `mesh-ctl-1-20261122T170100Z-1.42.snap`.
 fn file_name(server: &ServerName, at: UnixMillis, revision: Revision) -> String {
     let at = at.to_string().replace(['-', ':'], "");
     format!("{}{at}-{revision}{SUFFIX}", prefix(server))
@@ -231,17 +236,18 @@ fn prefix(server: &ServerName) -> String {
     format!("mesh-{server}-")
 }
 
-/// The backups of `server` in `folder`, the oldest state first: revisions only rise, clocks do not.
-/// Other files are nobody's business here, nor are backups of another mesh than `mesh`: there
-/// revisions began anew.
+/// Lists the backups of `server` in `folder`, oldest first by revision, because revisions only
+/// increase and clocks may not. Other files are ignored, as are backups of a mesh other than
+/// `mesh`, whose revisions are unrelated.
 fn list(folder: &Path, server: &ServerName, mesh: Option<&Mesh>) -> io::Result<Vec<PathBuf>> {
     let found = named(folder, |name| revision_of(name, server))?;
     let all = found.into_iter().map(|(_, path)| path);
     Ok(all.filter(|path| mesh.is_none_or(|mesh| is_of(path, mesh))).collect())
 }
 
-/// Whether `mesh` is that of the backup at `path`. One made before it began is not, whatever it is
-/// called. One that does not say counts, so that it goes in its turn.
+/// Returns whether the backup at `path` belongs to `mesh`. One written before the mesh was created
+/// does not, even if the names match. One with an unreadable header does, so that retention
+/// eventually deletes it.
 fn is_of(path: &Path, mesh: &Mesh) -> bool {
     let mut start = Vec::new();
     let file = fs::File::open(path);
@@ -253,7 +259,7 @@ fn is_of(path: &Path, mesh: &Mesh) -> bool {
     })
 }
 
-/// Removes what a crash left half written.
+/// Removes temporary files left by a crash.
 fn sweep(folder: &Path, server: &ServerName) -> io::Result<()> {
     let half = |name: &str| {
         let (name, rest) = name.strip_prefix('.')?.split_once(SUFFIX)?;
@@ -262,7 +268,8 @@ fn sweep(folder: &Path, server: &ServerName) -> io::Result<()> {
     named(folder, half)?.iter().try_for_each(|(_, path)| fs::remove_file(path))
 }
 
-/// The revision in the name of a backup of `server`: of `ctl-1`, and not of `ctl-1-b`.
+/// Parses the revision from the file name of a backup of `server`. Backups of `ctl-1-b` do not
+/// match `ctl-1`.
 fn revision_of(name: &str, server: &ServerName) -> Option<Revision> {
     let rest = name.strip_prefix(&prefix(server))?.strip_suffix(SUFFIX)?;
     let (at, revision) = rest.split_once('-')?;
@@ -283,9 +290,9 @@ fn named(
 }
 
 const SUFFIX: &str = ".snap";
-/// More than the header takes.
+/// The number of bytes to read, which is more than the header needs.
 const START_BYTES: u64 = 4 << 10;
-/// `20261122T170100Z`.
+/// The length of a timestamp such as `20261122T170100Z`.
 const TIME_LEN: usize = 16;
 
 #[cfg(test)]
@@ -309,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_is_due_so_long_after_the_newest() {
+    fn next_backup_is_due_one_interval_after_newest() {
         let (now, hour) = (UnixMillis(1_000_000_000), Duration::from_secs(3600));
         let ago = |seconds: u64| Some(UnixMillis(now.0 - seconds * 1000));
         let cases = [
@@ -325,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_that_outgrows_backups_is_warned_of_in_time() {
+    fn large_state_warns_before_backup_limit() {
         let half = RESTORE_BYTES_MAX as u64 / 2;
         assert_eq!(warning(half), None);
         let said = warning(half + 1).unwrap();
@@ -333,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn so_many_are_kept_and_nobody_elses_are_touched() {
+    fn retention_deletes_only_own_old_backups() {
         let home = tempfile::tempdir().unwrap();
         let folder = home.path().join("deep/backups");
         let every = Duration::from_secs(60);
@@ -373,9 +380,9 @@ mod tests {
         assert_eq!(fs::read_dir(&folder).unwrap().count(), 8, "a half one is left");
     }
 
-    /// A mesh that was set up anew begins with low revisions, and may be called as the former one.
+    /// A recreated mesh starts with low revisions and may have the same name as the previous one.
     #[test]
-    fn backups_of_a_former_mesh_push_out_none_and_stay() {
+    fn backups_of_previous_mesh_are_kept_and_not_counted() {
         let home = tempfile::tempdir().unwrap();
         let (folder, server) = (home.path().to_owned(), "ctl-1".parse().unwrap());
         let every = Duration::from_secs(60);
@@ -403,9 +410,9 @@ mod tests {
         assert!(!damaged.exists(), "nobody would ever remove it");
     }
 
-    /// A clock that was wrong once named a backup years ahead.
+    /// A clock that was once wrong dated a backup years ahead.
     #[test]
-    fn a_backup_of_the_future_holds_up_none() {
+    fn future_dated_backup_does_not_delay_the_next() {
         let home = tempfile::tempdir().unwrap();
         let (folder, server) = (home.path().to_owned(), "ctl-1".parse().unwrap());
         let every = Duration::from_secs(3600);
@@ -423,9 +430,10 @@ mod tests {
         assert!(wait(clock::now().plus(1000)) > Duration::from_secs(3500), "and then not at once");
     }
 
-    /// On a file server days behind, or ahead, each file seems to be long due or of the future.
+    /// On a file server whose clock is days off, every file looks either overdue or dated in the
+    /// future.
     #[tokio::test]
-    async fn a_folder_with_another_clock_gets_no_more_backups() {
+    async fn skewed_directory_clock_causes_no_extra_backups() {
         let day = Duration::from_secs(86_400);
         for by_folder in [std::time::SystemTime::now() - day, std::time::SystemTime::now() + day] {
             let home = tempfile::tempdir().unwrap();
@@ -442,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_cannot_be_is_named() {
+    fn unusable_directory_is_named_in_error() {
         let home = tempfile::tempdir().unwrap();
         let file = home.path().join("file");
         fs::write(&file, "x").unwrap();

@@ -1,8 +1,8 @@
-//! The leader's task: takes a rotation from step to step, replaces intermediates in time, and says
-//! what ends soon.
+//! The leader's CA task: advances rotations, renews intermediates in time, and warns about upcoming
+//! expiry.
 //!
-//! It keeps nothing of a rotation: what comes next is read off the state, so that a new leader goes
-//! on where the last one stopped.
+//! The task keeps no rotation state. The next step is derived from the replicated state, so a new
+//! leader continues where the previous one stopped.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -24,14 +24,14 @@ use crate::credentials::Credentials;
 use crate::liveness::Agents;
 use crate::metrics::Metrics;
 
-/// How often the leader looks whether the CA is to go on.
+/// How often the leader checks whether a rotation can advance.
 pub(crate) const ROTATE_EVERY: Duration = Duration::from_secs(1);
 const PROPOSE_MAX: Duration = Duration::from_secs(5);
-/// How long after a failure intermediates are made again.
+/// The delay before a failed renewal of the intermediates is retried.
 const RENEW_AGAIN: Duration = Duration::from_secs(60);
-/// How often the leader looks at what ends soon of tokens and of agents' certificates.
+/// How often the leader checks for tokens and agent certificates that expire soon.
 const LOOK_EVERY: Duration = Duration::from_secs(30);
-/// How often a warning that stays is logged again: six hours.
+/// How often a persistent warning is logged again: six hours.
 const WARN_EVERY: Duration = Duration::from_secs(6 * 3600);
 
 /// What the rotation task reads and updates.
@@ -55,7 +55,7 @@ pub(crate) async fn run(controller: Arc<CaController>, mut stop: Stop) -> Result
             () = stop.requested() => return Ok(()),
             _ = ticks.tick() => {}
         }
-        // A step that is cut off is found again by whoever leads next.
+        // If a step is interrupted, the next leader derives it again.
         tokio::select! {
             () = stop.requested() => return Ok(()),
             () = turn(&controller, &mut spoke) => {}
@@ -63,7 +63,7 @@ pub(crate) async fn run(controller: Arc<CaController>, mut stop: Stop) -> Result
     }
 }
 
-/// What was said and tried, so that it is not again at once.
+/// When things were last checked, logged or attempted, so that they are not repeated immediately.
 #[derive(Debug, Default)]
 struct Spoke {
     looked: Option<Instant>,
@@ -93,7 +93,7 @@ async fn turn(controller: &Arc<CaController>, spoke: &mut Spoke) {
         return;
     }
     let agents = state.rotation().map(|_| controller.agents.all()).unwrap_or_default();
-    // one that cannot be read is said in the warnings
+    // An unreadable certificate is reported in the warnings.
     let intermediates = status::intermediates(mesh).unwrap_or_default();
     match next(&state, &agents, &intermediates, now, rules()) {
         None => {}
@@ -109,14 +109,14 @@ async fn propose(controller: &CaController, kind: CommandKind) {
         _ => "a change".to_owned(),
     };
     let by = Principal::Server(controller.node.name().clone());
-    // Never forwarded: what was found holds for what this leader has heard.
+    // Never forward this, because the decision is based on what this leader has heard from agents.
     match controller.node.propose_as_leader(by, kind, PROPOSE_MAX).await {
         Ok(_) => tracing::info!(what, "the CA is a step further"),
         Err(error) => tracing::warn!(what, error = %describe(&error), "the CA is no step further"),
     }
 }
 
-/// Stages new intermediates; after a failure not for a while.
+/// Stages new intermediates. After a failure, waits a while before trying again.
 async fn renew(controller: &Arc<CaController>, state: &Arc<MeshState>, spoke: &mut Spoke) {
     if spoke.failed.is_some_and(|at| at.elapsed() < RENEW_AGAIN) {
         return;
@@ -138,7 +138,7 @@ async fn renew(controller: &Arc<CaController>, state: &Arc<MeshState>, spoke: &m
     }
 }
 
-/// Enters into the metrics when certificates end, and how far a rotation is.
+/// Updates the metrics for certificate expiry and rotation progress.
 fn measure(controller: &CaController, state: &MeshState) {
     let Some(mesh) = state.mesh.as_deref() else { return };
     controller.metrics.ca_ends("own", controller.credentials.svid.current().not_after);
@@ -154,7 +154,7 @@ fn measure(controller: &CaController, state: &MeshState) {
 }
 
 impl Spoke {
-    /// Logs `warnings` when they change, and again from time to time while they stay.
+    /// Logs `warnings` when they change, and periodically while they persist.
     fn warn(&mut self, warnings: Vec<String>) {
         let known = self.warned.as_ref();
         if known.is_some_and(|(at, known)| *known == warnings && at.elapsed() < WARN_EVERY) {
@@ -167,5 +167,5 @@ impl Spoke {
     }
 }
 
-/// The feature level of commands about rotation.
+/// The feature level that introduced the rotation commands.
 const LEVEL: u32 = 2;

@@ -1,5 +1,6 @@
-//! Feature levels: each server says what it speaks, and the leader raises what is in force once
-//! all speak more. Only then may commands of that level enter the log.
+//! Negotiates the feature level. Each server announces the level that it supports, and the leader
+//! raises the active level once all of them support a higher one. Only then may commands of that
+//! level enter the log.
 
 use mesh_core::command::{CommandKind, SetServerLevel1};
 use mesh_core::name::ServerName;
@@ -7,10 +8,11 @@ use mesh_core::state::MeshState;
 use mesh_core::trust::Principal;
 use mesh_raft::Node;
 
-/// What the server `me`, which announces `level`, has to say now. Pure.
+/// Returns the command that server `me`, which announces `level`, should propose now. Pure.
 fn next(state: &MeshState, me: &ServerName, level: u32, leader: bool) -> Option<CommandKind> {
     let record = state.servers.get(me)?;
-    // A setting holds the level, and never lowers it; a release that speaks less has halted.
+    // The setting can hold the level but never lower it. A release that supports less than the
+    // active level has already halted.
     let level = level.max(state.feature_level);
     if record.feature_level != level {
         let server = me.clone();
@@ -21,7 +23,8 @@ fn next(state: &MeshState, me: &ServerName, level: u32, leader: bool) -> Option<
     raise.then_some(CommandKind::SetFeatureLevel1(spoken))
 }
 
-/// Says what is to be said. A failure is said again at the next look.
+/// Proposes the next feature-level command, if there is one. A failure is retried in the next
+/// round.
 pub(crate) async fn tell(node: &Node, level: u32) {
     let leader = node.is_leader();
     let Some(kind) = next(&node.state(), node.name(), level, leader) else {
@@ -62,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn the_level_rises_once_every_server_speaks_it() {
+    fn level_rises_once_all_servers_support_it() {
         let me: ServerName = "a".parse().unwrap();
         let own = |level| {
             let server = me.clone();

@@ -1,7 +1,8 @@
-//! Shares of limits that hold over the mesh: agents say how many calls came, the leader divides.
+//! Quotas for global rate limits. Agents report their request counts, and the leader divides each
+//! limit among them.
 //!
-//! State kind: *ephemeral*, outside the log; a new leader learns from the agents what they hold. The
-//! rule is [`mesh_core::share`].
+//! The state is ephemeral and not in the Raft log. A new leader learns the current quotas from the
+//! agents. The allocation algorithm is in `mesh_core`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,13 +21,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::liveness::{Agents, Tick};
 
-/// Agents report twice a second.
+/// The RPC timeout. Agents report twice a second.
 const CALL_MAX: Duration = Duration::from_secs(1);
 
-/// A report of an agent of another server, for the leader.
+/// The RPC that forwards an agent's demand report to the leader.
 pub(crate) const CALL: &str = "shares";
 
-/// See [`CALL`].
+/// The body of the `CALL` RPC.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Told {
@@ -34,7 +35,7 @@ struct Told {
     demands: Demands1,
 }
 
-/// How limits are divided, as long as this server leads.
+/// The quota allocations, valid while this server is the leader.
 pub(crate) struct Shares {
     node: Node,
     /// Provides the monotonic clock.
@@ -44,18 +45,18 @@ pub(crate) struct Shares {
 
 #[derive(Debug, Default)]
 struct Table {
-    /// The term that it leads in, and since when.
+    /// The term in which this server is the leader. `since` is when that began.
     term: u64,
     since: Tick,
-    /// The version of policy that `limits` were last compared with.
+    /// The policy version that `limits` was last checked against.
     policy: u64,
     limits: BTreeMap<LimitId, Division>,
 }
 
-/// Has the leader answer a report of `node`, which is connected here.
+/// Obtains quotas from the leader for a report from `node`, which is connected to this server.
 ///
 /// # Errors
-/// Why there is no answer, for the log.
+/// Returns a message for the log if the leader did not respond.
 pub(crate) async fn ask(
     quota: &Shares, node: &NodeName, demands: Demands1,
 ) -> Result<Shares1, String> {
@@ -70,18 +71,19 @@ pub(crate) async fn ask(
     msgpack::from_slice(&answer).map_err(|error| error.to_string())
 }
 
-/// Answers another server, as the leader.
+/// Handles a demand report that another server forwarded to the leader.
 ///
 /// # Errors
-/// What is wrong with `body`.
+/// Fails if `body` is malformed.
 pub(crate) fn told(quota: &Shares, body: &[u8]) -> Result<Bytes, String> {
     let Told { node, demands } = msgpack::from_slice(body).map_err(|error| error.to_string())?;
     let shares = answer(quota, &node, &demands);
     msgpack::to_vec(&shares).map(Bytes::from).map_err(|error| error.to_string())
 }
 
-/// Notes that this server leads. To be called now and then, also while nobody reports: a limit may
-/// be the first one after months, and then nobody holds a share that an earlier leader gave.
+/// Records that this server is the leader. Call this periodically even when no agent reports, so
+/// that a limit added long after the election does not wait for an earlier leader's quotas to
+/// expire.
 pub(crate) fn lead(quota: &Shares) {
     quota.lock().lead(quota.node.metrics().term, quota.agents.now());
 }
@@ -103,14 +105,14 @@ impl Shares {
 }
 
 impl Table {
-    /// In a new term all begins anew: others may have led since the last one.
+    /// Resets the table in a new term, because other servers may have been the leader in between.
     fn lead(&mut self, term: u64, now: Tick) {
         if self.term != term {
             *self = Self { term, since: now, ..Self::default() };
         }
     }
 
-    /// Answers a report that `node` makes `now`.
+    /// Allocates quotas for a report that `node` makes at `now`.
     fn answer(
         &mut self, state: &MeshState, node: &NodeName, now: Tick, demands: &Demands1,
     ) -> Shares1 {
@@ -119,7 +121,7 @@ impl Table {
             self.limits.retain(|id, _| exists(state, id));
         }
         let grow = now.since(self.since) >= SHARE_LEASE_MS;
-        // calls that leave the mesh are counted where they begin
+        // Requests to external services are counted on the calling host.
         let counts = |id: &LimitId| {
             let service = state.services.get(&id.service);
             let policy = state.policy.services.get(&id.service);
@@ -138,7 +140,7 @@ impl Table {
     }
 }
 
-/// Whether policy has the limit, over the mesh.
+/// Returns whether the policy defines `id` as a mesh-wide limit.
 fn exists(state: &MeshState, id: &LimitId) -> bool {
     let policy = state.policy.services.get(&id.service);
     let mut limits = policy.into_iter().flat_map(|policy| &policy.limits);
@@ -153,7 +155,7 @@ mod tests {
     use crate::testing::{World, name};
 
     #[test]
-    fn only_hosts_of_a_service_share_its_limits_and_a_new_leader_waits() {
+    fn only_hosting_nodes_get_quota_and_new_leader_waits() {
         let mut world = World::new();
         for (node, with) in [("n-1", 1), ("n-2", 2), ("n-3", 3)] {
             world.node(node, &["*"], with);
@@ -194,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_limit_of_a_leader_of_long_is_divided_at_once() {
+    fn established_leader_allocates_new_limit_immediately() {
         let mut world = World::new();
         world.node("n-1", &["*"], 1);
         world.host("n-1", "orders-1", "orders", &[]);

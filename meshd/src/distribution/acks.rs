@@ -15,14 +15,14 @@ use crate::controllers::autopilot;
 use crate::liveness::Rules;
 use crate::rpc_codec::read;
 
-/// How long agents have to acknowledge that instances take no new calls.
+/// How long agents have to acknowledge that instances take no new traffic.
 const KNOW_MAX: Duration = Duration::from_secs(1);
 
-/// Whether all agents of a server have what concerns them of a revision.
+/// The RPC that asks whether all agents of a server have applied their part of a revision.
 pub(crate) const KNOW: &str = "know";
 
-/// Whether every agent that is connected to any server has all that concerns it up to `revision`,
-/// within [`KNOW_MAX`].
+/// Waits up to `ACK_WAIT_MAX` and returns whether every connected agent, on any server, has applied
+/// everything relevant to it up to `revision`.
 pub(super) async fn all_know(distributor: &Distributor, revision: Revision) -> bool {
     let state = distributor.node.state();
     let others = state.servers.values().filter(|record| record.name != *distributor.node.name());
@@ -39,7 +39,8 @@ pub(super) async fn all_know(distributor: &Distributor, revision: Revision) -> b
     })
 }
 
-/// What another server says of its agents, if it answers.
+/// Asks another server whether its agents have applied `revision`. Returns `None` if it does not
+/// respond.
 async fn answer_of(
     distributor: &Distributor, name: &ServerName, revision: Revision,
 ) -> Option<bool> {
@@ -48,11 +49,12 @@ async fn answer_of(
     read(&answer.ok()?).ok()
 }
 
-/// Whether all agents of a server know, by its `answer`, or else because it has none any more.
+/// Returns whether all agents of a server are up to date, either according to its `answer` or
+/// because it has no agents left.
 ///
-/// A server that the leader has not heard for a lease and the longest way back has lost its agents, or sent
-/// them away: they are asked where they are now. Who reaches no other server stays, and cannot be told
-/// anything; nobody is to wait for that.
+/// A server that the leader has not heard from for a lease plus the longest reconnect delay has
+/// lost or redirected its agents, and they are checked on their new servers. An agent that reaches
+/// no other server stays there and cannot be updated, so there is no point in waiting for it.
 fn is_known(answer: Option<bool>, silent_ms: Option<u64>, rules: Rules) -> bool {
     let is_left = || silent_ms.is_some_and(|silent| silent >= rules.ttl + RECONNECT_MS_MAX);
     answer.unwrap_or_else(is_left)

@@ -1,17 +1,17 @@
-//! [`Gate`]: how fast agents are let in, so that all of them at once are served one after another.
+//! Admission control for new agent streams, which spreads out a thundering herd of connections.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Streams opened at once, and how far apart further ones are: 200 a second.
+/// The burst of new streams, and the interval between further ones: 200 per second.
 const OPEN_AT_ONCE: u32 = 100;
 const OPEN_EVERY: Duration = Duration::from_millis(5);
-/// What agents that are turned away are told to wait; by chance they wait up to twice that,
-/// which stays within `RECONNECT_MS_MAX`.
+/// The range of the reconnect delay sent to rejected agents. With jitter they wait up to twice as
+/// long, which stays within `RECONNECT_MS_MAX`.
 const PAUSE_LEAST: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_millis(2_500);
 
-/// When the streams opened so far would be over if they came evenly. State kind: *ephemeral*.
+/// A rate limiter for new agent streams. Ephemeral state.
 #[derive(Debug)]
 pub(crate) struct Gate {
     begin: Instant,
@@ -21,7 +21,7 @@ pub(crate) struct Gate {
 #[derive(Debug, Default)]
 struct Times {
     over: Duration,
-    /// The time that was given last to one that was turned away.
+    /// The retry time most recently assigned to a rejected agent.
     given: Duration,
 }
 
@@ -30,17 +30,17 @@ impl Gate {
         Self { begin: Instant::now(), times: Mutex::default() }
     }
 
-    /// As if so many had come that no more can for `time`.
+    /// Uses up the limit, so that no stream is admitted for `time`.
     #[cfg(test)]
     pub(crate) fn exhaust(&self, time: Duration) {
         let over = self.begin.elapsed() + time + OPEN_EVERY * OPEN_AT_ONCE;
         self.times.lock().unwrap_or_else(PoisonError::into_inner).over = over;
     }
 
-    /// Lets one agent in.
+    /// Admits one agent.
     ///
     /// # Errors
-    /// How long it is to wait before it tries again.
+    /// Returns how long the agent should wait before it retries.
     pub(super) fn enter(&self) -> Result<(), Duration> {
         let now = self.begin.elapsed();
         self.times.lock().unwrap_or_else(PoisonError::into_inner).enter(now)
@@ -54,7 +54,7 @@ impl Times {
             self.over = over;
             return Ok(());
         }
-        // Each gets a time of its own, as far ahead as an agent may be away.
+        // Give each rejected agent its own retry time, at most `PAUSE_MAX` ahead.
         self.given = (self.given.max(now) + OPEN_EVERY).min(now + PAUSE_MAX);
         Err((self.given - now).max(PAUSE_LEAST))
     }
@@ -64,9 +64,9 @@ impl Times {
 mod tests {
     use super::*;
 
-    /// Agents that all come at once and do as they are told, each with its own chance.
+    /// All agents connect at once and obey the retry delay, each with its own jitter.
     #[test]
-    fn a_herd_is_let_in_at_the_rate_and_nobody_waits_for_ever() {
+    fn herd_is_admitted_at_configured_rate_without_starvation() {
         let mut times = Times::default();
         let herd = 4_000_u32;
         let mut coming: Vec<(Duration, u32)> = (0..herd).map(|one| (Duration::ZERO, one)).collect();
@@ -79,7 +79,7 @@ mod tests {
                 Ok(()) => entered.push(now),
                 Err(pause) => {
                     assert!((PAUSE_LEAST..=PAUSE_MAX).contains(&pause), "{pause:?}");
-                    // what an agent adds by itself: up to as much again
+                    // The agent's own jitter, which at most doubles the delay.
                     let chance = (one * 7_919 + tries * 104_729) % 1_000;
                     coming.push((now + pause + pause * chance / 1_000, one));
                 }

@@ -1,4 +1,4 @@
-//! [`Cache`]: each resource compiled and serialised once, however many agents want it.
+//! A cache that compiles and serializes each resource once, however many agents subscribe to it.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
@@ -17,7 +17,7 @@ use super::history::History;
 const CACHE_FRAMES_MAX: usize = 16_384;
 const CACHE_BYTES_MAX: usize = 64 << 20;
 
-/// Frames of resources, by key, each of the last revision asked for. State kind: *derived*.
+/// Encoded frames by resource key, for the latest requested revision of each. Derived state.
 #[derive(Debug, Default)]
 pub(crate) struct Cache(Mutex<Frames>);
 
@@ -27,8 +27,9 @@ struct Frames {
     bytes: usize,
 }
 
-/// The frames that bring agents to one revision of a resource: from each base, and whole from
-/// [`Revision::ZERO`]. `None` is one that cannot be made, or is no use.
+/// The frames that bring an agent to one revision of a resource: a delta from each base, and the
+/// full resource from `Revision::ZERO`. `None` means that the frame cannot be built or is not
+/// worthwhile.
 #[derive(Debug, Default)]
 struct Made {
     modified: Revision,
@@ -42,17 +43,18 @@ impl Made {
 }
 
 impl Cache {
-    /// The frame of `key`, which `state` last changed at `modified`; `None` if it cannot be made,
-    /// which is logged.
+    /// Returns the full frame for `key`, which last changed at `modified`. Logs an error and
+    /// returns `None` if it cannot be built.
     ///
-    /// Callers that want the same wait for one another, so that it is made once.
+    /// Concurrent callers wait for each other, so that the frame is built only once.
     pub(crate) fn frame(
         &self, state: &MeshState, key: &ResourceKey, modified: Revision,
     ) -> Option<Bytes> {
         self.get(key, (modified, Revision::ZERO), || make(state, key))
     }
 
-    /// The same for an agent that may hold an earlier one, and then gets what changed since.
+    /// Like `frame`, but returns a delta if the agent has an earlier revision and a delta is
+    /// available.
     pub(super) fn piece(
         &self, state: &MeshState, history: &History, piece: &Piece,
     ) -> Option<Bytes> {
@@ -72,7 +74,7 @@ impl Cache {
         let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let known = cached.made.get(key);
         if known.is_some_and(|made| made.modified > modified) {
-            // For an agent that reads slowly: the others are further.
+            // This agent is behind the others, so bypass the cache.
             drop(cached);
             return make();
         }
@@ -85,7 +87,7 @@ impl Cache {
         let frame = make();
         let size = frame.as_ref().map_or(0, Bytes::len);
         if cached.made.len() >= CACHE_FRAMES_MAX || cached.bytes + size > CACHE_BYTES_MAX {
-            // Rare, and what is in use comes back with the next change.
+            // This is rare, and entries in use are rebuilt on the next change.
             *cached = Frames::default();
         }
         let Frames { made, bytes } = &mut *cached;
@@ -109,7 +111,8 @@ fn make(state: &MeshState, key: &ResourceKey) -> Option<Bytes> {
     frame.map_err(|why| tracing::error!(?key, why, "a resource cannot be sent to agents")).ok()
 }
 
-/// Only endpoints are many, and change one by one.
+/// Builds a delta frame. Only endpoints have deltas, because only they are numerous and change
+/// individually.
 fn make_delta(before: &MeshState, state: &MeshState, key: &ResourceKey) -> Option<Bytes> {
     let ResourceKey::Endpoints(service) = key else { return None };
     let (old, new) = (compile::endpoints(before, service), compile::endpoints(state, service));

@@ -1,4 +1,4 @@
-//! Tells an agent when the callers of what it took out of service know that.
+//! Notifies an agent once all callers know that its draining instances are out of service.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,11 +14,12 @@ use tokio::time::timeout;
 use super::acks;
 use super::stream::Link;
 
-/// How long what an agent took out of service may take into the log before it is told no.
+/// How long an agent's out-of-service change may take to reach the log before its drain query gets
+/// a negative response.
 const OUT_MAX: Duration = Duration::from_secs(2);
 
 impl Link<'_> {
-    /// Takes a question in; the newest one counts.
+    /// Accepts a drain request, replacing any that is still waiting.
     pub(super) fn take_drain(&self, drain: Drain1) -> Result<(), String> {
         let found = drain.instances.len();
         if found > INSTANCES_PER_NODE_MAX {
@@ -28,7 +29,7 @@ impl Link<'_> {
         Ok(())
     }
 
-    /// Answers one question after another.
+    /// Handles drain requests one at a time.
     pub(super) async fn answer_drains(&self) -> Result<(), String> {
         loop {
             let Drain1 { number, instances } = self.drains.take().await;
@@ -40,8 +41,8 @@ impl Link<'_> {
         }
     }
 
-    /// A revision in which none of `instances` is called any more: their health may still be on its way
-    /// into the log.
+    /// Waits for a revision in which none of `instances` receives traffic. Their health updates may
+    /// not be committed yet.
     async fn out(&self, instances: &[InstanceId]) -> Result<Revision, String> {
         let node = &self.distributor.node;
         let mut changed = node.changed();
@@ -56,7 +57,8 @@ impl Link<'_> {
     }
 }
 
-/// Whether none of the node's `instances` takes new calls; one that is not registered takes none.
+/// Returns whether none of the node's `instances` accepts new traffic. An unregistered instance
+/// accepts none.
 fn are_out(state: &MeshState, node: &NodeName, instances: &[InstanceId]) -> bool {
     state.instances_on(node).filter(|instance| instances.contains(&instance.spec.id)).all(
         |instance| match instance.spec.health {

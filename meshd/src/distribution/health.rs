@@ -1,4 +1,4 @@
-//! What an agent says of its instances, on its way into the log: as it changes, and for the last
+//! Writes the instance health that an agent reports to the Raft log: on each change, and a final
 //! time when the agent stops.
 
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ use super::stream::{Link, lock};
 const HEALTH_EVERY: Duration = Duration::from_millis(250);
 
 impl Link<'_> {
-    /// Takes in what changed; nothing any more once the agent leaves.
+    /// Accepts a health report. Reports are ignored once the agent is shutting down.
     pub(super) fn take_health(&self, report: HealthReport1) -> Result<(), String> {
         if self.leaving.is_cancelled() {
             return Ok(());
@@ -44,8 +44,8 @@ impl Link<'_> {
         Ok(())
     }
 
-    /// Writes what changed, together with what changes meanwhile, four times a second at most;
-    /// and at last, at once, that the instances take no new calls.
+    /// Writes health changes in batches, at most four times per second. When the agent shuts down,
+    /// immediately marks its instances as draining.
     pub(super) async fn report_health(&self) -> Result<(), String> {
         while !self.leaving.is_cancelled() {
             // Cancel safe, both.
@@ -77,7 +77,7 @@ impl Link<'_> {
         let node = &self.caller.node;
         match self.propose_health(changes.clone()).await {
             Ok(_) => {}
-            // The same again would fare no better.
+            // A retry would fail in the same way.
             Err(error @ (ProposeError::Rejected(_) | ProposeError::TooLarge { .. })) => {
                 tracing::warn!(%node, %error, "the health an agent reported was refused");
             }
@@ -85,7 +85,7 @@ impl Link<'_> {
                 tracing::warn!(%node, %error, "health was not written, trying again");
                 let mut health = lock(&self.health);
                 for (instance, change) in changes {
-                    // What came meanwhile is newer.
+                    // Changes that arrived in the meantime are newer.
                     health.entry(instance).or_insert(change);
                 }
                 self.unwell.notify_one();
@@ -93,8 +93,8 @@ impl Link<'_> {
         }
     }
 
-    /// Has the node's instances take no new calls; the revision from which on that is known. Of an
-    /// agent that returns only those that others stand in for.
+    /// Marks the node's instances as draining and returns the revision of that change. If the agent
+    /// is only restarting, this applies only to services with a healthy endpoint on another node.
     async fn withdraw(&self) -> Result<Revision, ProposeError> {
         let (state, node) = (self.distributor.node.state(), &self.caller.node);
         let returns = self.returns.load(Ordering::Relaxed);
@@ -125,13 +125,13 @@ impl Link<'_> {
     }
 }
 
-/// Whether `service` can be called on another host than `node`.
+/// Returns whether `service` has a healthy endpoint on a node other than `node`.
 fn has_stand_in(state: &MeshState, node: &NodeName, service: &ServiceName) -> bool {
     let endpoints = compile::endpoints(state, service).endpoints;
     endpoints.iter().any(|one| one.node != *node && one.state == EndpointState::Healthy)
 }
 
-/// Whether `change` keeps the bounds of an instance's checks.
+/// Returns whether `change` is within the limits on an instance's checks.
 pub(super) fn is_sound(change: &HealthChange) -> bool {
     let fits = |(name, status): (&String, &CheckStatus)| {
         name.len().max(status.output.len()) <= CHECK_OUTPUT_BYTES_MAX

@@ -1,4 +1,4 @@
-//! [`History`]: the states that agents were served from lately. They are what deltas begin at.
+//! Recent states that agents were served from, which are the bases for deltas.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,22 +8,24 @@ use mesh_core::resource::ResourceKey;
 use mesh_core::revision::Revision;
 use mesh_core::state::MeshState;
 
-/// States kept for deltas to begin at: an agent that is further behind gets all.
+/// The number of states kept as bases for deltas. An agent that is further behind gets a full
+/// update.
 const HISTORY_MAX: usize = 32;
 
-/// States in order. State kind: *ephemeral*.
+/// Recent states, oldest first. Ephemeral state.
 #[derive(Debug, Default)]
 pub(crate) struct History(Mutex<VecDeque<Arc<MeshState>>>);
 
 impl History {
-    /// Takes note of a state that a stream is about to be served from.
+    /// Records a state that a stream is about to be served from.
     pub(super) fn note(&self, state: &Arc<MeshState>) {
         let mut kept = self.lock();
         if let Some(newest) = kept.back() {
             if newest.revision >= state.revision {
                 return;
             }
-            // States share what did not change, but for policy, which is large: one is kept.
+            // States share unchanged data, but each policy version is large, so keep only one of
+            // them.
             let same_policy = newest.policy.version == state.policy.version;
             if !same_policy || newest.revision.epoch != state.revision.epoch {
                 kept.clear();
@@ -35,7 +37,7 @@ impl History {
         kept.push_back(Arc::clone(state));
     }
 
-    /// The state in which `key` was last changed at `revision`, if it is kept.
+    /// Returns a retained state in which `key` was last changed at `revision`.
     pub(super) fn at(&self, key: &ResourceKey, revision: Revision) -> Option<Arc<MeshState>> {
         let kept = self.lock();
         kept.iter().rev().find(|state| compile::modified(state, key) == revision).cloned()

@@ -1,10 +1,10 @@
-//! [`Newest`]: hands over the newest of what comes, from one part of a stream to another.
+//! A latest-value channel between two parts of a stream.
 
 use std::sync::{Mutex, PoisonError};
 
 use tokio::sync::Notify;
 
-/// Holds one value; a newer one takes its place.
+/// A slot for one value. A new value replaces the previous one.
 #[derive(Debug)]
 pub(super) struct Newest<T> {
     value: Mutex<Option<T>>,
@@ -23,7 +23,7 @@ impl<T> Newest<T> {
         self.put.notify_one();
     }
 
-    /// Waits for a value and takes it. For one taker; cancel safe.
+    /// Waits for a value and takes it. Supports a single consumer. Cancel safe.
     pub(super) async fn take(&self) -> T {
         loop {
             let value = self.value.lock().unwrap_or_else(PoisonError::into_inner).take();

@@ -1,4 +1,5 @@
-//! The one task that follows the state for all streams, and wakes those that a change concerns.
+//! A single task that watches the state on behalf of all streams and wakes those that a change
+//! affects.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::Distributor;
 
-/// ... and how many are, in what time: 500 a second.
+/// How many agents get such a notification per interval: 500 per second.
 const REMINDED_MAX: usize = 25;
 const REMIND_EVERY: Duration = Duration::from_millis(50);
 
@@ -35,10 +36,12 @@ pub(crate) async fn run(distributor: Arc<Distributor>, mut stop: Stop) -> Result
     }
 }
 
-/// Announces what happened since `known`; gives the state up to which it did.
+/// Notifies subscribers of the changes since `known`, and returns the state that they were notified
+/// of.
 fn announce(distributor: &Distributor, known: &MeshState) -> Arc<MeshState> {
     let state = distributor.node.state();
-    // Without streams there is nothing to find out. One that came just now is woken.
+    // Skip the comparison if there are no streams. `Touched::All` wakes any stream that has just
+    // connected.
     let touched = if distributor.subscribers.is_empty() {
         Touched::All
     } else {
@@ -49,7 +52,7 @@ fn announce(distributor: &Distributor, known: &MeshState) -> Arc<MeshState> {
     state
 }
 
-/// Besides its resources, every agent is told who the servers are.
+/// Returns the resources that changed. A change to the server list affects every agent.
 fn concerned(before: &MeshState, after: &MeshState) -> Touched {
     if before.servers == after.servers { compile::affected(before, after) } else { Touched::All }
 }

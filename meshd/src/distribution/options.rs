@@ -12,7 +12,7 @@ use mesh_core::resource::{Resource, ResourceKey};
 use mesh_core::revision::Revision;
 use mesh_core::state::MeshState;
 
-/// The options that accompany the resource `key` to an agent at `level`.
+/// Returns the options to send with the resource `key` to an agent at feature level `level`.
 pub(super) fn to_send<'a>(
     state: &'a MeshState, key: &ResourceKey, level: u32,
 ) -> Option<&'a ServiceOptions> {
@@ -22,7 +22,8 @@ pub(super) fn to_send<'a>(
     }
 }
 
-/// The access that denies every caller, if an agent at `level` cannot serve `key` safely.
+/// Returns an access resource that denies every caller, if an agent at `level` cannot serve `key`
+/// safely.
 pub(super) fn denial(state: &MeshState, key: &ResourceKey, level: u32) -> Option<Resource> {
     let ResourceKey::Access(service) = key else { return None };
     let options = &state.options(service).filter(|_| level < ProxyOptions::LEVEL)?.options;
@@ -37,7 +38,7 @@ pub(super) fn denial(state: &MeshState, key: &ResourceKey, level: u32) -> Option
     Some(Resource::Access(access))
 }
 
-/// Has a new stream send the services with options again. The agent may have been upgraded or
+/// Makes a new stream resend the services that have options. The agent may have been upgraded or
 /// downgraded since it received them, which their revision does not show.
 pub(super) fn resend(state: &MeshState, held: &mut Held) {
     for (key, revision) in held {
@@ -55,7 +56,7 @@ mod tests {
     use crate::testing::{World, name};
 
     #[test]
-    fn an_older_agent_denies_what_it_cannot_enforce_and_gets_no_options() {
+    fn older_agent_gets_no_options_and_denies_unenforceable_access() {
         let by_address =
             "[[deny.a]]\nfrom = ['*']\nhttp = [{ header = { x-real-ip = '10.0.0.9' } }]\n";
         let cases = [

@@ -1,10 +1,10 @@
-//! [`Queue`]: hands over all that comes, from one part of a stream to another.
+//! A queue between two parts of a stream.
 
 use std::sync::{Mutex, PoisonError};
 
 use tokio::sync::Notify;
 
-/// Holds what nobody has taken yet.
+/// A queue whose consumer takes all waiting items at once.
 #[derive(Debug)]
 pub(super) struct Queue<T> {
     items: Mutex<Vec<T>>,
@@ -18,7 +18,7 @@ impl<T> Default for Queue<T> {
 }
 
 impl<T> Queue<T> {
-    /// Adds items; says how many wait now.
+    /// Adds items and returns the new queue length.
     pub(super) fn put(&self, more: impl IntoIterator<Item = T>) -> usize {
         let mut items = self.items.lock().unwrap_or_else(PoisonError::into_inner);
         items.extend(more);
@@ -28,7 +28,7 @@ impl<T> Queue<T> {
         waiting
     }
 
-    /// Waits for items and takes all. For one taker; cancel safe.
+    /// Waits for items and takes all of them. Supports a single consumer. Cancel safe.
     pub(super) async fn take(&self) -> Vec<T> {
         loop {
             let items =

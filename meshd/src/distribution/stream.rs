@@ -1,7 +1,7 @@
-//! The task of one agent's stream: reads what it says, and sends it what changed.
+//! The task for one agent's stream, which reads the agent's messages and sends it changes.
 //!
-//! Sending is level-triggered: each batch is made from the newest state, so that an agent which is
-//! slow to read misses nothing but steps in between, and costs no queue.
+//! Sending is level-triggered: each batch is built from the latest state. A slow agent therefore
+//! needs no queue and misses only intermediate states.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
@@ -38,16 +38,16 @@ use crate::controllers::quota;
 use crate::liveness::Opened;
 use crate::query::Line;
 
-/// Reports of one agent that wait to be counted.
+/// The maximum number of one agent's reports that wait to be counted.
 const WAITING_MAX: usize = 64;
 const HELLO_MAX: Duration = Duration::from_secs(10);
-/// Batches of one agent that are timed at once.
+/// The maximum number of unacknowledged batches per agent whose latency is measured.
 const UNACKED_MAX: usize = 32;
 const GOODBYE_MAX: Duration = Duration::from_secs(1);
-/// How often a stream's caller is looked at, whatever the stream does.
+/// How often a stream's caller is re-authorized, regardless of activity.
 const GUARD_EVERY: Duration = Duration::from_secs(1);
 
-/// Who opened the stream: authenticated.
+/// The authenticated agent that opened the stream.
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
     pub(crate) node: NodeName,
@@ -56,11 +56,11 @@ pub(crate) struct Caller {
     pub(crate) level: u32,
 }
 
-/// Why this server ends a stream.
+/// The reason why this server closes a stream.
 enum Ended {
-    /// For people; the agent tries another server.
+    /// A human-readable reason. The agent tries another server.
     Goodbye(String),
-    /// The agent is to go elsewhere, or to come back later.
+    /// The agent should connect to another server or retry later.
     Redirect(Redirect1),
 }
 
@@ -70,7 +70,7 @@ impl From<String> for Ended {
     }
 }
 
-/// Starts the stream's task and returns the body of the answer.
+/// Spawns the stream's task and returns the response body.
 pub(crate) fn open(
     distributor: &Arc<Distributor>, caller: Caller, incoming: impl Incoming,
 ) -> Channel<Bytes, Infallible> {
@@ -100,7 +100,7 @@ pub(crate) fn open(
     body
 }
 
-/// `Err` says why this server ends the stream; the agent ends it by `Ok`.
+/// Runs the stream. Returns `Ok` if the agent closed it, or the reason why this server does.
 async fn run(
     distributor: &Arc<Distributor>, caller: &Caller, incoming: impl Incoming, out: &mut Out,
 ) -> Result<(), Ended> {
@@ -119,7 +119,7 @@ async fn run(
     }
     let link = Link::new(distributor, caller, &hello)?;
     tracing::info!(node = %caller.node, generation = hello.generation, "an agent opened its stream");
-    // Cancelling a part drops what it was about to do, which the stream's end does anyway.
+    // Cancelling a branch drops its pending work, as closing the stream would anyway.
     let ended = tokio::select! {
         ended = link.read(&mut reader) => ended.map_err(Ended::from),
         ended = link.write(out) => ended,
@@ -142,33 +142,33 @@ fn check_node(caller: &Caller, hello: &AgentHello1) -> Result<(), String> {
     Err(format!("hello is of node {found}, expected {expected} as certified"))
 }
 
-/// What the parts of one stream share.
+/// The state shared by the concurrent parts of one agent's stream.
 pub(super) struct Link<'a> {
     pub(super) distributor: &'a Arc<Distributor>,
     pub(super) caller: &'a Caller,
-    /// The agent's process.
+    /// Identifies the agent's process.
     generation: u64,
     opened: Opened,
     cursor: Revision,
     held: Mutex<Held>,
-    /// Batches that are not acknowledged, each with the time since which its change was there.
+    /// Unacknowledged batches, each with the time at which its change was committed.
     sent: Mutex<VecDeque<(Revision, Instant)>>,
     pub(super) subscription: Subscription,
     pub(super) health: Mutex<BTreeMap<InstanceId, HealthChange>>,
     pub(super) unwell: Notify,
-    /// The agent is about to stop.
+    /// Cancelled when the agent announces that it is shutting down.
     pub(super) leaving: CancellationToken,
-    /// Another process of it is to be expected at once.
+    /// Whether the agent is restarting and will be back immediately.
     pub(super) returns: AtomicBool,
-    /// The answer to that, until it is sent.
+    /// The response to the shutdown announcement, until it is sent.
     pub(super) left: Mutex<Option<Left1>>,
     demands: Newest<Demands1>,
     shares: Newest<Shares1>,
-    /// What the agent counted, until it is kept.
+    /// Flow reports waiting to be stored.
     flows: Queue<FlowReport1>,
-    /// Of what it is to be told that it is.
+    /// Acknowledgements of stored flow reports, waiting to be sent.
     kept: Queue<FlowsTaken1>,
-    /// Whether the callers know who is out of service: questions and answers.
+    /// The latest drain request. `drained` holds the response.
     pub(super) drains: Newest<Drain1>,
     pub(super) drained: Newest<Drained1>,
 }
@@ -265,7 +265,8 @@ impl<'a> Link<'a> {
                 .asked_to_go(self.distributor.liveness.rules)
                 .await;
             if self.leaving.is_cancelled() {
-                // Its last calls end here: an agent that stops does not move.
+                // Do not redirect an agent that is shutting down. It finishes its last requests on
+                // this stream.
                 return std::future::pending().await;
             }
             redirect
@@ -301,7 +302,7 @@ impl<'a> Link<'a> {
                     (cursor, last_batch) = (batch.revision, Some(now));
                 }
             }
-            // It may rest for long, and must keep no state alive.
+            // Do not keep the state alive during what may be a long wait.
             drop(state);
             let rest = async {
                 // All branches are cancel safe, or pinned.
@@ -314,7 +315,7 @@ impl<'a> Link<'a> {
         }
     }
 
-    /// What brings the agent from `cursor` to `state`; notes how far it is.
+    /// Plans the batch from `cursor` to `state`, and records the stream's progress.
     fn look(&self, state: &MeshState, cursor: Revision) -> Option<Plan> {
         let (node, held) = (&self.caller.node, lock(&self.held));
         let newest = wanted(state, node, &held);
@@ -323,7 +324,8 @@ impl<'a> Link<'a> {
         plan(state, node, &held, cursor)
     }
 
-    /// Sends shares, and answers about drains, and questions as they come, until `rest` ends.
+    /// Sends quotas, queries, flow acknowledgements and drain responses as they arrive, until
+    /// `rest` completes.
     async fn hand_out(
         &self, out: &mut Out, line: &mut Line, rest: impl Future<Output = Result<(), Ended>>,
     ) -> Result<(), Ended> {
@@ -346,19 +348,19 @@ impl<'a> Link<'a> {
         }
     }
 
-    /// Has the agent's reports on limits over the mesh answered, one after another.
+    /// Obtains quotas for the agent's global rate limit reports, one at a time.
     async fn share(&self) -> Result<(), String> {
         loop {
             let demands = self.demands.take().await;
             match quota::ask(&self.distributor.quota, &self.caller.node, demands).await {
                 Ok(shares) => self.shares.put(shares),
-                // The agent goes on with what it has, and reports again.
+                // The agent keeps its current quotas and reports again.
                 Err(why) => tracing::debug!(node = %self.caller.node, why, "no shares"),
             }
         }
     }
 
-    /// Has what the agent counted kept by all servers.
+    /// Stores the agent's flow reports on all servers.
     async fn keep_flows(&self) -> Result<(), String> {
         let (flows, node) = (&self.distributor.flows, &self.caller.node);
         loop {
@@ -380,7 +382,7 @@ impl<'a> Link<'a> {
         let head = Batch1 { revision: batch.revision, full: batch.full, resources };
         out.message(&ToAgent::Batch(head)).await?;
         for piece in pieces {
-            // One at a time: an agent that reads slowly holds no others in memory.
+            // Build one frame at a time, so that a slow agent does not pin the others in memory.
             let frame = self.frame(state, piece);
             let frame = frame.ok_or_else(|| format!("{:?} is lost", piece.key))?;
             out.bytes(frame).await?;
@@ -393,8 +395,8 @@ impl<'a> Link<'a> {
         Ok(())
     }
 
-    /// What is to be sent, each with what the agent holds of it. What fits in no message is left out,
-    /// and stays to be sent: the next change of it may be smaller.
+    /// Returns the resources to send, each with the agent's base revision. A resource too large for
+    /// a message is skipped and stays pending, because its next version may be smaller.
     fn pieces(&self, state: &MeshState, batch: &Plan) -> Vec<Piece> {
         let mut pieces = pieces(&lock(&self.held), batch);
         pieces.retain(|piece| self.frame(state, piece).is_some());
@@ -408,7 +410,8 @@ impl<'a> Link<'a> {
         }
     }
 
-    /// A change is timed from its commit; what is new to the agent alone is none.
+    /// Starts measuring propagation latency from the commit of the change. Resources that are
+    /// merely new to this agent do not count.
     fn begin_to_time(&self, batch: &Plan, pieces: &[Piece]) {
         let changes = pieces.iter().filter(|piece| piece.base != Revision::ZERO);
         let first = changes.map(|piece| piece.modified).min();
@@ -421,7 +424,8 @@ impl<'a> Link<'a> {
         sent.push_back((batch.revision, since));
     }
 
-    /// The agent has everything up to `revision` in force.
+    /// Records the propagation latency of the batches up to `revision`, which the agent has
+    /// applied.
     fn time(&self, revision: Revision) {
         let mut sent = lock(&self.sent);
         while let Some((_, since)) = sent.front().copied().filter(|(sent, _)| *sent <= revision) {
@@ -430,15 +434,15 @@ impl<'a> Link<'a> {
         }
     }
 
-    /// Ends when the caller may no longer have a stream, or is to have it elsewhere, also while the agent
-    /// reads nothing.
+    /// Returns when the agent is no longer authorized or should be redirected, even if it is not
+    /// reading.
     async fn guard(&self) -> Result<(), Ended> {
         let (distributor, node, began) = (self.distributor, &self.distributor.node, Instant::now());
         loop {
             self.check_caller(&node.state())?;
             let redirect =
                 distributor.liveness.balance.sent_away(distributor.liveness.rules, began.elapsed());
-            // An agent that stops does not move.
+            // Do not redirect an agent that is shutting down.
             if let Some(redirect) = redirect.filter(|_| !self.leaving.is_cancelled()) {
                 return Err(Ended::Redirect(redirect));
             }
@@ -456,7 +460,7 @@ impl<'a> Link<'a> {
         }
     }
 
-    /// Ends the stream of a node that was removed or revoked, or whose certificate ended.
+    /// Fails if the node was removed or revoked, or its certificate has expired.
     fn check_caller(&self, state: &MeshState) -> Result<(), String> {
         let Caller { node, peer, .. } = self.caller;
         match state.nodes.get(node) {
@@ -475,7 +479,7 @@ impl<'a> Link<'a> {
 
 fn check_count(held: &Held) -> Result<(), String> {
     let found = held.len();
-    // The bundle comes on top.
+    // The trust bundle does not count against the limit.
     if found <= SUBSCRIPTIONS_MAX + 1 {
         return Ok(());
     }

@@ -1,7 +1,7 @@
-//! [`Subscribers`]: which streams a change concerns, and how far each one is. State kind: *ephemeral*.
+//! Tracks which streams each change affects, and each stream's progress. Ephemeral state.
 //!
-//! A change wakes those streams alone, so that it costs what it concerns and not what is connected.
-//! The others hear of its revision later, so many in a second.
+//! A change wakes only the affected streams, so its cost does not depend on the number of
+//! connections. The other streams learn the new revision later, at a limited rate.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,14 +14,14 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 pub(super) const KNOW_LOOK: Duration = Duration::from_millis(10);
-/// How often, at most, an agent is told of revisions that change nothing for it ...
+/// The minimum interval at which an agent is notified of revisions that change nothing for it.
 pub(super) const EMPTY_EVERY: Duration = Duration::from_secs(1);
 
-/// The streams of this server. Clones share them.
+/// The streams of this server. Clones share the same table.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Subscribers(Arc<Mutex<Table>>);
 
-/// One stream's place among the [`Subscribers`], until it is dropped.
+/// A stream's registration in `Subscribers`, removed on drop.
 #[derive(Debug)]
 pub(super) struct Subscription {
     all: Subscribers,
@@ -33,15 +33,16 @@ pub(super) struct Subscription {
 struct Table {
     streams: BTreeMap<u64, Subscriber>,
     by_service: HashMap<ServiceName, BTreeSet<u64>>,
-    /// Streams whose agents are further than this server: any change may be the one that they wait for.
+    /// Streams whose agents are ahead of this server. Any change may be the one that they are
+    /// waiting for.
     ahead: BTreeSet<u64>,
-    /// The number of the last stream.
+    /// The most recently assigned stream number.
     last: u64,
-    /// Up to here every stream was woken for what concerns it.
+    /// The revision up to which every affected stream has been woken.
     announced: Revision,
-    /// The stream at which [`Subscribers::remind`] goes on.
+    /// The stream number at which `Subscribers::remind` resumes.
     turn: u64,
-    /// What [`Subscribers::know`] found last, and when.
+    /// The cached result of `Subscribers::all_have_applied`, and when it was computed.
     known: Option<(Instant, Revision)>,
 }
 
@@ -49,20 +50,20 @@ struct Table {
 struct Subscriber {
     news: Arc<Notify>,
     services: BTreeSet<ServiceName>,
-    /// The last revision that it was woken for.
+    /// The last revision that the stream was woken for.
     woken: Revision,
-    /// The state that it looked at last.
+    /// The revision of the last state that the stream examined.
     looked: Revision,
-    /// The newest revision in that state that touches what the agent holds.
+    /// The latest revision in that state that changed one of the agent's subscriptions.
     wanted: Revision,
-    /// Its last batch, and when that left.
+    /// The revision of the last batch, and when it was sent.
     sent: (Revision, Instant),
-    /// What the agent acknowledged last.
+    /// The last revision that the agent acknowledged.
     acked: Revision,
 }
 
 impl Subscribers {
-    /// Enters a stream whose agent has `applied` in force.
+    /// Registers a stream whose agent has applied revision `applied`.
     pub(super) fn enter(&self, applied: Revision) -> Subscription {
         let mut table = self.lock();
         table.last += 1;
@@ -70,7 +71,7 @@ impl Subscribers {
         let subscriber = Subscriber {
             news: Arc::clone(&news),
             services: BTreeSet::new(),
-            // it has yet to look at this
+            // The new stream has not examined this revision yet.
             woken: table.announced,
             looked: Revision::ZERO,
             wanted: Revision::ZERO,
@@ -81,12 +82,12 @@ impl Subscribers {
         Subscription { all: self.clone(), number, news }
     }
 
-    /// Whether there is no stream.
+    /// Returns whether there are no streams.
     pub(super) fn is_empty(&self) -> bool {
         self.lock().streams.is_empty()
     }
 
-    /// Wakes the streams that the way from the last announced state to that of `revision` concerns.
+    /// Wakes the streams affected by the changes from the last announced revision to `revision`.
     pub(super) fn announce(&self, revision: Revision, touched: &Touched) {
         let mut table = self.lock();
         let Table { streams, by_service, ahead, announced, .. } = &mut *table;
@@ -108,8 +109,8 @@ impl Subscribers {
         }
     }
 
-    /// Wakes up to `max` streams, in turn, whose agents have not heard of the announced revision and
-    /// of nothing for [`EMPTY_EVERY`].
+    /// Wakes up to `max` streams, round robin, that have not been sent the announced revision and
+    /// have had no batch for `EMPTY_EVERY`.
     pub(super) fn remind(&self, max: usize, now: Instant) {
         let mut table = self.lock();
         let Table { streams, announced, turn, .. } = &mut *table;
@@ -123,8 +124,8 @@ impl Subscribers {
         }
     }
 
-    /// Whether every agent with a stream here has all that concerns it up to `revision`. Looked for
-    /// every [`KNOW_LOOK`], however many ask.
+    /// Returns whether every agent connected here has applied all relevant changes up to
+    /// `revision`. The result is computed at most once per `KNOW_LOOK`.
     pub(crate) fn know(&self, revision: Revision) -> bool {
         let mut table = self.lock();
         if let Some((_, known)) = table.known.filter(|(at, _)| at.elapsed() < KNOW_LOOK) {
@@ -141,23 +142,24 @@ impl Subscribers {
 }
 
 impl Subscription {
-    /// Waits until there may be something to send. For one waiter; cancel safe.
+    /// Waits until there may be something to send. Supports a single waiter. Cancel safe.
     pub(super) async fn news(&self) {
         self.news.notified().await;
     }
 
-    /// There may be something to send.
+    /// Signals that there may be something to send.
     pub(super) fn wake(&self) {
         self.news.notify_one();
     }
 
-    /// Is woken for `services` from now on, and for no others. Whoever calls this looks at the state
-    /// afterwards: so no change falls between.
+    /// Replaces the set of services whose changes wake this stream. The caller must read the state
+    /// afterwards, so that it misses no change.
     pub(super) fn follow(&self, services: BTreeSet<ServiceName>) {
         self.all.lock().follow(self.number, services);
     }
 
-    /// It looked at the state of `revision`, in which `wanted` last touched what the agent holds.
+    /// Records that the stream examined the state at `revision`, where its subscriptions last
+    /// changed at `wanted`.
     pub(super) fn looked(&self, revision: Revision, wanted: Revision) {
         let mut table = self.all.lock();
         let Table { streams, ahead, announced, .. } = &mut *table;
@@ -166,18 +168,18 @@ impl Subscription {
         if revision < own.sent.0 {
             ahead.insert(self.number);
             if revision < *announced {
-                // what it waits for may have come while it looked
+                // The awaited revision may have been announced in the meantime.
                 self.wake();
             }
         }
     }
 
-    /// A batch of `revision` left.
+    /// Records that a batch at `revision` was sent.
     pub(super) fn sent(&self, revision: Revision, at: Instant) {
         self.change(|own| own.sent = (revision, at));
     }
 
-    /// The agent has `revision` in force.
+    /// Records that the agent has applied `revision`.
     pub(super) fn acked(&self, revision: Revision) {
         self.change(|own| own.acked = revision);
     }
@@ -214,7 +216,7 @@ impl Table {
 }
 
 impl Subscriber {
-    /// Up to which revision the agent has all that concerns it.
+    /// Returns the revision up to which the agent has all relevant changes.
     fn knows(&self, announced: Revision) -> Revision {
         if self.acked < self.wanted {
             return self.acked;

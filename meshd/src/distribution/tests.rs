@@ -1,4 +1,4 @@
-//! What a stream must be sent, without a stream.
+//! Tests of batch planning and frame caching, without a real stream.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::BTreeMap;
@@ -25,7 +25,8 @@ fn service(name: &str) -> ServiceName {
     name.parse().unwrap()
 }
 
-/// At revision `epoch.index`, with an instance of `orders` on the node, changed at index 5.
+/// Returns a state at revision `epoch.index` with an `orders` instance on the node, last changed at
+/// index 5.
 fn state(epoch: u64, index: u64) -> MeshState {
     let spec = InstanceSpec {
         weight: InstanceSpec::WEIGHT,
@@ -51,7 +52,7 @@ fn held(keys: &[(&ResourceKey, Revision)]) -> Held {
 }
 
 #[test]
-fn a_batch_is_what_changed_since() {
+fn batch_contains_only_changed_resources() {
     let at = Revision::new;
     let endpoints = ResourceKey::Endpoints(service("orders"));
     let routes = ResourceKey::Routes(service("orders"));
@@ -93,7 +94,7 @@ fn a_batch_is_what_changed_since() {
 }
 
 #[test]
-fn what_was_not_sent_does_not_count_as_held() {
+fn skipped_resource_stays_pending() {
     let (at, state) = (Revision::new, state(2, 9));
     let endpoints = ResourceKey::Endpoints(service("orders"));
     let access = ResourceKey::Access(service("orders"));
@@ -112,7 +113,7 @@ fn what_was_not_sent_does_not_count_as_held() {
 }
 
 #[test]
-fn access_is_for_hosts() {
+fn access_rules_go_only_to_hosting_nodes() {
     let key = ResourceKey::Access(service("orders"));
     let held = held(&[(&key, Revision::ZERO)]);
     let here = plan(&state(1, 9), &node(), &held, Revision::new(1, 8)).unwrap();
@@ -124,7 +125,7 @@ fn access_is_for_hosts() {
 }
 
 #[test]
-fn frames_are_made_once_and_anew_after_a_change() {
+fn frames_are_cached_until_resource_changes() {
     let (cache, key) = (Cache::default(), ResourceKey::Endpoints(service("orders")));
     let first = cache.frame(&state(1, 9), &key, Revision::new(1, 5)).unwrap();
     let again = cache.frame(&state(1, 20), &key, Revision::new(1, 5)).unwrap();
@@ -135,8 +136,9 @@ fn frames_are_made_once_and_anew_after_a_change() {
 }
 
 #[test]
-fn health_is_kept_only_within_its_bounds() {
-    // what waits to be written is held in memory: a thousand instances, each of any size
+fn oversized_health_is_rejected() {
+    // Pending changes are held in memory for up to a thousand instances, so each needs a size
+    // limit.
     let change = |checks: usize, bytes: usize| {
         let status = CheckStatus { passing: true, output: "x".repeat(bytes) };
         let checks = (0..checks).map(|check| (format!("c{check}"), status.clone()));
@@ -148,7 +150,7 @@ fn health_is_kept_only_within_its_bounds() {
 }
 
 #[test]
-fn an_agent_that_holds_the_last_endpoints_gets_what_changed() {
+fn agent_with_recent_endpoints_gets_delta() {
     let many = |index: u64, count: u64| {
         let mut state = state(1, index);
         let entry = Arc::make_mut(state.services.get_mut("orders").unwrap());
@@ -190,7 +192,7 @@ fn an_agent_that_holds_the_last_endpoints_gets_what_changed() {
     let again = cache.piece(&new, &history, &piece(old.revision)).unwrap();
     let shared = cache.piece(&new, &history, &piece(old.revision)).unwrap();
     assert_eq!(again.as_ptr(), shared.as_ptr(), "made once");
-    // A slow agent that is still sent the old ones takes nothing from the others.
+    // Serving an old revision to a slow agent does not evict the current one.
     let before = cache.frame(&new, &key, new.revision).unwrap();
     assert!(cache.frame(&old, &key, old.revision).is_some());
     assert_eq!(cache.frame(&new, &key, new.revision).unwrap().as_ptr(), before.as_ptr());

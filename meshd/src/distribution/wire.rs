@@ -1,4 +1,4 @@
-//! The two ways of one agent's stream: messages that come, and bytes that go.
+//! The two directions of an agent's stream: incoming messages and outgoing bytes.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -10,13 +10,13 @@ use mesh_core::stream::{ToAgent, ToServer};
 use mesh_net::stream::{FrameReader, encode};
 use tokio::time::timeout;
 
-/// Bytes of one chunk; with [`CHUNKS_MAX`], 256 KiB wait for an agent at most.
+/// The size of one chunk. With `CHUNKS_MAX`, at most 256 KiB are queued per agent.
 const CHUNK_BYTES: usize = 64 << 10;
 pub(super) const CHUNKS_MAX: usize = 4;
-/// An agent that takes longer to read the next chunk is given up: it comes back.
+/// An agent that takes longer than this to read the next chunk is disconnected, and will reconnect.
 const STUCK_MAX: Duration = Duration::from_secs(10);
 
-/// The agent's messages, as the HTTP body gives them.
+/// The HTTP request body that carries the agent's messages.
 pub(crate) trait Incoming:
     Stream<Item = Result<Bytes, String>> + Send + Unpin + 'static
 {
@@ -24,7 +24,7 @@ pub(crate) trait Incoming:
 
 impl<T: Stream<Item = Result<Bytes, String>> + Send + Unpin + 'static> Incoming for T {}
 
-/// The agent's messages, one after another.
+/// Decodes the agent's messages.
 pub(super) struct Reader<I> {
     incoming: I,
     frames: FrameReader<ToServer>,
@@ -49,11 +49,11 @@ impl<I: Incoming> Reader<I> {
     }
 }
 
-/// The way to the agent: a few chunks deep, then it waits for the agent to read. One that reads too
-/// slowly is given up; it comes back and gets what it lacks then.
+/// Writes to the agent. It buffers a few chunks and then waits for the agent to read. An agent that
+/// reads too slowly is disconnected, and catches up when it reconnects.
 pub(super) struct Out {
     sender: Sender<Bytes, Infallible>,
-    /// How long it may read nothing.
+    /// How long the agent may go without reading.
     stuck_max: Duration,
 }
 
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn f_slowwatch_a_byte_a_second_is_given_up_with_little_in_memory() {
+    async fn slow_reader_is_disconnected_with_bounded_buffering() {
         let (sender, mut body) = Channel::<Bytes, Infallible>::new(CHUNKS_MAX);
         let began = Instant::now();
         let reading = tokio::spawn(async move {
@@ -110,7 +110,7 @@ mod tests {
         };
         assert!(ended.contains("read nothing"), "{ended}");
         assert!(began.elapsed() < 20 * stuck_max, "{:?}", began.elapsed());
-        // what it has in hand and what waits for it
+        // The chunk being read, plus the buffered chunks.
         assert!(taken <= (CHUNKS_MAX + 1) * CHUNK_BYTES, "{taken} bytes wait");
         const { assert!(CHUNKS_MAX * CHUNK_BYTES <= 256 << 10) };
         reading.abort();

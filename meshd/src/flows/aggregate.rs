@@ -1,4 +1,4 @@
-//! [`Kept`]: all that a server knows of flows, in memory. Pure.
+//! The in-memory flow state of a server. This module is pure and does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -15,42 +15,44 @@ use super::dedup::Seen;
 use super::records::{self, Record, Write};
 use super::ring::Ring;
 
-/// Times that are missing.
+/// The maximum number of recorded gaps.
 const GAPS_MAX: usize = 1_000;
-/// What is kept for servers that do not answer.
+/// The maximum size of the replication queue for servers that do not respond.
 const UNTOLD_BYTES_MAX: usize = 32 << 20;
 
-/// See the module.
+/// Everything that a server knows about flows: the totals, the counted reports, the gaps, and the
+/// replication queue.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Kept {
     pub(super) ring: Ring,
     seen: Seen,
     pub(super) gaps: BTreeSet<NodeGap>,
     gaps_changed: BTreeSet<NodeGap>,
-    /// Since when flows are known; 0 until [`Self::begin`].
+    /// The time from which flows are known. 0 until `begin` is called.
     pub(super) since: UnixMillis,
     since_changed: bool,
-    /// When the newest of what is counted was.
+    /// The time of the newest counted report.
     pub(super) newest: UnixMillis,
-    /// How many reports came since the server was started: the last one's ticket.
+    /// The number of reports received since the server started, which is the ticket of the last
+    /// one.
     pub(super) ticket: u64,
-    /// What agents told this server, for the others: each with its ticket, and packed.
+    /// The encoded reports from agents that are queued for the other servers, each with its ticket.
     untold: VecDeque<(u64, Bytes)>,
     untold_bytes: usize,
     others: BTreeMap<ServerName, Other>,
 }
 
-/// What another server knows of what agents told this one.
+/// The replication progress of one peer server.
 #[derive(Clone, Copy, Debug)]
 struct Other {
-    /// Up to this ticket.
+    /// The last ticket that the peer has received.
     told: u64,
-    /// It answered when it was told last.
+    /// Whether the last replication RPC succeeded.
     well: bool,
 }
 
 impl Kept {
-    /// Begins with what was on disk; `None` if one of `pairs` cannot be read.
+    /// Creates a table from stored records. Returns `None` if one of `pairs` cannot be decoded.
     pub(super) fn load(pairs: &[(Vec<u8>, Vec<u8>)]) -> Option<Self> {
         let mut kept = Self::default();
         for (name, value) in pairs {
@@ -66,14 +68,14 @@ impl Kept {
         Some(kept)
     }
 
-    /// Knows of flows from `now` on, if it knew of none before.
+    /// Marks flows as known from `now` on, unless a start time is already set.
     pub(super) fn begin(&mut self, now: UnixMillis) {
         if self.is_new() {
             (self.since, self.since_changed) = (now, true);
         }
     }
 
-    /// Counts a report of `node`, unless it was counted before.
+    /// Counts a report from `node`, unless it was counted before.
     pub(super) fn take(&mut self, node: &NodeName, report: &FlowReport1, now: UnixMillis) {
         self.ticket += 1;
         if !self.seen.enter(&(node.clone(), report.process), report.number, now) {
@@ -82,7 +84,7 @@ impl Kept {
         self.ring.add(report.at, now, &report.flows);
         self.newest = self.newest.max(report.at.min(now));
         for gap in &report.gaps {
-            // clocks of hosts may be ahead
+            // The host's clock may be ahead.
             let gap = Gap { from: gap.from.min(now), to: gap.to.min(now) };
             let gap = NodeGap { node: node.clone(), gap };
             if self.gaps.len() < GAPS_MAX && self.gaps.insert(gap.clone()) {
@@ -91,7 +93,7 @@ impl Kept {
         }
     }
 
-    /// What changed since this was asked last, as the store has it.
+    /// Returns the store writes for everything that changed since the last call.
     pub(super) fn changes(&mut self, now: UnixMillis) -> Result<Vec<Write>, PackError> {
         self.ring.roll(now);
         self.seen.roll(now);
@@ -109,7 +111,7 @@ impl Kept {
         dropped.chain(put).chain(seen).chain(gaps).chain(since).collect()
     }
 
-    /// All that is known, as the store has it.
+    /// Returns the store writes for the entire table.
     pub(super) fn all(&self) -> Result<Vec<Write>, PackError> {
         let flows = self.ring.all().map(|(slot, key, sums)| records::flow(slot, key, sums));
         let seen = self.seen.all().map(|(process, numbers)| records::seen(process, Some(numbers)));
@@ -117,12 +119,12 @@ impl Kept {
         flows.chain(seen).chain(gaps).chain([records::since(self.since)]).collect()
     }
 
-    /// Whether it knows of nothing, not even of a time in which nothing was.
+    /// Returns whether the table has no data, not even a start time.
     pub(super) fn is_new(&self) -> bool {
         self.since == UnixMillis(0)
     }
 
-    /// Keeps `report`, which came last, for the other servers.
+    /// Queues `report`, the most recent one, for the other servers.
     pub(super) fn tell(&mut self, report: Vec<u8>) {
         if self.others.is_empty() {
             return;
@@ -135,24 +137,25 @@ impl Kept {
         }
     }
 
-    /// The other servers are these now.
+    /// Sets the current peer servers.
     pub(super) fn meet(&mut self, others: &BTreeSet<ServerName>) {
         self.others.retain(|name, _| others.contains(name));
         for name in others {
-            // what it has not seen of what is kept for the others does it no harm
+            // A new peer also receives what is already queued, which does no harm.
             self.others.entry(name.clone()).or_insert(Other { told: 0, well: true });
         }
         self.forget_told();
     }
 
-    /// `name` is about to take over what another server knows: what is told from now on is kept for it,
-    /// though it may not be one of the others yet.
+    /// Starts queueing reports for `name`, which is about to bootstrap from a peer and may not be
+    /// listed as a server yet.
     pub(super) fn expect(&mut self, name: &ServerName) {
-        // agents need not wait for it
+        // Agents do not have to wait for this peer.
         self.others.entry(name.clone()).or_insert(Other { told: 0, well: false });
     }
 
-    /// What is to be told to `other`, as much as one message may have, and the last ticket in it.
+    /// Returns the next message for `other`, up to the message size limit, and the last ticket in
+    /// it.
     pub(super) fn untold_to(&self, other: &ServerName) -> Option<(u64, Bytes)> {
         let told = self.others.get(other)?.told;
         let (mut last, mut body) = (None, BytesMut::new());
@@ -166,7 +169,8 @@ impl Kept {
         last.map(|last| (last, body.freeze()))
     }
 
-    /// `other` was told up to a ticket, or does not answer.
+    /// Records that `other` has received everything up to a ticket, or did not respond if `told` is
+    /// `None`.
     pub(super) fn told(&mut self, other: &ServerName, told: Option<u64>) {
         if let Some(other) = self.others.get_mut(other) {
             other.well = told.is_some();
@@ -183,7 +187,7 @@ impl Kept {
         }
     }
 
-    /// Up to which ticket every other server that answers was told.
+    /// Returns the ticket up to which all reachable peers have received the reports.
     pub(super) fn told_to_all(&self) -> u64 {
         let well = self.others.values().filter(|other| other.well);
         let next = |other: &Other| {
@@ -194,14 +198,14 @@ impl Kept {
     }
 }
 
-/// Puts `part` behind what `message` has.
+/// Appends `part` to `message` with a length prefix.
 pub(super) fn push(message: &mut BytesMut, part: &[u8]) {
-    // a part is below the bound of a message, which is below 4 GiB
+    // A part is smaller than the message limit, which is below 4 GiB.
     message.put_u32(u32::try_from(part.len()).unwrap_or(u32::MAX));
     message.extend_from_slice(part);
 }
 
-/// What was [pushed](push) to a message; `None` where it is cut.
+/// Splits a message built with `push_part`. Returns `None` if it is truncated.
 pub(super) fn parts(mut message: &[u8]) -> Option<Vec<&[u8]>> {
     let mut parts = Vec::new();
     while !message.is_empty() {

@@ -1,7 +1,9 @@
-//! A server that knows nothing, for it is new or lost its disk, takes over all that another knows.
+//! Bootstraps the flows of a server that has none, because it is new or lost its disk, by copying
+//! them from a peer.
 //!
-//! It counts nothing until it has that, or nobody gives it; what was reported meanwhile the others keep
-//! for it. So it ends up with the sums that all have.
+//! The server counts nothing until the copy is complete or no peer provides one. The peers queue
+//! the reports that arrive in the meantime, so the server ends up with the same totals as the
+//! others.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,22 +20,23 @@ use super::records::Write;
 use super::store::Pairs;
 use super::{Flows, TELL_AGAIN, TELL_BYTES, TELL_MAX};
 
-/// Records taken over from another server: more than one may have.
+/// The maximum number of records copied from another server, which exceeds what one can hold.
 const COPY_MAX: usize = 1_000_000;
-/// How long others are asked for them.
+/// How long a new server keeps trying to copy flows from the others.
 const ADOPT_MAX: Duration = Duration::from_secs(10);
 
-/// A page of all flows of a server.
+/// The RPC that fetches one page of all flows of a server.
 pub(crate) const CALL: &str = "flows-all";
 
-/// Who asks is about to take over all flows of one server: the others keep for it what comes meanwhile.
+/// The RPC that announces a bootstrap, so that the other servers queue new reports for the caller.
 pub(crate) const SOON: &str = "flows-soon";
 
-/// What is given away page by page: all as it was at one moment. The last one who asks counts.
+/// The point-in-time copy that is served page by page. Only the most recent requester is served.
 #[derive(Debug, Default)]
 pub(super) struct Given(Mutex<Option<(u64, Arc<Pairs>)>>);
 
-/// Asks for the page that begins with record `from` of `copy`; 0 is a new copy.
+/// A request for the page that starts at record `from` of copy `copy`. A `copy` of 0 requests a new
+/// copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Ask {
     copy: u64,
@@ -54,10 +57,11 @@ impl Ask {
 }
 
 impl Flows {
-    /// Answers another server: the copy's number and its records from there on, none at its end.
+    /// Serves one page to another server: the copy's number and its records from the requested
+    /// position. The last page has no records.
     ///
     /// # Errors
-    /// Why not, for the log of that server.
+    /// A message for the other server's log.
     pub(crate) fn give(&self, body: &[u8]) -> Result<Bytes, String> {
         let ask = Ask::read(body).ok_or("it is no request for flows")?;
         if !*self.ready.borrow() {
@@ -65,7 +69,7 @@ impl Flows {
         }
         let mut given = self.given.0.lock().unwrap_or_else(PoisonError::into_inner);
         if ask.copy == 0 {
-            // packed from a copy, for agents' reports wait for the lock
+            // Encode from a clone, because agents' reports wait for the lock.
             let kept = self.lock().clone();
             let all = kept.all().map_err(|error| error.to_string())?;
             let pair = |write| match write {
@@ -91,13 +95,14 @@ impl Flows {
     }
 }
 
-/// All that one of `others` knows: asked in turn, and again for [`ADOPT_MAX`], for who has just started
-/// may not reach them yet.
+/// Copies all flows from one of `others`. They are tried in order, and repeatedly for up to
+/// `BOOTSTRAP_MAX`, because a server that has just started may not reach them yet.
 pub(super) async fn adopt(node: &Node, others: &BTreeSet<ServerName>) -> Option<Kept> {
     let end = Instant::now() + ADOPT_MAX;
     let mut unaware = others.clone();
     while !others.is_empty() && Instant::now() < end {
-        // first, or what is reported between the copy and their first look at this server is lost here
+        // Announce first, or reports that arrive between the copy and the peers' discovery of this
+        // server would be lost here.
         let soon = unaware.iter().map(async |other| {
             let told = node.call(other, SOON, Bytes::new(), TELL_MAX).await;
             told.is_ok().then(|| other.clone())

@@ -1,5 +1,5 @@
-//! [`Seen`]: which reports were counted, so that none is counted twice, whatever way it comes again.
-//! Pure.
+//! Deduplicates flow reports, so that none is counted twice, however it arrives again. This module
+//! is pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,40 +7,42 @@ use mesh_core::name::NodeName;
 use mesh_core::time::UnixMillis;
 use serde::{Deserialize, Serialize};
 
-/// Processes of agents whose reports are known: some of each node.
+/// The maximum number of agent processes tracked for deduplication, which allows several per node.
 const PROCESSES_MAX: usize = 100_000;
-/// The same of one node.
+/// The maximum number of tracked processes per node.
 const PROCESSES_EACH_MAX: usize = 256;
-/// Runs of reports of one process with something missing between them.
+/// The maximum number of disjoint ranges of report numbers per process.
 const RANGES_MAX: usize = 64;
-/// How long a process that is silent is known, in milliseconds: longer than what it counted.
+/// How long an inactive process is tracked, in milliseconds. This exceeds the retention of its
+/// flows.
 const SEEN_MS: u64 = 12 * 3_600_000;
 
-/// A process of a node's agent.
+/// An agent process: its node and its generation.
 pub(super) type Process = (NodeName, u64);
 
-/// See the module.
+/// The numbers of the reports that were counted, per agent process.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Seen {
     processes: BTreeMap<Process, Numbers>,
     changed: BTreeSet<Process>,
 }
 
-/// The numbers of the reports of one process that were counted.
+/// The numbers of one process's reports that were counted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Numbers {
-    /// From the first to the last of each run, in order, with something between them.
+    /// Inclusive ranges, sorted and not adjacent.
     runs: Vec<(u64, u64)>,
-    /// When one came last.
+    /// When the last report arrived.
     at: UnixMillis,
 }
 
 impl Seen {
-    /// Whether report `number` of `process` is new; from now on it is not.
+    /// Records report `number` of `process` and returns whether it is new.
     pub(super) fn enter(&mut self, process: &Process, number: u64, now: UnixMillis) -> bool {
         if !self.processes.contains_key(process) && !self.make_room(process) {
-            // it would be counted again and again: none is better than too many
+            // An untracked report would be counted on every resend. Undercounting is the lesser
+            // evil.
             return false;
         }
         let numbers = self.processes.entry(process.clone()).or_default();
@@ -52,8 +54,9 @@ impl Seen {
         is_new
     }
 
-    /// Whether there is room for a further process. Of a node that has many, as one that crashed again
-    /// and again, the newest are known, and those before them are taken for counted.
+    /// Returns whether another process can be tracked, evicting an old one if needed. For a node
+    /// with many processes, such as a crash-looping agent, only the newest are tracked, and reports
+    /// from older ones are treated as already counted.
     fn make_room(&mut self, process: &Process) -> bool {
         let (node, _) = process;
         let of_node = self.processes.range((node.clone(), 0)..=(node.clone(), u64::MAX));
@@ -67,12 +70,12 @@ impl Seen {
         true
     }
 
-    /// Takes back what was on disk.
+    /// Restores an entry that was read from disk.
     pub(super) fn restore(&mut self, process: Process, numbers: Numbers) {
         self.processes.insert(process, numbers);
     }
 
-    /// What changed since this was asked last; `None` for a process that is forgotten.
+    /// Returns what changed since the last call, with `None` for a process that was removed.
     pub(super) fn changes(&mut self) -> Vec<(Process, Option<Numbers>)> {
         let changed = std::mem::take(&mut self.changed).into_iter();
         changed
@@ -83,12 +86,12 @@ impl Seen {
             .collect()
     }
 
-    /// All that is known.
+    /// Returns all entries.
     pub(super) fn all(&self) -> impl Iterator<Item = (&Process, &Numbers)> {
         self.processes.iter()
     }
 
-    /// Forgets processes that were silent for so long that what they counted is too old to be kept.
+    /// Removes processes that have been inactive for so long that their flows have expired.
     pub(super) fn roll(&mut self, now: UnixMillis) {
         let changed = &mut self.changed;
         self.processes.retain(|process, numbers| {
@@ -103,7 +106,7 @@ impl Seen {
 
 impl Numbers {
     fn enter(&mut self, number: u64) -> bool {
-        // the first run that does not end before it
+        // Find the first range that does not end before the number.
         let at = self.runs.partition_point(|(_, last)| *last < number);
         if self.runs.get(at).is_some_and(|(first, _)| *first <= number) {
             return false;
@@ -114,7 +117,8 @@ impl Numbers {
             self.join(before);
         }
         if self.runs.len() > RANGES_MAX {
-            // what is missing between the oldest two never came in time: better none than twice
+            // Close the gap between the two oldest ranges. Those reports never arrived in time, and
+            // dropping them is better than counting any twice.
             let (first, _) = self.runs.remove(0);
             if let Some(next) = self.runs.first_mut() {
                 next.0 = first;
@@ -123,7 +127,7 @@ impl Numbers {
         true
     }
 
-    /// Makes one run of that at `at` and the next, if nothing is between them.
+    /// Merges the range at `at` with the next one if they are adjacent.
     fn join(&mut self, at: usize) {
         let (Some((_, last)), Some((first, end))) =
             (self.runs.get(at).copied(), self.runs.get(at + 1).copied())
@@ -152,14 +156,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nothing_is_new_twice_in_whatever_order_it_comes(
+        fn no_report_is_new_twice_in_any_order(
             numbers in prop::collection::vec((0..3u64, 1..60u64), 0..300)
         ) {
             let (mut seen, mut want) = (Seen::default(), BTreeSet::new());
             for (of, number) in numbers {
                 let is_new = seen.enter(&process(of), number, UnixMillis(1));
                 prop_assert_eq!(is_new, want.insert((of, number)));
-                // as if the server was started again
+                // Simulate a server restart.
                 let mut again = Seen::default();
                 for (process, numbers) in seen.all() {
                     again.restore(process.clone(), numbers.clone());
@@ -171,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn holes_are_bounded_and_close_as_seen() {
+    fn gaps_are_bounded_and_oldest_count_as_seen() {
         let mut seen = Seen::default();
         let last = 4 * RANGES_MAX as u64;
         for number in (1..last).step_by(2) {
@@ -184,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_node_that_crashes_on_and_on_the_newest_processes_count() {
+    fn crash_looping_node_keeps_its_newest_processes() {
         let (mut seen, many) = (Seen::default(), PROCESSES_EACH_MAX as u64);
         for generation in 1..=2 * many {
             assert!(seen.enter(&process(generation), 1, UnixMillis(1)), "{generation}");
@@ -196,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_silent_is_forgotten_on_disk_too() {
+    fn inactive_process_is_removed_from_disk_too() {
         let mut seen = Seen::default();
         seen.enter(&process(1), 1, UnixMillis(0));
         seen.enter(&process(2), 1, UnixMillis(SEEN_MS));

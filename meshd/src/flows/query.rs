@@ -1,4 +1,4 @@
-//! What people ask of flows.
+//! Queries over the stored flows: flow totals and service-graph edges.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,21 +12,21 @@ use super::Flows;
 use super::aggregate::Kept;
 use super::ring::Grain;
 
-/// Agents report as often at least, in milliseconds.
+/// The longest interval between an agent's reports, in milliseconds.
 const REPORTED_MS: u64 = 10_000;
 
-/// What is asked for.
+/// The parameters of a flow or edge query.
 pub(crate) struct Asked<F> {
-    /// How far back, in milliseconds.
+    /// How far back to look, in milliseconds.
     pub(crate) since_ms: u64,
-    /// Which flows count.
+    /// A filter that selects the flows to include.
     pub(crate) shows: F,
-    /// Whether who calls whom is wanted step by step.
+    /// Whether to return a time series for each edge.
     pub(crate) series: bool,
 }
 
 impl Flows {
-    /// What was called, in sums; an hour back at most.
+    /// Returns the totals per flow, for at most the last hour.
     pub(crate) fn flows(
         &self, asked: &Asked<impl Fn(&FlowKey) -> bool>, now: UnixMillis,
     ) -> FlowsAnswer {
@@ -34,7 +34,7 @@ impl Flows {
         let from = UnixMillis(now.0.saturating_sub(asked.since_ms.min(FLOWS_MS_MAX)));
         let (grain, slots) = kept.ring.since(from, now, self.began, true);
         let window = window(&kept, grain, from, now);
-        // agents' reports wait for it
+        // Release the lock early, because agents' reports wait for it.
         drop(kept);
         let mut all = flow::Flows::new();
         for (key, sums) in slots.iter().flat_map(|(_, flows)| &**flows) {
@@ -42,7 +42,7 @@ impl Flows {
                 all.entry(Arc::clone(key)).or_default().add(sums);
             }
         }
-        // a flow without calls says how others are counted, which edges tell
+        // A flow without calls only marks how other flows are counted, which the edges report.
         all.retain(|_, sums| *sums != Sums::default());
         fold(&mut all, FLOWS_PER_ANSWER_MAX);
         let sums = |(flow, sums): (Arc<FlowKey>, Sums)| FlowSums { flow: (*flow).clone(), sums };
@@ -51,7 +51,7 @@ impl Flows {
         FlowsAnswer { window, flows }
     }
 
-    /// Who calls whom; six hours back at most.
+    /// Returns the service-graph edges, for at most the last six hours.
     pub(crate) fn edges(
         &self, asked: &Asked<impl Fn(&FlowKey) -> bool>, now: UnixMillis,
     ) -> EdgesAnswer {
@@ -87,12 +87,14 @@ impl Flows {
 }
 
 fn window(kept: &Kept, grain: Grain, from: UnixMillis, now: UnixMillis) -> Window {
-    // the slot that the time begins in counts whole
+    // The slot in which the window starts is counted in full.
     let from = UnixMillis(from.0 - from.0 % grain.step_ms());
-    // and its first reports hold what was called since those before, or every rate would look higher
+    // The slot's first reports cover the time since the previous reports. Include that time, or
+    // every rate would look too high.
     let before = kept.ring.newest_before(grain, from);
     let from = before.filter(|at| from.since(*at) < REPORTED_MS).unwrap_or(from);
-    // what is called right now is not reported yet, and would make every rate look lower
+    // The most recent traffic has not been reported yet. Exclude that time, or every rate would
+    // look too low.
     let to = kept.newest.clamp(UnixMillis(now.0.saturating_sub(REPORTED_MS)), now).max(from);
     let gaps = kept.gaps.iter().filter(|gap| gap.gap.to > from).cloned().collect();
     Window { from, to, known_since: kept.since, gaps }
@@ -106,7 +108,7 @@ mod tests {
     use crate::flows::tests::{flow, sums};
 
     #[test]
-    fn a_steady_rate_is_told_as_it_is_whenever_its_agent_reports() {
+    fn steady_rate_is_exact_for_any_report_phase() {
         for phase_ms in [0, 1, 1_000, 2_500, 4_999] {
             let (mut kept, mut at) = (Kept::default(), UnixMillis(1_800_000_000_000 + phase_ms));
             for number in 1..=12 {

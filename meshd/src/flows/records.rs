@@ -1,4 +1,4 @@
-//! How flows stand in the store: records, and what is read back of them. Pure.
+//! Encodes flows as key-value records for the store, and decodes them. This module is pure.
 
 use std::sync::Arc;
 
@@ -12,25 +12,25 @@ use serde::Serialize;
 use super::dedup::{Numbers, Process};
 use super::ring::{Grain, Slot};
 
-/// One change of the store.
+/// One change to the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Write {
-    /// This key has that value.
+    /// Sets a key to a value.
     Put(Vec<u8>, Vec<u8>),
-    /// Nothing begins like this any more.
+    /// Deletes all keys with this prefix.
     Drop(Vec<u8>),
 }
 
-/// What one record says.
+/// A decoded record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Record {
-    /// Since when flows are known.
+    /// The time from which flows are known.
     Since(UnixMillis),
-    /// What was counted of a flow in a slot.
+    /// The totals of one flow in one slot.
     Flow(Slot, FlowKey, Sums),
-    /// Which reports of a process were counted.
+    /// The reports of an agent process that were counted.
     Seen(Process, Numbers),
-    /// What is missing.
+    /// A period for which a node's flows are missing.
     Gap(NodeGap),
 }
 
@@ -66,7 +66,8 @@ pub(super) fn gap(gap: &NodeGap, is_kept: bool) -> Result<Write, PackError> {
     Ok(if is_kept { Write::Put(name, Vec::new()) } else { Write::Drop(name) })
 }
 
-/// No MessagePack value begins another, so that a name stands for itself alone.
+/// Builds a record key. No MessagePack value is a prefix of another, so deleting by prefix only
+/// affects this key.
 fn named(kind: u8, value: &impl Serialize) -> Result<Vec<u8>, PackError> {
     let mut name = vec![kind];
     name.extend(msgpack::to_vec(value)?);
@@ -79,7 +80,7 @@ fn of_slot((grain, slot): Slot) -> Vec<u8> {
     name
 }
 
-/// What a record says, or that it is none.
+/// Decodes a record. Returns `None` if it is malformed.
 pub(super) fn read(name: &[u8], value: &[u8]) -> Option<Record> {
     let (kind, rest) = name.split_first()?;
     match *kind {
@@ -108,7 +109,7 @@ mod tests {
     use crate::flows::tests;
 
     #[test]
-    fn records_are_read_as_they_were_written() {
+    fn records_round_trip() {
         let (slot, sums) = ((Grain::Hour, 29_922_781), tests::sums(7));
         let key = Arc::new(tests::flow("web", "/a"));
         let process: Process = ("web-7".parse().unwrap(), 3);

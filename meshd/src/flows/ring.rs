@@ -1,11 +1,12 @@
-//! [`Ring`]: what was called lately, by time. Pure.
+//! Time-bucketed totals of recent traffic. This module is pure.
 //!
-//! Three tiers hold the same calls at different grain: by ten seconds for what is now, by minute for
-//! an hour, and by five minutes, without what was asked, for six hours. Each call is counted in all
-//! of them at once, so nothing is ever moved, and what is too old is dropped by the slot.
+//! Three tiers hold the same traffic at different resolutions: ten seconds for the last moments,
+//! one minute for an hour, and five minutes, without request details, for six hours. Each call is
+//! counted in all tiers at once, so data never moves between them, and old data is dropped a slot
+//! at a time.
 //!
-//! Each slot has room for so many flows with a path, and room of its own for who calls whom: whatever
-//! paths callers make up, no caller is hidden by them, and no refusal.
+//! Each slot has one capacity for flows with a path and a separate one for edges. However many
+//! paths callers make up, they cannot hide another caller or a denial.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,31 +16,32 @@ use mesh_core::flow::{FlowKey, Flows, Sums};
 use mesh_core::limits::{EDGES_MS_MAX, FLOWS_MS_MAX};
 use mesh_core::time::UnixMillis;
 
-/// How far back flows are known by ten seconds, in milliseconds.
+/// The retention of the ten-second tier, in milliseconds.
 const NOW_MS: u64 = 120_000;
-/// Flows with a path in one slot of ten seconds or of a minute; further ones are summed up by who
-/// calls whom and what came of it ...
+/// The maximum number of flows with a path in one ten-second or one-minute slot. Further ones are
+/// merged by edge and outcome.
 const PATHS_PER_SLOT_MAX: usize = 1536;
-/// ... which are so many in any slot.
+/// The maximum number of such merged flows in any slot.
 const EDGES_PER_SLOT_MAX: usize = 4096;
-/// Once half of the room for paths is taken, one report takes at most one part of so many of what is left.
+/// Once half of the path capacity is used, one report may take at most this fraction (1/N) of the
+/// rest.
 const REPORT_PART: usize = 8;
 
-/// Which tier.
+/// The resolution of a tier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Grain {
-    /// Ten seconds. Not on disk.
+    /// Ten seconds. This tier is not persisted.
     Now = 0,
-    /// A minute.
+    /// One minute.
     Hour = 1,
-    /// Five minutes, by who calls whom.
+    /// Five minutes, with edges only.
     Day = 2,
 }
 
 impl Grain {
     pub(super) const ALL: [Self; 3] = [Self::Now, Self::Hour, Self::Day];
 
-    /// How long one slot is.
+    /// Returns the length of one slot.
     pub(super) fn step_ms(self) -> u64 {
         match self {
             Self::Now => 10_000,
@@ -48,7 +50,7 @@ impl Grain {
         }
     }
 
-    /// How far back the tier reaches, whole slots only.
+    /// Returns the retention of the tier, which drops whole slots only.
     fn span_ms(self) -> u64 {
         match self {
             Self::Now => NOW_MS,
@@ -58,32 +60,32 @@ impl Grain {
     }
 }
 
-/// One slot of a tier, by the number of steps since 1970.
+/// One slot of a tier, numbered in steps since the Unix epoch.
 pub(super) type Slot = (Grain, u64);
 
-/// What was called within one slot.
+/// The traffic in one slot.
 #[derive(Clone, Debug, Default)]
 struct Called {
-    /// Shared with who adds them up, which takes long.
+    /// Shared with queries, which take a long time to sum them up.
     flows: Arc<Flows>,
-    /// How many of them have a path.
+    /// The number of flows that have a path.
     paths: usize,
-    /// When its last report was made. Not on disk.
+    /// The time of the slot's last report. Not persisted.
     newest: UnixMillis,
 }
 
-/// See the module.
+/// The traffic totals of all tiers, by slot.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ring {
     slots: BTreeMap<Slot, Called>,
-    /// Every flow once, however many slots have it.
+    /// The interned flow keys, shared by all slots.
     keys: BTreeSet<Arc<FlowKey>>,
-    /// What changed since [`Self::changes`].
+    /// The totals that changed since the last call to `changes`.
     changed: BTreeSet<(Slot, Arc<FlowKey>)>,
     dropped: Vec<Slot>,
 }
 
-/// What is to be written of a ring.
+/// The changes of a ring that need to be written to the store.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
     pub(super) dropped: Vec<Slot>,
@@ -91,21 +93,23 @@ pub(super) struct Changes {
 }
 
 impl Called {
-    /// How many flows with a path there may be after one more report: half the room is for whoever comes,
-    /// then a report takes a part of what is left, so that there is always some for the next.
+    /// Returns how many flows with a path the slot may hold after one more report. Half of the
+    /// capacity is first come, first served. After that, a report may take only a fraction of what
+    /// remains, so that some is always left for the next.
     fn paths_max(&self) -> usize {
         let part = PATHS_PER_SLOT_MAX.saturating_sub(self.paths).div_ceil(REPORT_PART);
         (self.paths + part).max(PATHS_PER_SLOT_MAX / 2)
     }
 
-    /// The flow that `key` is summed up in if there is no room for it, with `paths_max` that have a path.
+    /// Returns the coarser flow that `key` is counted under if the slot has no capacity for it,
+    /// given a limit of `paths_max` flows with a path.
     fn wider(&self, key: &FlowKey, paths_max: usize) -> Option<FlowKey> {
         if self.flows.contains_key(key) || (key.has_path() && self.paths < paths_max) {
             return None;
         }
         let wider = key.any_path();
         let edges = self.flows.len() - self.paths;
-        // the last one is kept free for what has no room at all
+        // The last entry is reserved for the catch-all flow.
         if !self.flows.contains_key(&wider) && edges + 1 >= EDGES_PER_SLOT_MAX {
             return Some(key.anybody());
         }
@@ -121,16 +125,17 @@ impl Called {
 }
 
 impl Ring {
-    /// Counts what an agent `reported` of its calls at `at`; what is too old to be kept is not.
+    /// Counts the flows that an agent reported at `at`. Tiers for which the report is too old
+    /// ignore it.
     pub(super) fn add(&mut self, at: UnixMillis, now: UnixMillis, reported: &[(FlowKey, Sums)]) {
-        // clocks of hosts may be ahead
+        // The host's clock may be ahead.
         let at = at.min(now);
         let keys = &mut self.keys;
         let mut flows: Vec<(Arc<FlowKey>, Arc<FlowKey>, &Sums)> = reported
             .iter()
             .map(|(key, sums)| (known(keys, key), known(keys, &key.edge()), sums))
             .collect();
-        // where there is no room for all paths, the rarest are summed up
+        // If not all paths fit, the rarest ones are merged.
         flows.sort_by_key(|(.., sums)| Reverse(sums.calls));
         for grain in Grain::ALL {
             let slot = (grain, at.0 / grain.step_ms());
@@ -154,13 +159,13 @@ impl Ring {
         }
     }
 
-    /// Takes back what was on disk.
+    /// Restores a total that was read from disk.
     pub(super) fn restore(&mut self, slot: Slot, key: &FlowKey, sums: &Sums) {
         let key = known(&mut self.keys, key);
         self.slots.entry(slot).or_default().add(key, sums);
     }
 
-    /// Drops what is too old.
+    /// Drops expired slots.
     pub(super) fn roll(&mut self, now: UnixMillis) {
         let over: Vec<Slot> =
             self.slots.keys().filter(|slot| is_over(**slot, now)).copied().collect();
@@ -178,7 +183,7 @@ impl Ring {
         self.keys.retain(|key| Arc::strong_count(key) > 1);
     }
 
-    /// What changed since this was asked last.
+    /// Returns what changed since the last call.
     pub(super) fn changes(&mut self) -> Changes {
         let changed = std::mem::take(&mut self.changed);
         let sums = |(slot, key): (Slot, Arc<FlowKey>)| {
@@ -189,15 +194,16 @@ impl Ring {
         Changes { dropped: std::mem::take(&mut self.dropped), put }
     }
 
-    /// All that the disk is to have.
+    /// Returns all totals that belong on disk.
     pub(super) fn all(&self) -> impl Iterator<Item = (Slot, &Arc<FlowKey>, &Sums)> {
         let kept = self.slots.iter().filter(|((grain, _), _)| *grain != Grain::Now);
         kept.flat_map(|(slot, called)| called.flows.iter().map(|(key, sums)| (*slot, key, sums)))
     }
 
-    /// The finest tier that reaches back to `from` and was there then, and its slots from then on.
+    /// Returns the finest tier that has complete data back to `from`, and its slots from then on.
     ///
-    /// `whole_since` says since when the finest one is whole, for it is not on disk.
+    /// `whole_since` is the time from which the finest tier is complete, because that tier is not
+    /// persisted.
     pub(super) fn since(
         &self, from: UnixMillis, now: UnixMillis, whole_since: UnixMillis, flows: bool,
     ) -> (Grain, Vec<(UnixMillis, Arc<Flows>)>) {
@@ -214,19 +220,19 @@ impl Ring {
         (grain, slots.map(at).collect())
     }
 
-    /// When the last report was made of the slot before the one that `at` lies in.
+    /// Returns the time of the last report in the slot before the one that contains `at`.
     pub(super) fn newest_before(&self, grain: Grain, at: UnixMillis) -> Option<UnixMillis> {
         let before = (at.0 / grain.step_ms()).checked_sub(1)?;
         Some(self.slots.get(&(grain, before))?.newest)
     }
 
-    /// How many sums are in memory.
+    /// Returns the number of totals in memory.
     pub(super) fn len(&self) -> usize {
         self.slots.values().map(|called| called.flows.len()).sum()
     }
 }
 
-/// The shared copy of `key`.
+/// Returns the interned copy of `key`.
 fn known(keys: &mut BTreeSet<Arc<FlowKey>>, key: &FlowKey) -> Arc<FlowKey> {
     if let Some(known) = keys.get(key) {
         return Arc::clone(known);
@@ -236,7 +242,7 @@ fn known(keys: &mut BTreeSet<Arc<FlowKey>>, key: &FlowKey) -> Arc<FlowKey> {
     key
 }
 
-/// Whether a slot ended so long ago that it is not kept.
+/// Returns whether a slot is older than its tier's retention.
 fn is_over((grain, slot): Slot, now: UnixMillis) -> bool {
     let end = (slot + 1).saturating_mul(grain.step_ms());
     now.0.saturating_sub(end) >= grain.span_ms()
@@ -267,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_are_found_at_every_grain_until_they_are_too_old() {
+    fn calls_are_counted_in_every_tier_until_expired() {
         let mut ring = Ring::default();
         for minutes in [0, 1, 30, 59, 120, 350, 400] {
             ring.add(ago(minutes * 60_000), NOW, &[calls_of("web", "/a", 1)]);
@@ -285,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn the_finest_grain_is_used_only_where_it_is_whole() {
+    fn finest_tier_is_used_only_when_complete() {
         let mut ring = Ring::default();
         ring.add(ago(30_000), NOW, &[calls_of("web", "/a", 1)]);
         let grain = |whole_since| ring.since(ago(60_000), NOW, whole_since, true).0;
@@ -294,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_what_changed() {
+    fn only_changes_are_written() {
         let mut ring = Ring::default();
         ring.add(NOW, NOW, &[calls_of("web", "/a", 1)]);
         ring.add(NOW.plus(60_000), NOW, &[calls_of("web", "/a", 2)]);
@@ -308,7 +314,7 @@ mod tests {
         assert_eq!(again.all().count(), 2);
     }
 
-    /// Whether every slot keeps its bounds, and knows how full it is.
+    /// Returns whether every slot is within its limits and has a correct path count.
     fn is_sound(ring: &Ring) -> bool {
         ring.slots.values().all(|called| {
             let paths = called.flows.keys().filter(|key| key.has_path()).count();
@@ -318,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_has_a_bound_and_loses_no_call() {
+    fn full_slot_loses_no_calls() {
         let mut ring = Ring::default();
         let (paths, callers) = (2 * PATHS_PER_SLOT_MAX as u64, 2 * EDGES_PER_SLOT_MAX as u64);
         for number in 0..paths {
@@ -335,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_kept_while_half_the_room_is_free() {
+    fn paths_are_kept_until_slot_is_half_full() {
         let half = PATHS_PER_SLOT_MAX / 2;
         for (reported, kept) in [(half, half), (half + 1, half), (2 * half, half)] {
             let mut ring = Ring::default();
@@ -347,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_is_asked_for_many_paths_hides_nobody() {
+    fn path_flood_hides_no_callers() {
         let mut ring = Ring::default();
         for report in 0..12 {
             let path = |number| calls_of("scanner", &format!("/{report}/{number}"), 1);
@@ -368,7 +374,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_is_reported_is_counted_within_the_bounds(
+        fn all_reported_calls_are_counted_within_limits(
             reports in prop::collection::vec(
                 prop::collection::vec((0..9u8, 0..600u16, 0..50u64), 0..300), 0..12
             )

@@ -1,9 +1,10 @@
-//! [`Store`]: flows on disk. The one place that knows sled.
+//! The on-disk flow store. This is the only module that uses sled.
 //!
-//! sled 0.34 does not sync what it calls flushed, refuses or hangs on damaged files, and may panic on
-//! them. So it holds only what may be lost, on a thread of its own that nobody waits for without a
-//! deadline; what is flushed is synced here; every record has a checksum; and files that could not be
-//! opened are set aside, also if that ended the process.
+//! sled 0.34 does not sync the data that it reports as flushed, and it may fail, hang or panic on
+//! damaged files. It therefore only holds data that can be lost, and runs on its own thread, which
+//! is never awaited without a deadline. This module syncs after each flush, adds a checksum to
+//! every record, and sets aside files that could not be opened, even if opening them crashed the
+//! process.
 
 use std::fs::{self, File};
 use std::io;
@@ -16,38 +17,38 @@ use tokio::time::timeout;
 
 use super::records::Write;
 
-/// sled may hang on damaged files.
+/// The timeout for opening the store, because sled may hang on damaged files.
 const OPEN_MAX: Duration = Duration::from_secs(30);
-/// How often files that are still held are tried again, and how long after.
+/// The number of retries while the files are still locked, and the delay between them.
 const LOCK_TRIES: u32 = 20;
 const LOCK_PAUSE: Duration = Duration::from_millis(100);
 const SAVE_MAX: Duration = Duration::from_secs(30);
 const CLOSE_MAX: Duration = Duration::from_secs(3);
-/// Times that a server may end while it opens the store, before that is set aside.
+/// How many times the server may crash while opening the store before the store is set aside.
 const OPENINGS_MAX: u32 = 3;
-/// Of the store's files; beyond it they are written anew.
+/// The maximum size of the store's files. Beyond it the store is rewritten.
 const DISK_BYTES_MAX: u64 = 512 << 20;
-/// What sled keeps of them in memory.
+/// The size of sled's in-memory cache.
 const CACHE_BYTES: u64 = 8 << 20;
 
-/// A store that was opened.
+/// An open flow store.
 #[derive(Debug)]
 pub(super) struct Store {
     work: mpsc::SyncSender<Work>,
-    /// Ends when the files are closed.
+    /// Resolves when the files have been closed.
     closed: oneshot::Receiver<()>,
 }
 
-/// Names and values, without checksums.
+/// Keys and values, without checksums.
 pub(super) type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// What is to be written at once, and who waits for it.
+/// A batch to write atomically, and the channel for its result.
 struct Work {
     writes: Vec<Write>,
     done: oneshot::Sender<Result<(), StoreError>>,
 }
 
-/// Why the store cannot be used. What is in memory is not touched by that.
+/// The reason why the store cannot be used. The flows in memory are not affected.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StoreError {
     #[error("cannot {action} {}", path.display())]
@@ -76,17 +77,17 @@ pub(super) enum StoreError {
 }
 
 impl Store {
-    /// Opens the store in `dir`, and gives all that is in it.
+    /// Opens the store in `dir` and returns all of its records.
     ///
     /// # Errors
-    /// [`StoreError`]; `dir` is then to be [set aside](set_aside).
+    /// `StoreError`, after which the caller should move `dir` away with `set_aside`.
     pub(super) async fn open(dir: &Path) -> Result<(Self, Pairs), StoreError> {
         let ((work, taken), (opened, pairs)) = (mpsc::sync_channel(1), oneshot::channel());
         let (held, closed) = oneshot::channel();
         let of_thread = dir.to_owned();
         let serving = move || {
             serve(&of_thread, opened, &taken);
-            // only now are the files closed
+            // The files are closed only at this point.
             drop(held);
         };
         let started = std::thread::Builder::new().name("flows".to_owned()).spawn(serving);
@@ -96,10 +97,10 @@ impl Store {
         Ok((Self { work, closed }, pairs.map_err(|_| StoreError::Ended)??))
     }
 
-    /// Writes all of `writes` or nothing; on disk when it returns.
+    /// Writes `writes` atomically. They are on disk when this returns.
     ///
     /// # Errors
-    /// [`StoreError`]; nothing more can be written then.
+    /// `StoreError`, after which the store accepts no more writes.
     pub(super) async fn save(&self, writes: Vec<Write>) -> Result<(), StoreError> {
         let (done, saved) = oneshot::channel();
         self.work.try_send(Work { writes, done }).map_err(|_| StoreError::Ended)?;
@@ -107,7 +108,7 @@ impl Store {
         saved.map_err(|_| StoreError::Ended)?
     }
 
-    /// Closes the files, so that they can be opened anew.
+    /// Closes the files, so that they can be opened again.
     pub(super) async fn close(self) {
         drop(self.work);
         if timeout(CLOSE_MAX, self.closed).await.is_err() {
@@ -116,7 +117,8 @@ impl Store {
     }
 }
 
-/// Takes what is in `dir` out of the way; what was there before that is lost. Blocks.
+/// Moves `dir` out of the way, replacing any directory that was set aside earlier. Blocks the
+/// thread.
 pub(super) fn set_aside(dir: &Path) -> Result<(), StoreError> {
     let aside = dir.with_extension("damaged");
     let failed = |source| StoreError::Io { action: "set aside", path: dir.to_owned(), source };
@@ -127,7 +129,7 @@ pub(super) fn set_aside(dir: &Path) -> Result<(), StoreError> {
     fs::rename(dir, &aside).or_else(|e| if absent(&e) { Ok(()) } else { Err(e) }).map_err(failed)
 }
 
-/// The thread: opens, then writes until nobody has a use for it.
+/// The store thread: opens the database, then writes until the `Store` is dropped.
 fn serve(
     dir: &Path, opened: oneshot::Sender<Result<Pairs, StoreError>>, work: &mpsc::Receiver<Work>,
 ) {
@@ -138,7 +140,7 @@ fn serve(
             }
             db
         }
-        // who gave up does not ask why
+        // The caller may have timed out, in which case the error is dropped.
         Err(error) => return drop(opened.send(Err(error))),
     };
     while let Ok(Work { writes, done }) = work.recv() {
@@ -162,7 +164,7 @@ fn open(dir: &Path) -> Result<(sled::Db, Pairs), StoreError> {
     fs::write(&mark, (tried + 1).to_string()).map_err(failed("write"))?;
     let db = match open_db(dir) {
         Err(StoreError::Sled { source: sled::Error::Corruption { .. }, .. }) => {
-            // of its two kinds of files, this one can be made from the other
+            // sled has two kinds of files, and can rebuild its snapshots from the other kind.
             remove_snapshots(dir).map_err(failed("mend"))?;
             open_db(dir)?
         }
@@ -185,7 +187,7 @@ fn open_db(dir: &Path) -> Result<sled::Db, StoreError> {
     let mut tried = 0;
     loop {
         match config.open() {
-            // threads of sled's own may hold the files for a moment after they were closed
+            // sled's own threads may hold the files for a moment after they were closed.
             Err(sled::Error::Io(_)) if tried < LOCK_TRIES => std::thread::sleep(LOCK_PAUSE),
             Err(source) => return Err(StoreError::Sled { action: "open its files", source }),
             Ok(db) => return Ok(db),
@@ -229,7 +231,7 @@ fn save(db: &sled::Db, dir: &Path, writes: Vec<Write>) -> Result<(), StoreError>
     if size > DISK_BYTES_MAX { Err(StoreError::TooLarge(size)) } else { Ok(()) }
 }
 
-/// A value as it is stored: a checksum of it and its name, the version of this form, and itself.
+/// Encodes a value for storage: a checksum of key and value, the format version, and the value.
 fn with_checksum(name: &[u8], value: &[u8]) -> Vec<u8> {
     let mut stored = sum(name, value).to_be_bytes().to_vec();
     stored.push(VERSION);
@@ -237,7 +239,7 @@ fn with_checksum(name: &[u8], value: &[u8]) -> Vec<u8> {
     stored
 }
 
-/// The value in `stored`, if it is whole.
+/// Returns the value in `stored` if its version and checksum are correct.
 fn checked<'a>(name: &[u8], stored: &'a [u8]) -> Option<&'a [u8]> {
     let (found, rest) = stored.split_first_chunk()?;
     let (version, value) = rest.split_first()?;
@@ -249,7 +251,7 @@ fn sum(name: &[u8], value: &[u8]) -> u32 {
 }
 
 const VERSION: u8 = 1;
-/// Where sled's own files are, below the store's directory.
+/// The subdirectory of the store that holds sled's files.
 const FILES: &str = "sled";
 
 #[cfg(test)]
@@ -267,7 +269,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_saved_is_there_again_and_what_was_dropped_is_not() {
+    async fn saved_records_persist_and_dropped_ones_do_not() {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join("flows");
         let (store, pairs) = Store::open(&dir).await.unwrap();
@@ -299,7 +301,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_store_that_ends_the_process_is_opened_a_few_times_only() {
+    async fn store_that_crashes_on_open_is_tried_only_a_few_times() {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join("flows");
         fs::create_dir_all(&dir).unwrap();
@@ -311,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_with_another_bit_is_noticed() {
+    fn flipped_bit_is_detected() {
         let stored = with_checksum(b"name", b"value");
         assert_eq!(checked(b"name", &stored), Some(&b"value"[..]));
         assert_eq!(checked(b"mane", &stored), None);

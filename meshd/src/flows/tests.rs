@@ -1,5 +1,5 @@
-//! Servers and an agent that lose messages and processes: no call is ever counted twice, and none is
-//! lost as long as one server fails at a time.
+//! Simulates servers and an agent that lose messages and crash. No call is ever counted twice, and
+//! none is lost as long as only one server fails at a time.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use super::TELL_BYTES;
 use super::aggregate::{self, Kept};
 use super::records::Write;
 
-/// A call of `orders` that was answered.
+/// Returns the flow key of a successful request to `orders`.
 pub(crate) fn flow(src: &str, path: &str) -> FlowKey {
     FlowKey {
         src: src.to_owned(),
@@ -36,14 +36,15 @@ pub(crate) fn sums(calls: u64) -> Sums {
 
 const NOW: UnixMillis = UnixMillis(1_795_366_861_000);
 
-/// One server: what it knows, and what of it is on disk.
+/// A simulated server with its memory and its disk.
 struct Server {
     name: ServerName,
     kept: Kept,
     disk: BTreeMap<Vec<u8>, Vec<u8>>,
     saved: u64,
     is_up: bool,
-    /// Rises with each start: what was said to an earlier process is not kept by this one.
+    /// Incremented on every start, because tickets from an earlier process mean nothing to this
+    /// one.
     life: u64,
 }
 
@@ -67,7 +68,7 @@ impl Server {
 /// A report that no server has acknowledged.
 struct Unsettled {
     report: FlowReport1,
-    /// The server that has it, in which life, and the ticket that it waits for.
+    /// The server that has the report, that server's `life`, and the ticket to wait for.
     sent: Option<(usize, u64, u64)>,
 }
 
@@ -100,7 +101,7 @@ impl World {
     }
 
     fn draw(&mut self, below: u64) -> usize {
-        // SplitMix64: the seed is the whole run
+        // SplitMix64, so that the seed determines the whole run.
         self.seed = self.seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.seed;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -108,7 +109,7 @@ impl World {
         usize::try_from((z ^ (z >> 31)) % below).unwrap()
     }
 
-    /// The agent counted something.
+    /// The agent creates a report.
     fn count(&mut self) {
         (self.number, self.counted) = (self.number + 1, self.counted + 3);
         let flows = vec![(flow("web", "/a"), sums(1)), (flow("web", "/b"), sums(2))];
@@ -117,7 +118,7 @@ impl World {
         self.agent.push(Unsettled { report, sent: None });
     }
 
-    /// The agent sends what is not acknowledged, in any order, some of it twice.
+    /// The agent sends an unacknowledged report. Reports go out in any order, and some twice.
     fn send(&mut self) {
         let (at, node): (usize, NodeName) = (self.at, "web-7".parse().unwrap());
         if !self.servers[at].is_up || self.agent.is_empty() {
@@ -130,7 +131,7 @@ impl World {
         unsettled.sent = Some((at, server.life, server.kept.ticket));
     }
 
-    /// One server tells another; the message or its answer may get lost.
+    /// One server replicates to another. The request or its response may be lost.
     fn tell(&mut self, from: usize, to: usize, loses: bool) {
         let name = self.servers[to].name.clone();
         let Some((ticket, body)) = self.servers[from].kept.untold_to(&name) else { return };
@@ -146,7 +147,7 @@ impl World {
         self.servers[from].kept.told(&name, answered.then_some(ticket));
     }
 
-    /// The agent forgets what is settled at the server that has it.
+    /// The agent discards the reports that have settled on their server.
     fn acknowledge(&mut self) {
         let servers = &self.servers;
         self.agent.retain(|unsettled| {
@@ -157,7 +158,7 @@ impl World {
         });
     }
 
-    /// A server ends without a word; the agent goes to the next one.
+    /// A server crashes, and the agent moves to the next one.
     fn kill(&mut self, at: usize) {
         self.servers[at].is_up = false;
         if self.at == at {
@@ -196,7 +197,7 @@ impl World {
         }
     }
 
-    /// All is up, and has the time to tell all.
+    /// Runs with all servers up until everything has been replicated.
     fn heal(&mut self) {
         for _ in 0..3 {
             for _ in 0..4 * self.agent.len() {
@@ -233,7 +234,7 @@ fn every_server_counts_every_call_once_if_one_fails_at_a_time() {
 }
 
 #[test]
-fn nothing_is_counted_twice_whatever_fails() {
+fn nothing_is_counted_twice_under_any_failures() {
     for seed in 0..60 {
         let mut world = World::new(seed);
         for _ in 0..500 {
@@ -254,7 +255,7 @@ fn nothing_is_counted_twice_whatever_fails() {
 }
 
 #[test]
-fn what_others_do_not_take_is_kept_within_a_bound() {
+fn replication_queue_is_bounded() {
     let mut kept = Kept::default();
     let other: ServerName = "b".parse().unwrap();
     kept.tell(vec![0; 100]);
@@ -274,9 +275,9 @@ fn what_others_do_not_take_is_kept_within_a_bound() {
     assert_eq!(kept.untold_to(&other), None);
 }
 
-/// Between its copy of what one server knows, and the moment at which all others know of it.
+/// Covers the time between the new server's copy and the moment when all other servers know of it.
 #[test]
-fn a_server_that_has_just_joined_misses_nothing() {
+fn newly_joined_server_misses_no_reports() {
     let names = ["a", "b", "c"].map(|name| name.parse::<ServerName>().unwrap());
     let [a, b, c] = &names;
     let (mut first, mut second) = (Kept::default(), Kept::default());

@@ -1,4 +1,5 @@
-//! [`Agents`]: what this server knows of each agent, by its streams and by what others told.
+//! Tracks the status of each agent, from this server's streams and from the reports of other
+//! servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -14,19 +15,21 @@ use serde::{Deserialize, Serialize};
 
 use super::Tick;
 
-/// Leaves kept of a report: one for the node and one for each service it hosts.
+/// The number of leaf certificates kept per report: one for the node and one per hosted service.
 const LEAVES_MAX: usize = 1025;
-/// Longer than any identity of a leaf.
+/// The maximum length of a leaf identity in a report, which exceeds any valid one.
 const LEAF_BYTES_MAX: usize = 512;
 const EXPOSED_MAX: usize = 256;
 const WARNINGS_MAX: usize = 32;
 const TEXT_CHARS_MAX: usize = 512;
-/// Open streams of one node on one server: an old and a new process, and some that are half gone.
+/// The maximum open streams per node and server: an old and a new process, plus some half-closed
+/// ones.
 pub(super) const STREAMS_PER_NODE_MAX: usize = 8;
-/// The first tick: what others heard before this process began has a tick too.
+/// The initial tick. It is above zero so that heartbeats that other servers received before this
+/// process started have a tick too.
 const BEGIN_MS: u64 = 3_600_000;
 
-/// The table. Holds one entry for each node of the state at most, once pruned.
+/// The status of all known agents. After pruning, it has at most one entry per node in the state.
 #[derive(Debug)]
 pub(crate) struct Agents {
     begin: Instant,
@@ -44,13 +47,13 @@ struct Table {
 struct Entry {
     status: AgentStatus,
     heard: Tick,
-    /// The node's streams on this server that are open, by their number.
+    /// The node's open streams on this server, by stream number.
     streams: BTreeMap<u64, Process>,
-    /// Not told to the leader yet.
+    /// Whether the entry has changes that were not yet reported to the leader.
     changed: bool,
 }
 
-/// A process of an agent: an old and a new one may overlap, here or on two servers.
+/// An agent process. An old and a new process may overlap, on one server or on two.
 #[derive(Clone, Debug)]
 struct Process {
     generation: u64,
@@ -58,8 +61,9 @@ struct Process {
 }
 
 impl Entry {
-    /// Has stream `number` speak for the node, if it is open and of the newest process known; the
-    /// status is then as this server, `me`, has it.
+    /// Returns the status for updating if stream `number` is authoritative for the node, meaning
+    /// that it is open and belongs to the newest known process. The status then names this server,
+    /// `me`.
     fn speaker(&mut self, number: u64, me: &ServerName) -> Option<&mut AgentStatus> {
         let rank = |(number, process): (&u64, &Process)| (process.generation, *number);
         let newest = self.streams.iter().map(rank).max();
@@ -76,17 +80,17 @@ impl Entry {
     }
 }
 
-/// One agent, as a server tells the leader.
+/// The status of one agent, as a server reports it to the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct AgentReport {
-    /// What is known.
+    /// The agent's status.
     pub(crate) status: AgentStatus,
-    /// Milliseconds since it was heard of.
+    /// Milliseconds since its last heartbeat.
     pub(crate) age_ms: u64,
 }
 
-/// A stream on this server, as entered here.
+/// A handle to a stream that is registered on this server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Opened(u64);
 
@@ -95,16 +99,17 @@ impl Agents {
         Self { begin: Instant::now(), me, table: Mutex::default() }
     }
 
-    /// Now, on this table's clock.
+    /// Returns the current time on this table's clock.
     pub(crate) fn now(&self) -> Tick {
         Tick(BEGIN_MS + u64::try_from(self.begin.elapsed().as_millis()).unwrap_or(0))
     }
 
-    /// An agent opened a stream. The newest process speaks for the node, by its newest stream;
-    /// every stream's heartbeats keep the lease.
+    /// Registers a new agent stream. The newest stream of the newest process is authoritative for
+    /// the node, but heartbeats on any stream renew the lease.
     ///
     /// # Errors
-    /// The node has [`STREAMS_PER_NODE_MAX`] streams here, for people.
+    /// A human-readable message if the node already has `STREAMS_PER_NODE_MAX` streams on this
+    /// server.
     pub(crate) fn opened(&self, hello: &AgentHello1) -> Result<Opened, String> {
         let now = self.now();
         let mut table = self.lock();
@@ -144,7 +149,7 @@ impl Agents {
         }
     }
 
-    /// An agent was told to come back in a moment: it lives.
+    /// Records that an agent was asked to reconnect later, which shows that it is alive.
     pub(crate) fn turned_away(&self, hello: &AgentHello1) {
         let now = self.now();
         let mut table = self.lock();
@@ -161,7 +166,7 @@ impl Agents {
         (entry.heard, entry.changed) = (now, true);
     }
 
-    /// A stream ended; the node stays connected by another one.
+    /// Unregisters a stream. The node stays connected if it has another one.
     pub(crate) fn closed(&self, node: &NodeName, stream: Opened) {
         let mut table = self.lock();
         let Some(entry) = table.entries.get_mut(node) else { return };
@@ -172,7 +177,7 @@ impl Agents {
         }
     }
 
-    /// A heartbeat came.
+    /// Records a heartbeat.
     pub(crate) fn heard(&self, node: &NodeName, stream: Opened, report: Heartbeat1) {
         let now = self.now();
         let mut table = self.lock();
@@ -186,7 +191,7 @@ impl Agents {
         (entry.heard, entry.changed) = (now, true);
     }
 
-    /// The agent has `revision` in force.
+    /// Records that the agent has applied `revision`.
     pub(crate) fn acked(&self, node: &NodeName, stream: Opened, revision: Revision) {
         self.change(node, stream, |status| {
             status.report.applied = revision;
@@ -194,14 +199,14 @@ impl Agents {
         });
     }
 
-    /// The agent refused `revision`.
+    /// Records that the agent rejected `revision`.
     pub(crate) fn refused(&self, node: &NodeName, stream: Opened, revision: Revision, why: &str) {
         self.change(node, stream, |status| {
             status.error = Some(format!("{revision}: {}", clip(why)));
         });
     }
 
-    /// The newest revision that touches what the agent holds.
+    /// Records the newest revision that affects the agent's resources.
     pub(crate) fn wants(&self, node: &NodeName, stream: Opened, revision: Revision) {
         let mut table = self.lock();
         let Some(entry) = table.entries.get_mut(node) else { return };
@@ -212,7 +217,7 @@ impl Agents {
         }
     }
 
-    /// How many agents are connected to each server, as far as this one knows.
+    /// Returns the number of connected agents per server, as far as this server knows.
     pub(crate) fn by_server(&self) -> BTreeMap<ServerName, usize> {
         let mut counts = BTreeMap::new();
         let table = self.lock();
@@ -223,7 +228,7 @@ impl Agents {
         counts
     }
 
-    /// Up to `max` agents of this server that changed since the last call.
+    /// Returns up to `max` of this server's agents that changed since the last call.
     pub(crate) fn take_changes(&self, max: usize) -> Vec<AgentReport> {
         let (now, wall) = (self.now(), clock::now());
         let mut table = self.lock();
@@ -239,13 +244,14 @@ impl Agents {
             .collect()
     }
 
-    /// Has every agent of this server told again: the leader is new, or did not hear.
+    /// Marks all agents as changed so that they are reported again, because the leader is new or
+    /// missed a report.
     pub(crate) fn tell_again(&self) {
         self.lock().entries.values_mut().for_each(|entry| entry.changed = true);
     }
 
-    /// Takes in what another server knows. A node's streams here go on being heard: its agent may
-    /// have left that server a moment ago, or an old process of it may still be there.
+    /// Merges the reports of another server. A node's streams on this server still count, because
+    /// its agent may have just left that server, or an old process may still be connected there.
     pub(crate) fn merge(&self, reports: Vec<AgentReport>) {
         let now = self.now();
         let mut table = self.lock();
@@ -269,8 +275,8 @@ impl Agents {
         }
     }
 
-    /// Takes agents of other servers for connected no more that were not heard of for `ttl`
-    /// milliseconds: a server that died with them cannot say so.
+    /// Marks agents of other servers as disconnected if they have had no heartbeat for `ttl`
+    /// milliseconds. A server that has died cannot report that itself.
     pub(crate) fn lapse(&self, now: Tick, ttl: u64) {
         for entry in self.lock().entries.values_mut() {
             if entry.streams.is_empty() && now.since(entry.heard) >= ttl {
@@ -279,17 +285,17 @@ impl Agents {
         }
     }
 
-    /// When each node was last heard of.
+    /// Returns the time of each node's last heartbeat.
     pub(crate) fn heard_at(&self) -> BTreeMap<NodeName, Tick> {
         self.lock().entries.iter().map(|(name, entry)| (name.clone(), entry.heard)).collect()
     }
 
-    /// All that this server knows of.
+    /// Returns all agents that this server knows.
     pub(crate) fn all(&self) -> Vec<AgentStatus> {
         self.page(None, usize::MAX)
     }
 
-    /// Up to `max` agents after `after`, in order.
+    /// Returns up to `max` agents after `after`, in name order.
     pub(crate) fn page(&self, after: Option<&NodeName>, max: usize) -> Vec<AgentStatus> {
         let (now, wall) = (self.now(), clock::now());
         let table = self.lock();
@@ -302,7 +308,7 @@ impl Agents {
             .collect()
     }
 
-    /// Forgets nodes that `keep` does not have.
+    /// Removes the nodes that are not in `keep`.
     pub(crate) fn prune(&self, keep: &BTreeSet<NodeName>) {
         self.lock().entries.retain(|name, _| keep.contains(name));
     }
@@ -325,9 +331,10 @@ fn seen_at(status: &AgentStatus, age_ms: u64, wall: UnixMillis) -> AgentStatus {
     AgentStatus { seen: UnixMillis(wall.0.saturating_sub(age_ms)), ..status.clone() }
 }
 
-/// Cuts what an agent reports to what is kept of it.
+/// Truncates an agent's report to the stored size limits.
 fn bounded(mut report: Heartbeat1) -> Heartbeat1 {
-    // One long text would make the message to the leader too large, for every agent in it.
+    // One long string would make the message to the leader too large, which would affect every
+    // agent in it.
     report.leaves.retain(|id, _| id.len() <= LEAF_BYTES_MAX);
     while report.leaves.len() > LEAVES_MAX {
         report.leaves.pop_last();

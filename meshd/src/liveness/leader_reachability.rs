@@ -1,9 +1,11 @@
-//! [`Reach`]: whether a leader hears of this server's agents. While none does, but one would elsewhere,
-//! they are to go there: else their hosts would be taken for gone, however well they are.
+//! Tracks whether this server's heartbeat reports reach a leader. If they do not, but another
+//! server's would, agents are redirected there. Otherwise their hosts would be marked gone although
+//! they are healthy.
 //!
-//! What it goes by is what others say where agents ask the same: that they know a leader. So agents stay
-//! where they are in a mesh without a leader, which answers and asks them what it can; and at a server that
-//! reaches no other at all, whose agents may be cut off with it.
+//! The check uses the same readiness endpoint as agents do, which reports whether a server knows a
+//! leader. Agents therefore stay put in a mesh without a leader, where this server serves and
+//! queries them as well as it can. They also stay if this server reaches no other server at all,
+//! because they may be on the same side of the partition.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -13,32 +15,33 @@ use mesh_net::client::{ClientBuilder, Trust};
 
 use super::{LivenessTracker, Rules, Tick};
 
-/// For how much of a lease, in percent, no leader may hear a server before its agents go to another.
+/// How long, as a percentage of a lease, a server may fail to reach the leader before it redirects
+/// its agents.
 const UNHEARD_PERCENT: u64 = 20;
-/// For the other servers to say whether they know one.
+/// The timeout for asking the other servers whether they know a leader.
 const READY_MAX: Duration = Duration::from_secs(2);
 
-/// See the module. State kind: *ephemeral*.
+/// Whether the leader is reachable, and where to send agents if it is not. State kind: *ephemeral*.
 #[derive(Debug, Default)]
 pub(super) struct Reach(Mutex<Looks>);
 
 #[derive(Debug, Default)]
 struct Looks {
-    /// When a leader heard this server last, or it led.
+    /// When this server last reached a leader, or was the leader.
     heard: Tick,
-    /// Where one would hear its agents, by the last look.
+    /// A server that knew a leader in the last probe.
     place: Option<String>,
-    /// Whether the look before found such a place, too.
+    /// Whether the previous probe also found such a server.
     again: bool,
 }
 
 impl Reach {
-    /// A leader heard this server, or it leads.
+    /// Records that this server reached the leader, or is the leader.
     pub(super) fn heard(&self, now: Tick) {
         *self.lock() = Looks { heard: now, ..Looks::default() };
     }
 
-    /// The API address of the server that agents are to go to, if they are.
+    /// Returns the API address of the server to redirect agents to, if they should leave.
     pub(super) fn refuge(&self) -> Option<String> {
         self.lock().refuge().cloned()
     }
@@ -54,20 +57,21 @@ impl Looks {
         self.place = place;
     }
 
-    /// Found twice: after an election, others may just know the leader a moment earlier.
+    /// Requires two consecutive probes, because after an election another server may simply learn
+    /// of the leader a moment earlier.
     fn refuge(&self) -> Option<&String> {
         self.place.as_ref().filter(|_| self.again)
     }
 }
 
-/// For how long a server is not heard, in milliseconds, before its agents are to go: so soon that they
-/// are heard of elsewhere within their lease.
+/// Returns how long, in milliseconds, a server may fail to reach the leader before it redirects its
+/// agents. This is short enough for them to heartbeat elsewhere within their lease.
 pub(super) fn patience(rules: Rules) -> u64 {
     rules.ttl * UNHEARD_PERCENT / 100
 }
 
-/// Looks where agents are to go, if no leader has heard this server for long. A `leader` that is known may
-/// be dead, or out of reach at its Raft port alone.
+/// Probes for a server to redirect agents to, if the leader has been unreachable for long enough. A
+/// known `leader` may be dead, or unreachable only on its Raft port.
 pub(super) async fn look(tracker: &LivenessTracker, leader: Option<&ServerName>) {
     let reach = &tracker.balance.reach;
     let heard = reach.lock().heard;
@@ -84,7 +88,7 @@ pub(super) async fn look(tracker: &LivenessTracker, leader: Option<&ServerName>)
     reach.lock().found(place);
 }
 
-/// The first of `asked`, by API address, that does.
+/// Returns the first API address in `asked` whose server knows a leader.
 async fn who_knows_a_leader(tracker: &LivenessTracker, asked: Vec<String>) -> Option<String> {
     let client = ClientBuilder::new(asked).trust(Trust::Store(Arc::clone(tracker.node.trust())));
     let client = client.connect_timeout(READY_MAX / 2).call_timeout(READY_MAX).build().ok()?;
@@ -100,7 +104,7 @@ mod tests {
     use crate::liveness::Balance;
 
     #[test]
-    fn agents_are_sent_away_only_where_two_looks_found_a_leader() {
+    fn redirect_requires_two_successful_probes() {
         let reach = Reach::default();
         let place = || Some("ctl-2:7300".to_owned());
         for (found, want) in [
@@ -120,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_that_just_came_stays_for_a_moment() {
+    fn new_stream_is_not_redirected_immediately() {
         let (balance, place) = (Balance::default(), Some("ctl-2:7300".to_owned()));
         (0..2).for_each(|_| balance.reach.lock().found(place.clone()));
         let rules = Rules { heartbeat: 3_000, ttl: 10_000 };

@@ -1,4 +1,5 @@
-//! Which changes of liveness the leader writes: a pure step over what it heard.
+//! Decides which liveness changes the leader writes, as a pure function of the heartbeats that it
+//! has seen.
 
 use std::collections::BTreeMap;
 
@@ -11,69 +12,70 @@ use mesh_core::time::UnixMillis;
 
 use super::Tick;
 
-/// Fewer nodes than these are judged one by one.
+/// The mass-failure guard does not apply with fewer nodes than this.
 pub(super) const GUARD_NODES_MIN: usize = 10;
-/// Percent of nodes that do not fail at once by themselves.
+/// The percentage of nodes whose simultaneous failure is assumed to have a common cause.
 pub(super) const GUARD_PERCENT: usize = 30;
-/// How long a node may be suspect: ten minutes.
+/// How long a node may stay suspect: ten minutes.
 pub(super) const SUSPECT_MS: u64 = 600_000;
-/// How coarse last-seen times are.
+/// The resolution of last-seen times.
 const SEEN_MS: u64 = 10_000;
-/// Longer than any lease.
+/// How long lease expiries are remembered, which is longer than any lease.
 const GONE_KEPT_MS: u64 = 300_000;
 
-/// The times that leases go by, in milliseconds.
+/// The lease timing, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Rules {
-    /// How often agents heartbeat.
+    /// The interval between agent heartbeats.
     pub(crate) heartbeat: u64,
-    /// After how long without one a lease expires.
+    /// How long a lease lasts without a heartbeat.
     pub(crate) ttl: u64,
 }
 
-/// One moment on both clocks: the steady one measures, the wall clock dates.
+/// One moment on both clocks. The monotonic clock measures intervals, and the wall clock provides
+/// timestamps.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Time {
     pub(crate) tick: Tick,
     pub(crate) wall: UnixMillis,
 }
 
-/// What a leader learned since it leads.
+/// The lease state that a leader has built up since it took office.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Leases {
-    /// Since when it leads: everyone is granted one whole lease from here.
+    /// When this server became leader. Every node gets one full lease from this point.
     pub(crate) since: Tick,
-    /// The last time on record before that at which a leader had heard of anybody.
+    /// The latest last-seen time that earlier leaders recorded for any node.
     newest: UnixMillis,
-    /// When each node was last heard of.
+    /// The time of each node's last heartbeat.
     pub(crate) heard: BTreeMap<NodeName, Tick>,
-    /// When leases expired lately.
+    /// The times of recent lease expiries.
     gone: Vec<Tick>,
-    /// Since when nodes are suspect.
+    /// When each suspect node became suspect.
     suspect: BTreeMap<NodeName, Tick>,
     /// When last-seen times were last written.
     seen_at: Option<Tick>,
-    /// When nodes to forget were last looked for.
+    /// When the leader last checked for nodes to remove.
     pub(super) looked_at: Option<Tick>,
 }
 
 impl Leases {
-    /// A leader that has heard nothing yet.
+    /// Creates the state of a leader that has seen no heartbeats yet.
     pub(crate) fn new(since: Tick) -> Self {
         Self { since, ..Self::default() }
     }
 
-    /// The same, with what earlier leaders wrote into `state`.
+    /// Like `new`, but takes into account what earlier leaders wrote to `state`.
     pub(crate) fn after(now: Time, state: &MeshState) -> Self {
-        // that a node enrolled does not say that the others were heard of then
+        // A node's enrollment does not show that the leader was receiving heartbeats at that time.
         let heard = state.nodes.values().filter(|node| node.last_seen > node.enrolled_at);
-        // what is later yet was written by a clock that was wrong
+        // Any later time was written by a wrong clock.
         let latest = now.wall.plus(CLOCK_OFF_MS_MAX);
         let newest = heard.map(|node| node.last_seen).filter(|seen| *seen <= latest).max();
         Self { newest: newest.unwrap_or_default(), ..Self::new(now.tick) }
     }
 
-    /// Remembers what was written at `now`.
+    /// Records the changes that were committed at `now`.
     pub(crate) fn committed(&mut self, set: &SetLiveness1, now: Tick) {
         for (node, liveness) in &set.nodes {
             match liveness {
@@ -99,39 +101,42 @@ impl Leases {
         self.heard.get(&node.name).copied()
     }
 
-    /// For how long, by the record, earlier leaders heard of others and not of this node.
+    /// Returns how long, according to the state, earlier leaders saw heartbeats from other nodes
+    /// but not from this one.
     fn missed(&self, node: &Node) -> u64 {
         self.newest.since(node.last_seen)
     }
 
-    /// For how long a suspect node has been that under this leader: the record does not tell a silent node from
-    /// a time when no server listened.
+    /// Returns how long the node has been suspect under this leader. Earlier time does not count,
+    /// because the state cannot distinguish a silent node from a period when no server was
+    /// listening.
     fn suspect_for(&self, now: Tick, node: &Node) -> u64 {
         now.since(self.suspect.get(&node.name).copied().unwrap_or(self.since))
     }
 
-    /// From when on this leader has heard of all who were on their way from a server that died.
+    /// Returns the time by which all agents that were reconnecting from a dead server have reached
+    /// this leader.
     fn all_heard(&self, rules: Rules) -> Tick {
         Tick(self.since.0 + way_back(rules))
     }
 }
 
-/// How long an agent takes to be heard of again that finds its server dead.
+/// Returns how long an agent whose server has died takes to heartbeat again.
 fn way_back(rules: Rules) -> u64 {
     RECONNECT_MS_MAX + rules.heartbeat
 }
 
-/// What to write at `now`, or `None`.
+/// Returns the liveness changes to write at `now`, if any.
 ///
-/// A node heard of within the last lease is alive. One that is not expires, counted from when it
-/// was heard last, or from when this server began to lead, and then [`RECONNECT_MS_MAX`] later.
-/// Where [`GUARD_NODES_MIN`] nodes or more are known and [`GUARD_PERCENT`] of them or more fall
-/// silent within one lease, they become suspect instead of gone, for at most [`SUSPECT_MS`].
+/// A node with a heartbeat within the last lease is alive. Otherwise its lease expires, counted
+/// from its last heartbeat or, with an extra `RECONNECT_MS_MAX`, from when this server became
+/// leader. If at least `GUARD_NODES_MIN` nodes are known and at least `GUARD_PERCENT` of them stop
+/// heartbeating within one lease, they become suspect instead of gone, for at most `SUSPECT_MS`.
 ///
-/// Leaders that soon lose their place give nobody a whole lease. So the record counts too: a node
-/// that earlier leaders missed for a minute and a lease has only [`way_back`] to be heard of. The
-/// limit of that: leaders that each last less than [`way_back`], eight seconds as a rule, find out
-/// no dead node; and the time of suspects begins anew with each leader.
+/// Short-lived leaders never see a full lease pass, so the recorded times count too: a node that
+/// earlier leaders missed for a minute plus a lease only gets `reconnect_window_ms` to heartbeat.
+/// Two limitations remain. Leaders that each last less than that window, normally eight seconds,
+/// detect no dead node. The time limit for suspect nodes restarts with each leader.
 pub(crate) fn step(
     rules: Rules, now: Time, leases: &Leases, state: &MeshState,
 ) -> Option<SetLiveness1> {
@@ -141,7 +146,8 @@ pub(crate) fn step(
         .values()
         .filter_map(|node| Some((node.name.clone(), change(rules, now, leases, node, guarded)?)))
         .collect();
-    // With any change the others' times are written too: the record must not run ahead of them.
+    // Write the other nodes' times with any change, so that the newest recorded time does not run
+    // ahead of them.
     let seen_due = !nodes.is_empty() || is_seen_due(rules, now, leases);
     let seen: BTreeMap<NodeName, UnixMillis> = state
         .nodes
@@ -155,22 +161,22 @@ pub(crate) fn step(
     (!nodes.is_empty() || !seen.is_empty()).then_some(SetLiveness1 { nodes, seen })
 }
 
-/// Now and then, and once as soon as all were heard of.
+/// Last-seen times are written periodically, and once as soon as the reconnect window has passed.
 fn is_seen_due(rules: Rules, now: Time, leases: &Leases) -> bool {
     let all_heard = leases.all_heard(rules);
     leases.seen_at.is_none_or(|at| at < all_heard || now.tick.since(at) >= SEEN_MS)
 }
 
-/// What is written of a node that was heard of at `heard`.
+/// Returns the last-seen time to write for a heartbeat at `heard`.
 ///
-/// Before all were heard of, that is nothing later than what is on record: else those who are on
-/// their way would look as if they had been silent since.
+/// During the reconnect window it is capped at the newest recorded time. Otherwise nodes that are
+/// still reconnecting would appear to have been missing since then.
 fn dated(rules: Rules, now: Time, leases: &Leases, heard: Tick) -> UnixMillis {
     let seen = UnixMillis(now.wall.0.saturating_sub(now.tick.since(heard)));
     if now.tick < leases.all_heard(rules) { seen.min(leases.newest) } else { seen }
 }
 
-/// The new liveness of `node`, if it changes.
+/// Returns the new liveness of `node`, if it changes.
 fn change(
     rules: Rules, now: Time, leases: &Leases, node: &Node, guarded: bool,
 ) -> Option<Liveness> {
@@ -196,7 +202,8 @@ fn is_mass_failure(rules: Rules, now: Time, leases: &Leases, state: &MeshState) 
         let is_silent = match node.liveness {
             Liveness::Gone => continue,
             Liveness::Suspect => !is_fresh(rules, now, leases, node),
-            // missed two: will expire within this lease unless heard of
+            // The node has missed two heartbeats, so it expires within this lease unless it sends
+            // one.
             Liveness::Alive => silence(rules, now, leases, node) >= rules.heartbeat * 2,
         };
         known += 1;
@@ -209,11 +216,11 @@ fn is_fresh(rules: Rules, now: Time, leases: &Leases, node: &Node) -> bool {
     leases.last(node).is_some_and(|heard| now.tick.since(heard) < rules.ttl)
 }
 
-/// How long the node may be silent. One that this leader has not heard of may be on its way back
-/// from a server that is gone, and pause before it tries the next.
+/// Returns how long the node may go without a heartbeat. A node that this leader has not heard from
+/// may be reconnecting from a dead server, with a pause before it tries the next one.
 ///
-/// It was not if an earlier leader, who had heard of all that come back, had missed it for long: for
-/// longer than a lease, and than two clocks may differ that are each as wrong as a mesh bears.
+/// That is ruled out if an earlier leader, after its own reconnect window, had missed the node for
+/// longer than a lease plus the largest possible difference between two tolerated clocks.
 fn granted(rules: Rules, leases: &Leases, node: &Node) -> u64 {
     let is_heard = leases.last(node).is_some_and(|heard| heard >= leases.since);
     let was_missed = leases.missed(node) >= rules.ttl + 2 * CLOCK_OFF_MS_MAX;
@@ -224,14 +231,15 @@ fn granted(rules: Rules, leases: &Leases, node: &Node) -> u64 {
     }
 }
 
-/// Milliseconds since the node was heard of, since this server leads, or since the node enrolled,
-/// whichever is last.
+/// Returns the milliseconds since the latest of the node's last heartbeat, this server becoming
+/// leader, and the node's enrollment.
 fn silence(rules: Rules, now: Time, leases: &Leases, node: &Node) -> u64 {
     match leases.last(node) {
         Some(heard) => now.tick.since(heard.max(leases.since)),
         None => {
             let lead = now.tick.since(leases.since);
-            // Enrolled in the future: by a clock that was wrong. It must not live until then.
+            // An enrollment time in the future came from a wrong clock and must not keep the node
+            // alive until then.
             let is_odd = node.enrolled_at.since(now.wall) > rules.ttl;
             if is_odd { lead } else { lead.min(now.wall.since(node.enrolled_at)) }
         }

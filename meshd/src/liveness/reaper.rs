@@ -1,4 +1,4 @@
-//! Nodes that were silent for long: what they host is forgotten, and in the end they are.
+//! Removes long-unreachable nodes: first their instances, and eventually the nodes themselves.
 
 use std::collections::BTreeSet;
 
@@ -14,14 +14,14 @@ use super::LivenessTracker;
 use super::leases::{Leases, Time};
 use super::task::PROPOSE_MAX;
 
-/// How often the leader looks for nodes to forget, and how many it forgets in one command.
+/// How often the leader checks for nodes to remove, and how many it removes per command.
 const FORGET_EVERY_MS: u64 = 60_000;
 pub(crate) const FORGET_BATCH: usize = 1_000;
 
-/// Writes what is to be forgotten, now and then.
+/// Periodically proposes the removals that are due.
 pub(super) async fn forget(tracker: &LivenessTracker, leases: &mut Leases, now: Time) {
     if !tracker.clock_skew.is_right() {
-        return; // by a clock that is ahead, everybody was silent for long
+        return; // With a clock that is ahead, every node would look long gone.
     }
     let waits = |at| now.tick.since(at) < FORGET_EVERY_MS;
     if leases.looked_at.is_some_and(waits) {
@@ -39,8 +39,8 @@ pub(super) async fn forget(tracker: &LivenessTracker, leases: &mut Leases, now: 
     }
 }
 
-/// What to forget at `now`. What a node hosts goes after `after`, and comes back with it; the node
-/// itself once its certificate cannot be renewed any more.
+/// Returns the removals that are due at `now`. A node's instances are removed after `after` and
+/// return with the node. The node itself is removed once its certificate can no longer be renewed.
 fn step(state: &MeshState, now: UnixMillis, after: Option<u64>) -> Vec<ForgetNodes1> {
     let (Some(after), true) = (after, state.feature_level >= LEVEL) else { return Vec::new() };
     let hosting: BTreeSet<_> =
@@ -58,7 +58,7 @@ fn step(state: &MeshState, now: UnixMillis, after: Option<u64>) -> Vec<ForgetNod
     hosted.into_iter().chain(ended).collect()
 }
 
-/// From which feature level on nodes can be forgotten.
+/// The feature level that introduced the removal of nodes.
 const LEVEL: u32 = 2;
 
 #[cfg(test)]
@@ -69,7 +69,7 @@ mod tests {
     const DAY: u64 = 86_400_000;
 
     #[test]
-    fn what_silent_nodes_host_goes_first_and_they_themselves_when_they_cannot_come_back() {
+    fn instances_are_removed_first_and_nodes_after_grace() {
         let mut state = with(state(3), 1, Liveness::Gone);
         state.feature_level = LEVEL;
         let hosts = mesh_core::state::ServiceInstances {

@@ -1,7 +1,7 @@
-//! [`Balance`]: agents spread over the servers, so that one that was away does not stay empty.
+//! Rebalances agents across servers, so that a server that was down does not stay empty.
 //!
-//! The leader knows how many agents each server has, and tells the others every second. Who has too
-//! many asks a few of them to go to the server with the fewest. State kind: *ephemeral*.
+//! The leader knows how many agents each server has and shares the counts every second. A server
+//! with too many redirects a few of them to the server with the fewest. State kind: *ephemeral*.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,45 +15,45 @@ use super::leader_reachability::{Reach, patience};
 use super::task::PAUSE_MAX_MS;
 use super::{LivenessTracker, Rules, Tick};
 
-/// Agents asked to go elsewhere in one turn, by the streams that a server has: one in a
-/// hundred.
+/// One in this many of a server's streams may be redirected per round.
 const GO_SHARE: usize = 100;
-/// How far above the mean, in percent and at least in streams, a server may stay.
+/// How far above the mean a server may stay: a percentage, with a minimum number of streams.
 const SLACK_PERCENT: usize = 10;
 const SLACK_LEAST: usize = 2;
-/// Leases that a server has been there for, and a stream open, before agents are moved.
+/// How many leases a server must have been up, and a stream open, before agents are moved.
 const SETTLED_LEASES: u64 = 6;
-/// How long none of the agents sent to a server may show there, and how long none is sent there
-/// after that: they cannot reach it.
+/// If no redirected agent appears on a server within the first time, it is assumed to be
+/// unreachable for them and is avoided for the second.
 const SHOWS_MS: u64 = 10_000;
 const AVOIDED_MS: u64 = 600_000;
 
-/// How many agents each server has that has been there for a while.
+/// The number of agents on each server that has been up for a while.
 pub(super) type Spread = BTreeMap<ServerName, usize>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Balance {
-    /// Since when each server has told the leader, this one, of its agents, and when it did last.
+    /// On the leader: when each server started reporting its agents, and when it last reported.
     telling: Mutex<BTreeMap<ServerName, (Tick, Tick)>>,
     moves: Mutex<Moves>,
     asked: Notify,
-    /// Whether agents can stay here at all.
+    /// Whether the leader is reachable from this server, and so whether agents can stay here.
     pub(super) reach: Reach,
 }
 
-/// Agents on their way.
+/// The state of agent redirects in progress.
 #[derive(Debug, Default)]
 struct Moves {
-    /// Where agents are to go, one each.
+    /// The target addresses of pending redirects, one per agent.
     places: Vec<String>,
-    /// Whose places these are, how many agents it had, and how many were to go.
+    /// The target server, its agent count at the time, and the number of agents to move.
     asked: Option<(ServerName, usize, usize)>,
-    /// Where agents went and none has shown: since when, and how many it had.
+    /// Servers to which agents were redirected but where none has appeared: since when, and the
+    /// agent count at the time.
     unseen: BTreeMap<ServerName, (Tick, usize)>,
 }
 
 impl Balance {
-    /// A server told of its agents.
+    /// Records that a server has reported its agents.
     pub(super) fn told(&self, server: ServerName, now: Tick) {
         let mut telling = lock(&self.telling);
         let (since, last) = telling.entry(server).or_insert((now, now));
@@ -63,7 +63,7 @@ impl Balance {
         *last = now;
     }
 
-    /// How agents are spread, as this server knows, which leads.
+    /// Returns the agent counts per server. Called on the leader.
     pub(super) fn spread(&self, tracker: &LivenessTracker, now: Tick) -> Spread {
         let settled = tracker.rules.ttl * SETTLED_LEASES;
         let mut telling = lock(&self.telling);
@@ -87,8 +87,8 @@ impl Balance {
         (0..count).for_each(|_| self.asked.notify_one());
     }
 
-    /// Waits until an agent that has been here for a while is to go; who has waited longest is
-    /// first.
+    /// Waits until the calling stream is chosen for rebalancing. Only long-lived streams are
+    /// eligible, and the one that has waited longest goes first.
     pub(crate) async fn asked_to_go(&self, rules: Rules) -> Redirect1 {
         tokio::time::sleep(Duration::from_millis(rules.ttl * SETTLED_LEASES)).await;
         loop {
@@ -99,10 +99,11 @@ impl Balance {
         }
     }
 
-    /// Where an agent is to go whose stream has been open for `time`, because no leader hears of it here.
+    /// Returns a redirect for an agent whose stream has been open for `time`, if this server cannot
+    /// reach the leader.
     ///
-    /// One that just came is let be for a moment: it may reach no other server, and would come again and
-    /// again.
+    /// An agent that has just connected is left alone for a moment, because it may not reach any
+    /// other server and would keep coming back.
     pub(crate) fn sent_away(&self, rules: Rules, time: Duration) -> Option<Redirect1> {
         if time < Duration::from_millis(patience(rules)) {
             return None;
@@ -113,9 +114,10 @@ impl Balance {
 }
 
 impl Moves {
-    /// Ends the last turn, and gives `spread` without the servers that agents were sent to in vain.
+    /// Finishes the previous round, and returns `spread` without the servers that redirected agents
+    /// failed to reach.
     fn within_reach(&mut self, spread: &Spread, now: Tick) -> Spread {
-        // Places that nobody took up are of another moment.
+        // Redirects that no agent picked up are stale.
         let left = std::mem::take(&mut self.places).len();
         if let Some((to, had, count)) = self.asked.take()
             && left < count
@@ -134,7 +136,8 @@ impl Moves {
     }
 }
 
-/// Where agents of `me` are to go now, and how many; `None` if there are not too many. Pure.
+/// Returns where and how many agents of `me` should move now, or `None` if it does not have too
+/// many. Pure.
 fn too_many(spread: &Spread, me: &ServerName) -> Option<(ServerName, usize)> {
     let own = *spread.get(me)?;
     let mean = spread.values().sum::<usize>().div_ceil(spread.len());
@@ -162,7 +165,7 @@ mod tests {
         counts.iter().enumerate().map(|(at, count)| (name(at), *count)).collect()
     }
 
-    /// What each server does on what it was told a turn ago, until nobody moves any more.
+    /// Simulates all servers acting on the counts of the previous round, until no agent moves.
     fn settle(counts: &[usize]) -> (Vec<usize>, usize, usize) {
         let (mut now, mut told) = (spread(counts), spread(counts));
         let (mut moved, mut turns) = (0, 0);
@@ -187,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_was_away_gets_its_share_and_few_move() {
+    fn empty_server_gets_its_share_with_few_moves() {
         for (counts, fair) in [
             (&[0, 1_000, 1_000][..], 666),
             (&[0, 0, 0, 0, 2_000], 400),
@@ -197,7 +200,7 @@ mod tests {
         ] {
             let (after, moved, _) = settle(counts);
             let slack = SLACK_LEAST.max(fair * SLACK_PERCENT / 100) + fair / 50 + 1;
-            // Who has least lacks what the others may have too many.
+            // The server with the fewest may lack the combined slack of all the others.
             let least = fair.saturating_sub(slack * (counts.len() - 1));
             let even = after.iter().all(|count| (least..=fair + slack).contains(count));
             assert!(even, "{counts:?}: {after:?}");
@@ -207,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_moves_for_little() {
+    fn small_imbalance_moves_no_agents() {
         for counts in [&[0][..], &[3, 0, 0], &[100, 110, 90], &[5, 5, 2], &[]] {
             let spread = spread(counts);
             let moves = spread.keys().filter_map(|name| too_many(&spread, name)).count();
@@ -217,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_sent_for_ever_to_a_server_that_none_reaches() {
+    fn unreachable_target_is_avoided() {
         let (mut moves, all) = (Moves::default(), spread(&[100, 100, 0]));
         let far: ServerName = "ctl-2".parse().unwrap();
         let mut turn = |at: u64, spread: &Spread, went: bool| {
@@ -240,7 +243,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waited_longest_goes_first_and_no_more_than_were_asked() {
+    async fn longest_waiting_stream_is_redirected_first() {
         let balance = Balance::default();
         let rules = Rules { heartbeat: 1, ttl: 1 };
         let first = balance.asked_to_go(rules);

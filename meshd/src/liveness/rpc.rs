@@ -1,4 +1,4 @@
-//! What servers ask each other about agents, over the Raft port.
+//! Dispatches the server-to-server RPCs on the Raft port, and implements those about agents.
 
 use std::time::Duration;
 
@@ -13,25 +13,26 @@ use super::LivenessTracker;
 use super::agents::AgentReport;
 use crate::rpc_codec::{read, write};
 
-/// Agents in one answer, or less where reports are large.
+/// The maximum number of agents per response. Large reports reduce it.
 const CALL_AGENTS: usize = 500;
-/// Below the 4 MiB of a call. One report alone is below it, too: what it may hold is bounded.
+/// Stays below the 4 MiB RPC limit. A single report is always smaller, because its content is
+/// limited.
 pub(super) const CALL_BYTES_MAX: usize = 3 << 20;
 const CALL_MAX: Duration = Duration::from_secs(5);
 
-/// A server's agents, for the leader.
+/// The RPC that reports a server's agents to the leader.
 pub(crate) const HEARTBEATS: &str = "heartbeats";
-/// All agents, of the leader.
+/// The RPC that fetches all agents from the leader.
 pub(crate) const AGENTS: &str = "agents";
 
-/// See [`HEARTBEATS`].
+/// The body of the `HEARTBEATS` RPC.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Heartbeats {
     pub(super) agents: Vec<AgentReport>,
 }
 
-/// See [`AGENTS`].
+/// The body of the `AGENTS` RPC.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct AgentsAfter {
@@ -61,10 +62,11 @@ pub(crate) fn serve_agents(tracker: &LivenessTracker, body: &[u8]) -> Result<Byt
     page(tracker, after.as_ref())
 }
 
-/// All agents as the leader knows them, asked of it if that is another server.
+/// Returns all agents as the leader knows them, fetching them from the leader if that is another
+/// server.
 ///
 /// # Errors
-/// Why the leader did not answer, for people.
+/// A human-readable message if the leader does not respond.
 pub(crate) async fn all_agents(tracker: &LivenessTracker) -> Result<Vec<AgentStatus>, String> {
     if tracker.node.is_leader() {
         return Ok(tracker.agents.all());
@@ -84,7 +86,7 @@ pub(crate) async fn all_agents(tracker: &LivenessTracker) -> Result<Vec<AgentSta
     }
 }
 
-/// The agents after `after`, as many as fit into an answer; none at the end.
+/// Encodes as many agents after `after` as fit into one response. The last page is empty.
 fn page(tracker: &LivenessTracker, after: Option<&NodeName>) -> Result<Bytes, String> {
     let mut max = CALL_AGENTS;
     loop {
@@ -97,7 +99,7 @@ fn page(tracker: &LivenessTracker, after: Option<&NodeName>) -> Result<Bytes, St
     }
 }
 
-/// Bodies of one call each that hold all of `agents`, in order; one at least.
+/// Splits `agents`, in order, into RPC bodies that each fit the size limit. Returns at least one.
 pub(super) fn bodies(mut agents: Vec<AgentReport>) -> Result<Vec<Bytes>, String> {
     let mut bodies = Vec::new();
     loop {

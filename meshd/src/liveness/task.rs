@@ -1,4 +1,5 @@
-//! Every second: a follower tells the leader what it heard, a leader writes what changed.
+//! The liveness loop. Every second, a follower reports its heartbeats to the leader, and the leader
+//! writes the changes.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -20,11 +21,12 @@ use super::{LivenessTracker, leader_reachability, reaper};
 use crate::rpc_codec::read;
 
 const TURN_EVERY: Duration = Duration::from_secs(1);
-/// Agents in one call: well below its bound.
+/// The number of agents per heartbeat RPC, which is well below the size limit.
 const SEEN_BATCH: usize = 500;
 const SEEN_CALL_MAX: Duration = Duration::from_secs(2);
 pub(super) const PROPOSE_MAX: Duration = Duration::from_secs(3);
-/// Longer than a leader's turn takes at most.
+/// A gap between rounds above this means that the process was paused. It exceeds the longest normal
+/// round.
 pub(super) const PAUSE_MAX_MS: u64 = 6_000;
 
 /// Runs until `stop`, and calls `on_lead` in each round in which this server is the leader.
@@ -45,7 +47,8 @@ pub(crate) async fn run(
         let (now, before) = (tracker.agents.now(), last);
         last = now;
         if now.since(before) > PAUSE_MAX_MS && leases.take().is_some() {
-            // It was suspended, or starved: the silence was its own. All get a whole lease again.
+            // This process was suspended or starved, so the missing heartbeats are its own fault.
+            // All nodes get a full lease again.
             tracing::warn!(ms = now.since(before), "this server was paused, leases begin anew");
         }
         prune(&tracker);
@@ -66,7 +69,7 @@ pub(crate) async fn run(
                 None => leader_reachability::look(&tracker, None).await,
             }
         };
-        // A turn that is cut off writes nothing, or what the next one would write again.
+        // An interrupted round writes either nothing or what the next round would write anyway.
         tokio::select! {
             () = stop.requested() => return Ok(()),
             () = turn => {}
@@ -74,10 +77,10 @@ pub(crate) async fn run(
     }
 }
 
-/// What a leader knows that begins now.
+/// Creates the lease state for a server that has just become leader.
 fn begin(tracker: &LivenessTracker) -> Leases {
     let now = Time { tick: tracker.agents.now(), wall: clock::now() };
-    // by a clock that is wrong, others may seem to have been silent for long
+    // With a wrong clock, the recorded times could make nodes look long gone.
     if tracker.clock_skew.is_right() {
         Leases::after(now, &tracker.node.state())
     } else {
@@ -101,24 +104,25 @@ async fn lead(tracker: &LivenessTracker, leases: &mut Leases) {
     }
     let by = Principal::Server(tracker.node.name().clone());
     let kind = CommandKind::SetLiveness1(set.clone());
-    // Never forwarded: a leader that is none any more knows nothing of leases.
+    // Never forward this, because a deposed leader's lease data is stale.
     match tracker.node.propose_as_leader(by, kind, PROPOSE_MAX).await {
         Ok(_) => leases.committed(&set, now.tick),
         Err(error) => tracing::warn!(%error, "liveness was not written, trying again"),
     }
 }
 
-/// Forgets agents of nodes that were removed, on leaders and followers.
+/// Removes the agents of deleted nodes, on both leaders and followers.
 fn prune(tracker: &LivenessTracker) {
     let state = tracker.node.state();
-    // Before the state has arrived nobody is known.
+    // No nodes are known before the state has arrived.
     if state.mesh.is_some() {
         let keep: BTreeSet<_> = state.nodes.keys().cloned().collect();
         tracker.agents.prune(&keep);
     }
 }
 
-/// Also with nothing to tell: who is there can take agents over.
+/// Reports changed agents to the leader. An empty report is sent too, because it shows that this
+/// server can take over agents.
 async fn tell(tracker: &LivenessTracker, leader: &ServerName) {
     loop {
         let agents = tracker.agents.take_changes(SEEN_BATCH);

@@ -1,4 +1,4 @@
-//! The rule of leases: tables, and a simulation with changing leaders.
+//! Tests for the lease rules: table-driven cases, and a simulation with changing leaders.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::BTreeMap;
@@ -69,7 +69,7 @@ pub(super) fn with(mut state: MeshState, index: usize, liveness: Liveness) -> Me
 }
 
 #[test]
-fn one_node_lives_by_its_heartbeats() {
+fn liveness_follows_heartbeats() {
     type Case<'a> = (&'a str, Liveness, Option<u64>, u64, Option<Liveness>);
     let cases: &[Case<'_>] = &[
         ("fresh", Liveness::Alive, Some(5_000), 14_999, None),
@@ -92,7 +92,7 @@ fn one_node_lives_by_its_heartbeats() {
 }
 
 #[test]
-fn a_new_node_has_a_whole_lease_to_call() {
+fn new_node_gets_a_full_lease() {
     let mut state = state(1);
     Arc::make_mut(state.nodes.get_mut(&name(0)).unwrap()).enrolled_at = UnixMillis(WALL + 50_000);
     let leases = Leases::new(Tick(0));
@@ -100,7 +100,8 @@ fn a_new_node_has_a_whole_lease_to_call() {
     assert_eq!(at(65_000, &leases, &state).nodes.len(), 1);
 }
 
-/// `silent` of `count` nodes were last heard of at 0, the others just now.
+/// Returns the changes when `silent` of `count` nodes last heartbeated at 0 and the others just
+/// now.
 fn silence(count: usize, silent: usize, now: u64) -> BTreeMap<NodeName, Liveness> {
     let mut leases = Leases::new(Tick(0));
     for index in 0..count {
@@ -111,7 +112,7 @@ fn silence(count: usize, silent: usize, now: u64) -> BTreeMap<NodeName, Liveness
 }
 
 #[test]
-fn many_at_once_become_suspect() {
+fn mass_failure_makes_nodes_suspect() {
     let all = |nodes: &BTreeMap<NodeName, Liveness>, want| nodes.values().all(|l| *l == want);
     let few = silence(GUARD_NODES_MIN - 1, GUARD_NODES_MIN - 1, 10_000);
     assert!(few.len() == GUARD_NODES_MIN - 1 && all(&few, Liveness::Gone));
@@ -125,8 +126,9 @@ fn many_at_once_become_suspect() {
 }
 
 #[test]
-fn those_who_fail_within_one_lease_count_together() {
-    // Ten nodes fall silent within a heartbeat of each other; the first to expire is suspect too.
+fn failures_within_one_lease_count_together() {
+    // Ten nodes stop within one heartbeat interval of each other. Even the first to expire becomes
+    // suspect.
     let mut leases = Leases::new(Tick(0));
     for index in 0..20 {
         let heard = if index < 10 { index as u64 * 300 } else { 10_000 };
@@ -155,7 +157,7 @@ fn last_seen_is_coarse() {
 }
 
 #[test]
-fn the_table_knows_whose_stream_counts() {
+fn newest_stream_is_authoritative() {
     let agents = Agents::new("ctl-1".parse().unwrap());
     let hello = |generation| AgentHello1 {
         node: name(0),
@@ -178,7 +180,7 @@ fn the_table_knows_whose_stream_counts() {
     assert!(agents.take_changes(9).is_empty());
     agents.tell_again();
     assert_eq!(agents.take_changes(9).len(), 1);
-    // A leader takes it in; an older word of another server changes nothing.
+    // The leader merges the report. An older report from another server changes nothing.
     let leader = Agents::new("ctl-2".parse().unwrap());
     leader.merge(told.clone());
     assert_eq!(leader.page(None, 9).len(), 1);
@@ -202,8 +204,8 @@ fn hello(generation: u64) -> AgentHello1 {
 }
 
 #[test]
-fn a_stream_is_heard_whatever_another_server_tells() {
-    // The agent's old process is at ctl-2 and goes on heartbeating; its new one is here.
+fn local_stream_counts_despite_remote_reports() {
+    // The agent's old process keeps heartbeating to ctl-2, and its new process is connected here.
     let other = Agents::new("ctl-2".parse().unwrap());
     let old = other.opened(&hello(1)).unwrap();
     let agents = Agents::new("ctl-1".parse().unwrap());
@@ -216,13 +218,14 @@ fn a_stream_is_heard_whatever_another_server_tells() {
     let status = agents.page(None, 9).pop().unwrap();
     assert_eq!((status.generation, status.version.as_str()), (2, "2"));
     assert_eq!(status.report.applied, Revision::new(1, 7), "its stream has lost its voice");
-    // The other way round: the new process is there, and the old one here keeps the lease.
+    // The reverse case: the new process is on ctl-2, and the old one here renews the lease.
     let newer = other.opened(&hello(3)).unwrap();
     other.heard(&name(0), newer, Heartbeat1::default());
     agents.merge(other.take_changes(9));
     agents.heard(&name(0), new, Heartbeat1::default());
     assert_eq!(agents.page(None, 9)[0].generation, 3);
-    // That one is gone: this one speaks again, and its end is the node's.
+    // When the remote process is gone, the local one is authoritative again, and closing it
+    // disconnects the node.
     other.closed(&name(0), newer);
     other.closed(&name(0), old);
     agents.merge(other.take_changes(9));
@@ -235,7 +238,7 @@ fn a_stream_is_heard_whatever_another_server_tells() {
 }
 
 #[test]
-fn an_old_process_that_comes_back_takes_nothing_along() {
+fn closing_old_process_stream_keeps_new_one() {
     let agents = Agents::new("ctl-1".parse().unwrap());
     let new = agents.opened(&hello(2)).unwrap();
     let old = agents.opened(&hello(1)).unwrap();
@@ -248,7 +251,7 @@ fn an_old_process_that_comes_back_takes_nothing_along() {
 }
 
 #[test]
-fn an_agent_that_died_with_its_server_is_connected_no_more() {
+fn agent_of_dead_server_becomes_disconnected() {
     let (leader, other) =
         (Agents::new("ctl-1".parse().unwrap()), Agents::new("ctl-2".parse().unwrap()));
     other.opened(&hello(1)).unwrap();
@@ -273,7 +276,7 @@ fn streams_of_one_node_are_bounded() {
 }
 
 #[test]
-fn one_agents_large_report_keeps_no_other_from_the_leader() {
+fn large_report_does_not_block_other_agents() {
     let agents = Agents::new("ctl-1".parse().unwrap());
     let leaf = |index: usize, bytes: usize| (format!("{index:0>bytes$}"), UnixMillis(1));
     for index in 0..40 {
@@ -299,7 +302,7 @@ fn one_agents_large_report_keeps_no_other_from_the_leader() {
 }
 
 #[test]
-fn a_clock_that_was_ahead_keeps_no_dead_node_alive() {
+fn future_enrollment_time_does_not_keep_node_alive() {
     let mut state = state(1);
     let year = 365 * 24 * 3_600_000;
     Arc::make_mut(state.nodes.get_mut(&name(0)).unwrap()).enrolled_at = UnixMillis(WALL + year);
@@ -309,29 +312,31 @@ fn a_clock_that_was_ahead_keeps_no_dead_node_alive() {
     assert_eq!(at(last, &leases, &state).nodes[&name(0)], Liveness::Gone);
 }
 
-/// Longest time that anybody leads while leaders change: too short for a lease and the way back.
+/// The longest term of a leader during churn, which is shorter than a lease plus the reconnect
+/// time.
 const REIGN: u64 = 12_000;
-/// How far each server's clock is ahead of the one before: together as far as a mesh bears.
+/// How far each server's clock is ahead of the previous one. In total this is the most that a mesh
+/// tolerates.
 const AHEAD: u64 = 15_000;
-/// After how long the record shows that a node is missed, by whichever of the clocks.
+/// The time after which the state shows that a node is missing, on any of the clocks.
 const MISSED: u64 = 120_000;
 
-/// The goal: whoever heartbeats is never taken for dead, and whoever does not is found out, however
-/// often the leader changes.
+/// Simulates the invariant that a node that heartbeats is never marked dead, and one that does not
+/// is detected, however often the leader changes.
 struct World {
     rng: u64,
     now: u64,
     state: MeshState,
     leases: Leases,
-    /// Which of three servers leads; agents are at that of their number.
+    /// Which of the three servers is leader. Agent `n` is connected to server `n % 3`.
     leader: usize,
-    /// When leaders had led for as long as agents need to come back.
+    /// The times at which a leader had been in office for a full reconnect window.
     lasted: Vec<u64>,
-    /// Since when each node is dead.
+    /// When each dead node died.
     dead: BTreeMap<usize, u64>,
-    /// When each node beats next.
+    /// When each node sends its next heartbeat.
     next: Vec<u64>,
-    /// When the servers heard of each node last.
+    /// When a server last received each node's heartbeat.
     heard: Vec<Option<Tick>>,
     names: Vec<NodeName>,
 }
@@ -352,7 +357,7 @@ impl World {
         }
     }
 
-    /// SplitMix64: no clock, no entropy of the system.
+    /// SplitMix64, so that the run depends on neither the clock nor system entropy.
     fn draw(&mut self, below: u64) -> u64 {
         self.rng = self.rng.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.rng;
@@ -366,7 +371,7 @@ impl World {
         Time { tick: Tick(self.now), wall }
     }
 
-    /// The leader dies: its agents look for another server, and another one leads.
+    /// The leader dies. Its agents reconnect elsewhere, and another server becomes leader.
     fn elect(&mut self) {
         for index in (self.leader..self.next.len()).step_by(3) {
             let away = self.draw(RECONNECT_MS_MAX);
@@ -392,7 +397,8 @@ impl World {
         if led == RECONNECT_MS_MAX + RULES.heartbeat + 1_000 {
             self.lasted.push(self.now);
         }
-        // A new leader knows of its own agents; what the others hear it is told a moment later.
+        // A new leader knows its own agents immediately, and the others' reports arrive a moment
+        // later.
         let knows = |index: usize| led >= 2_000 || index % 3 == self.leader;
         let heard = (0..self.next.len()).filter(|index| knows(*index));
         let of_each = heard.filter_map(|at| Some((self.names[at].clone(), self.heard[at]?)));
@@ -406,13 +412,13 @@ impl World {
         self.state.nodes[&self.names[index]].liveness
     }
 
-    /// Whether all who are dead are taken for `liveness`.
+    /// Returns whether all dead nodes are marked as `liveness`.
     fn dead_are(&self, liveness: Liveness) -> bool {
         self.dead.keys().all(|index| self.liveness(*index) == liveness)
     }
 
-    /// Nobody who lives is taken for dead, and nobody is kept who was missed and then not heard of
-    /// by two leaders that lasted.
+    /// Asserts that no live node is marked dead, and that no missing node stays alive through two
+    /// leaders that lasted a full reconnect window.
     fn check(&self, when: &str) {
         for index in 0..self.next.len() {
             let is_alive = self.liveness(index) == Liveness::Alive;
@@ -427,12 +433,13 @@ impl World {
 }
 
 #[test]
-fn leaders_change_and_nobody_flaps_or_lingers() {
+fn leader_churn_causes_no_flapping_or_lingering() {
     for seed in 0..300 {
         let count = 4 + (seed as usize % 30);
         let mut world = World::new(seed, count);
         for step in 0..600 {
-            // one at least lives: without others nobody is missed
+            // Keep at least one node alive, because a node only counts as missed relative to
+            // others.
             if step % 40 == 0 && world.dead.len() + 1 < count {
                 let index = world.draw(count as u64) as usize;
                 let since = world.now;
@@ -441,7 +448,8 @@ fn leaders_change_and_nobody_flaps_or_lingers() {
             world.second(true);
             world.check(&format!("seed {seed} step {step}"));
         }
-        // One leader stays: the dead are known once all others came back, and gone in ten minutes.
+        // With a stable leader, dead nodes are detected after the reconnect window and are gone
+        // within ten minutes.
         (0..=(RULES.ttl + RECONNECT_MS_MAX) / 1_000).for_each(|_| world.second(false));
         for index in world.dead.keys() {
             assert_ne!(world.liveness(*index), Liveness::Alive, "seed {seed} node {index}");

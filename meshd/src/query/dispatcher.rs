@@ -1,4 +1,5 @@
-//! [`Desk`]: the agents' streams of this server as questions go by them, and who waits for answers.
+//! Routes queries to the agent streams of this server, and their responses back to the waiting
+//! callers.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,41 +14,40 @@ use tokio::sync::mpsc;
 
 use super::NoAnswer;
 
-/// Questions that wait to be sent to one agent.
+/// The maximum number of queries queued for one agent.
 const LINE_MAX: usize = 32;
-/// Parts of one answer that wait for who asked: the largest one whole.
+/// The number of response parts buffered for the caller, which is enough for the largest response.
 const PARTS_MAX: usize = ANSWER_BYTES_MAX / ANSWER_PIECE_BYTES_MAX + 2;
-/// Questions that one principal waits for, and all together.
+/// The maximum number of pending queries per principal, and in total.
 const TURNS_EACH_MAX: usize = 8;
 const TURNS_MAX: usize = 32;
 
-/// State kind: *ephemeral*.
+/// The agent streams and pending queries of this server. State kind: *ephemeral*.
 #[derive(Debug, Default)]
 pub(crate) struct Desk(Mutex<Table>);
 
 #[derive(Debug, Default)]
 struct Table {
-    /// The last number given to a stream or a question.
+    /// The last ID assigned to a stream or a query.
     last: u64,
     lines: BTreeMap<Key, mpsc::Sender<ToAgent>>,
     asked: BTreeMap<u64, Asked>,
-    /// How many questions each principal waits for.
+    /// The number of pending queries per principal.
     turns: BTreeMap<String, usize>,
 }
 
-/// A stream: of which node, of which process of its agent, and its number.
+/// Identifies a stream by its node, the generation of the agent process, and its ID.
 type Key = (NodeName, u64, u64);
 
 #[derive(Debug)]
 struct Asked {
     line: Key,
     to: mpsc::Sender<Part>,
-    /// Calls that came while who asked did not read.
+    /// The number of tapped calls dropped because the caller was not reading.
     left_out: u64,
 }
 
-/// One stream's way for questions, until dropped. Those that wait for its answers hear that it is
-/// over.
+/// The query channel of one agent stream. When it is dropped, its pending queries fail.
 #[derive(Debug)]
 pub(crate) struct Line {
     desk: Arc<Desk>,
@@ -55,11 +55,11 @@ pub(crate) struct Line {
     questions: mpsc::Receiver<ToAgent>,
 }
 
-/// What an agent answers. Dropped, the agent is told that nobody waits any more.
+/// The response parts from an agent. Dropping it cancels the query at the agent.
 #[derive(Debug)]
 pub(crate) struct Answer {
     parts: mpsc::Receiver<Part>,
-    /// Of a question that was asked here.
+    /// Set if the query was sent from this server.
     _wait: Option<Wait>,
 }
 
@@ -69,7 +69,7 @@ struct Wait {
     id: u64,
 }
 
-/// The right to ask one question, until dropped.
+/// A permit for one pending query, released on drop.
 #[derive(Debug)]
 pub(crate) struct Turn {
     desk: Arc<Desk>,
@@ -77,7 +77,7 @@ pub(crate) struct Turn {
 }
 
 impl Desk {
-    /// An agent opened a stream.
+    /// Registers a stream that an agent has opened.
     pub(crate) fn open(self: &Arc<Self>, node: &NodeName, generation: u64) -> Line {
         let (to, questions) = mpsc::channel(LINE_MAX);
         let mut table = self.lock();
@@ -86,10 +86,11 @@ impl Desk {
         Line { desk: Arc::clone(self), key, questions }
     }
 
-    /// Asks the newest process of a node's agent; `None` if it has no stream here.
+    /// Sends a query to the newest process of a node's agent. Returns `None` if the agent has no
+    /// stream to this server.
     ///
     /// # Errors
-    /// [`NoAnswer::Crowded`].
+    /// `QueryError::Crowded` if the agent has too many pending queries or reads too slowly.
     pub(super) fn ask(
         self: &Arc<Self>, node: &NodeName, question: &Question, time: Duration,
     ) -> Result<Option<Answer>, NoAnswer> {
@@ -115,16 +116,16 @@ impl Desk {
         Ok(Some(Answer { parts, _wait: Some(Wait { desk: Arc::clone(self), id }) }))
     }
 
-    /// The agent of `node` told a part of an answer. Never waits for who asked: the agent has more to
-    /// say than this.
+    /// Delivers a response part from the agent of `node`. This never waits for the caller, because
+    /// the agent's stream also carries other messages.
     pub(crate) fn told(&self, node: &NodeName, told: Told1) {
         let mut table = self.lock();
-        // one that nobody waits for any more, or that another agent was asked
+        // Ignore queries that were cancelled or that were sent to another agent.
         let asked = table.asked.get_mut(&told.id).filter(|asked| asked.line.0 == *node);
         let Some(asked) = asked else { return };
         let mut part = match told.part {
             part if !part.is_sound() => Part::Failed("it said too much at once".to_owned()),
-            // it ends up on somebody's terminal
+            // Strip control characters, because the text is printed on an operator's terminal.
             Part::Failed(why) => Part::Failed(why.replace(char::is_control, " ")),
             part => part,
         };
@@ -138,7 +139,7 @@ impl Desk {
                 asked.left_out = calls.left_out + calls.calls.len() as u64;
                 return;
             }
-            // who asked finds that there is no end
+            // The caller sees the channel close without a final part.
             Err(_) => drop(table.asked.remove(&told.id)),
         }
         if is_last {
@@ -146,10 +147,11 @@ impl Desk {
         }
     }
 
-    /// Lets `by` ask one question more.
+    /// Acquires a permit for one more query by `by`.
     ///
     /// # Errors
-    /// [`NoAnswer::Crowded`] if that one, or all together, wait for too many.
+    /// `QueryError::Crowded` if that principal, or all principals together, have too many pending
+    /// queries.
     pub(crate) fn turn(self: &Arc<Self>, by: &Principal) -> Result<Turn, NoAnswer> {
         let by = by.to_string();
         let mut table = self.lock();
@@ -176,11 +178,12 @@ impl Table {
 }
 
 impl Line {
-    /// The next question to send to the agent. Cancel safe.
+    /// Returns the next query to send to the agent. Cancel safe.
     pub(crate) async fn next(&mut self) -> ToAgent {
         match self.questions.recv().await {
             Some(question) => question,
-            // the other end lies in the desk until this one is dropped
+            // Unreachable in practice: the dispatcher holds the sender until this channel is
+            // dropped.
             None => std::future::pending().await,
         }
     }
@@ -195,18 +198,18 @@ impl Drop for Line {
 }
 
 impl Answer {
-    /// One whose parts come from elsewhere.
+    /// Creates a response whose parts come from another server.
     pub(super) fn of(parts: mpsc::Receiver<Part>) -> Self {
         Self { parts, _wait: None }
     }
 
-    /// The next part. Cancel safe.
+    /// Returns the next part. Cancel safe.
     pub(crate) async fn next(&mut self) -> Part {
         let broken = || Part::Failed("its stream ended".to_owned());
         self.parts.recv().await.unwrap_or_else(broken)
     }
 
-    /// A part that is there already.
+    /// Returns the next part if it has already arrived.
     pub(super) fn at_hand(&mut self) -> Option<Part> {
         self.parts.try_recv().ok()
     }
@@ -217,7 +220,7 @@ impl Drop for Wait {
         let mut table = self.desk.lock();
         let Some(asked) = table.asked.remove(&self.id) else { return };
         if let Some(agent) = table.lines.get(&asked.line) {
-            // if there is no room for this its time ends the question
+            // If the queue is full, the query ends by its own timeout.
             let _ = agent.try_send(ToAgent::Unask(Unask1 { id: self.id }));
         }
     }

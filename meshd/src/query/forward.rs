@@ -1,7 +1,7 @@
-//! Questions to agents whose streams other servers hold, over the Raft port.
+//! Forwards queries over the Raft port to the server that holds the agent's stream.
 //!
-//! There a call has one answer, so that parts are fetched: the server that holds the stream keeps an
-//! answer for another one for as long as that goes on asking for more.
+//! An RPC on that port has a single response, so response parts are polled. The server that holds
+//! the stream keeps the response open for as long as the other server keeps polling.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,25 +20,26 @@ use tokio::time::timeout;
 use super::{Answer, NoAnswer, QueryRouter};
 use crate::rpc_codec::{read, write};
 
-/// For one call to the server that holds a stream, longer than that waits for a part ...
+/// The timeout of one RPC to the server that holds a stream. It is longer than that server's wait
+/// for a part.
 const CALL_MAX: Duration = Duration::from_secs(3);
 const MORE_WAIT: Duration = Duration::from_secs(1);
-/// ... and the parts that it gives: half a megabyte.
+/// The maximum number of parts per RPC: half a megabyte.
 const MORE_PARTS: usize = 8;
-/// Parts that were fetched and wait for who asked.
+/// The number of fetched parts buffered for the caller.
 const PARTS_AHEAD: usize = 8;
-/// An answer that another server fetches no more goes after this.
+/// A response that another server has stopped fetching is dropped after this long.
 const REST_MAX: Duration = Duration::from_secs(10);
 
-/// Asks the agent of a node, if its stream is there.
+/// The RPC that queries a node's agent, if its stream is on the called server.
 const ASK: &str = "ask";
-/// Fetches the next parts of the answer.
+/// The RPC that fetches the next parts of the response.
 const MORE: &str = "ask_more";
-/// Nobody fetches it any more.
+/// The RPC that cancels the query.
 const DONE: &str = "ask_done";
 
-/// See [`ASK`]. Answered by the number to fetch the answer by, nothing if the stream is elsewhere, or
-/// why the agent is not asked.
+/// The body of the `ASK` RPC. The reply is the ID under which to fetch the response, nothing if the
+/// stream is elsewhere, or the reason why the agent was not queried.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Asked {
@@ -47,7 +48,7 @@ struct Asked {
     time_ms: u64,
 }
 
-/// Answers that are kept for other servers. State kind: *ephemeral*.
+/// The responses that are kept for other servers to fetch. State kind: *ephemeral*.
 #[derive(Debug, Default)]
 pub(crate) struct Held(Mutex<Table>);
 
@@ -57,10 +58,10 @@ struct Table {
     answers: BTreeMap<u64, mpsc::Sender<oneshot::Sender<Vec<Part>>>>,
 }
 
-/// Answers another server's call `name`, if it is one of these.
+/// Handles the RPC `name` from another server. Returns `None` if it is not a query RPC.
 ///
 /// # Errors
-/// What is wrong with `body`: nothing else, for an error costs the connection between the servers.
+/// Only if `body` is malformed, because an error closes the connection between the servers.
 pub(crate) async fn answer(
     router: &Arc<QueryRouter>, name: &str, body: &[u8],
 ) -> Option<Result<Bytes, String>> {
@@ -85,7 +86,7 @@ fn begin(router: &Arc<QueryRouter>, asked: Asked) -> Result<Option<u64>, String>
     Ok(answer.map(|answer| keep(router, answer)))
 }
 
-/// Keeps `answer` until it is fetched, or nobody fetches it for a while.
+/// Keeps `answer` until it has been fetched completely or is not polled for a while.
 fn keep(router: &Arc<QueryRouter>, mut answer: Answer) -> u64 {
     let (to, mut asks) = mpsc::channel::<oneshot::Sender<Vec<Part>>>(1);
     let id = {
@@ -106,14 +107,15 @@ fn keep(router: &Arc<QueryRouter>, mut answer: Answer) -> u64 {
                 }
             }
         };
-        // Who waits for more hears that there is none.
+        // On shutdown, a pending fetch learns that no more parts will come.
         let _ = of_task.stop.run_until_cancelled(hand_out).await;
         of_task.forwarded.lock().answers.remove(&id);
     });
     id
 }
 
-/// The parts that are there, or the next one; none if there is none for a while.
+/// Returns the parts that have arrived, or waits for the next one. Returns none if nothing arrives
+/// in time.
 async fn some(answer: &mut Answer) -> Vec<Part> {
     let Ok(first) = timeout(MORE_WAIT, answer.next()).await else { return Vec::new() };
     let mut parts = vec![first];
@@ -136,10 +138,11 @@ async fn more(router: &QueryRouter, id: u64) -> Vec<Part> {
     }
 }
 
-/// Asks all other servers at once whether they have the agent's stream.
+/// Sends the query to all other servers concurrently, to find the one that holds the agent's
+/// stream.
 ///
 /// # Errors
-/// [`NoAnswer::Away`] if none has, [`NoAnswer::Crowded`].
+/// `QueryError::Away` if none does, or `QueryError::Crowded`.
 pub(super) async fn ask(
     router: &Arc<QueryRouter>, node: &NodeName, question: Question, time: Duration,
 ) -> Result<Answer, NoAnswer> {
@@ -165,28 +168,29 @@ pub(super) async fn ask(
     Err(NoAnswer::Away(unheard))
 }
 
-/// Has the parts of an answer come from the server that keeps it, for as long as somebody waits.
+/// Polls the response parts from the server that holds them, for as long as the caller is waiting.
 fn fetch(router: &Arc<QueryRouter>, holder: ServerName, id: u64) -> Answer {
     let (to, parts) = mpsc::channel(PARTS_AHEAD);
     let of_task = Arc::clone(router);
     router.tasks.spawn(async move {
         let router = of_task;
         let Ok(body) = write(&id) else { return };
-        // Cancel safe enough: what is lost nobody waits for.
+        // Cancellation may lose parts, but only when no caller is waiting for them.
         let is_over = tokio::select! {
             is_over = pump(&router, &holder, &body, &to) => is_over,
             () = to.closed() => false,
             () = router.stop.cancelled() => true,
         };
         if !is_over {
-            // if this is lost it ends by itself
+            // If this RPC is lost, the other server drops the response after its idle timeout.
             let _: Result<(), String> = call(&router, &holder, DONE, body).await;
         }
     });
     Answer::of(parts)
 }
 
-/// Whether there is no more to fetch; if not, nobody wants it.
+/// Relays parts to `to`. Returns true if the response is complete, and false if the caller went
+/// away.
 async fn pump(
     router: &QueryRouter, holder: &ServerName, body: &Bytes, to: &mpsc::Sender<Part>,
 ) -> bool {

@@ -1,4 +1,4 @@
-//! The slowest calls of the mesh: those of each host, put together.
+//! Merges the slowest requests of each host into the slowest of the mesh.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,14 +13,14 @@ use tokio::time::timeout;
 
 use super::{QueryRouter, document};
 
-/// Bytes of one host's slow calls: 50 of them, with all their texts, are less.
+/// The maximum size of one host's slow requests. 50 of them with all their strings are smaller.
 const SLOW_BYTES_MAX: usize = 256 << 10;
-/// Hosts that are asked the same at once, and how long all of them together.
+/// The number of hosts queried concurrently, and the timeout for all of them together.
 const HOSTS_AT_ONCE: usize = 64;
 const ALL_MAX: Duration = Duration::from_secs(7);
 
-/// What the agents of `nodes` say, as far as `shows` lets it be seen. Who does not answer in time is
-/// missing.
+/// Queries the agents of `nodes` and keeps the requests that `shows` permits. Agents that do not
+/// respond in time are listed as missing.
 pub(crate) async fn slow(
     router: &Arc<QueryRouter>, nodes: Vec<NodeName>, filter: SlowFilter,
     shows: impl Fn(&SlowCall) -> bool,
@@ -45,7 +45,7 @@ pub(crate) async fn slow(
             calls = slowest(std::mem::take(&mut calls), SLOW_CALLS_MAX);
         }
     };
-    // what came until then is told
+    // On timeout, return what has arrived so far.
     let _ = timeout(ALL_MAX, gathering).await;
     SlowAnswer { calls, asked, missing: missing.into_iter().collect() }
 }

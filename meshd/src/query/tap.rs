@@ -1,4 +1,5 @@
-//! Calls of a service as they end, from all hosts that run it, in one stream of lines.
+//! Merges the completed requests of a service, from all hosts that run it, into one stream of JSON
+//! lines.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -15,26 +16,26 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{QueryRouter, Turn, ask};
 
-/// Lines about calls that wait to be read.
+/// The number of tap lines buffered for the client.
 const LINES_AHEAD: usize = 64;
-/// How often who looks at calls gets a sign that it goes on.
+/// The interval between keep-alives to a tap client.
 const SIGN_EVERY: Duration = Duration::from_secs(1);
-/// How long he may read nothing.
+/// How long a tap client may go without reading.
 const UNREAD_MAX: Duration = Duration::from_secs(10);
-/// After which time an agent that went is asked again for its calls.
+/// The delay before a tap queries a disconnected agent again.
 const TAP_AGAIN: Duration = Duration::from_secs(1);
 
-/// What somebody looks at.
+/// The parameters of one tap.
 pub(crate) struct Tap {
     pub(crate) filter: TapFilter,
     pub(crate) nodes: Vec<NodeName>,
-    /// For how long.
+    /// How long the tap runs.
     pub(crate) time: Duration,
-    /// His right to.
+    /// The caller's query permit, held while the tap runs.
     pub(crate) turn: Turn,
 }
 
-/// Starts to look; ends when the time is over, or nobody reads the lines any more.
+/// Starts a tap. It ends when its time is up or the client stops reading.
 pub(crate) fn look(router: &Arc<QueryRouter>, tap: Tap) -> Channel<Bytes, Infallible> {
     let (sender, body) = Channel::new(LINES_AHEAD);
     let of_task = Arc::clone(router);
@@ -49,7 +50,7 @@ async fn gather(router: Arc<QueryRouter>, tap: Tap, mut sender: Sender<Bytes, In
     let Tap { filter, nodes, time, turn: _turn } = tap;
     let (to, mut lines) = mpsc::channel(LINES_AHEAD);
     let end = Instant::now() + time;
-    // dropped, they end: their agents are told so
+    // Dropping the set aborts the tasks, which cancels their queries at the agents.
     let mut hosts = JoinSet::new();
     for node in nodes {
         let host = Host { router: Arc::clone(&router), node, to: to.clone() };
@@ -60,7 +61,7 @@ async fn gather(router: Arc<QueryRouter>, tap: Tap, mut sender: Sender<Bytes, In
         let bytes = match timeout(SIGN_EVERY, lines.recv()).await {
             Ok(Some(line)) => written(&line),
             Ok(None) => return,
-            // an empty line tells that it goes on, and finds out whether anybody reads
+            // An empty line is a keep-alive, and also detects a client that has gone away.
             Err(_) => Bytes::from_static(b"\n"),
         };
         if !matches!(timeout(UNREAD_MAX, sender.send_data(bytes)).await, Ok(Ok(()))) {
@@ -75,7 +76,7 @@ fn written(line: &TapLine) -> Bytes {
     bytes.into()
 }
 
-/// One host whose calls are looked at.
+/// The tap on one host.
 struct Host {
     router: Arc<QueryRouter>,
     node: NodeName,
@@ -83,7 +84,8 @@ struct Host {
 }
 
 impl Host {
-    /// Tells of its calls until `end`. An agent that goes is asked again when it is back.
+    /// Relays the host's requests until `end`. If the agent disconnects, the query is repeated
+    /// until it is back.
     async fn follow(self, filter: TapFilter, end: Instant) {
         let mut said = None;
         while let Some(left) = end.checked_duration_since(Instant::now()) {
@@ -127,7 +129,7 @@ impl Host {
     }
 
     async fn tell(&self, told: TapTold) {
-        // nobody looks any more if this fails, and this task ends
+        // A failure means that the tap has ended, so this task is about to end too.
         let _ = self.to.send(TapLine { node: self.node.clone(), told }).await;
     }
 }

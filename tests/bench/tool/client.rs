@@ -3,7 +3,7 @@ use super::backend::{PREFACE, frame, lit};
 use super::*;
 
 fn pid_list(a: &Args, k: &str) -> Vec<u32> { a.s(k).map(|s| s.split(',').filter_map(|x| x.parse().ok()).collect()).unwrap_or_default() }
-/// (cpu seconds, context switches) of all live threads
+/// Returns the CPU seconds and context switches of all live threads of a process.
 fn pid_cpu(pid: u32) -> (f64, u64) {
     let (mut ns, mut sw) = (0u64, 0u64);
     if let Ok(d) = std::fs::read_dir(format!("/proc/{pid}/task")) {
@@ -17,7 +17,7 @@ fn pid_cpu(pid: u32) -> (f64, u64) {
     }
     (ns as f64 / 1e9, sw)
 }
-/// machine-wide (busy, steal) seconds
+/// Returns the machine-wide busy and steal time in seconds.
 fn machine() -> (f64, f64) {
     let s = std::fs::read_to_string("/proc/stat").unwrap_or_default();
     let v: Vec<f64> = s.lines().next().unwrap_or("").split_whitespace().skip(1).map(|x| x.parse().unwrap_or(0.0)).collect();
@@ -25,7 +25,6 @@ fn machine() -> (f64, f64) {
     ((v[0] + v[1] + v[2] + v[5] + v[6]) / 100.0, v[7] / 100.0)
 }
 
-// ---------------------------------------------------------------- load generator
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Mode { Http, H2, Ping, Upload, Download, TcpConn }
 #[derive(Clone, Copy, PartialEq)]
@@ -57,7 +56,7 @@ impl Lg {
         if want != c.want_out { c.want_out = want; self.ep.modify(c.fd, EPOLLIN | if want { EPOLLOUT } else { 0 }, i as u64); }
         true
     }
-    /// put one request with intended time t on conn i
+    /// Queues one request on connection `i`, with `t` as its intended start time.
     fn send(&mut self, i: usize, t: u64) {
         let size = self.size;
         let c = &mut self.cs[i];
@@ -75,7 +74,7 @@ impl Lg {
         }
     }
     fn done(&mut self, t: u64, nowt: u64) { if self.measuring { self.ok += 1; self.hist.add(nowt.saturating_sub(t)); } }
-    /// conn i can take another request
+    /// Handles connection `i` becoming ready for another request.
     fn ready(&mut self, i: usize, nowt: u64) {
         if self.hold { self.cs[i].st = St::Idle; return; }
         if !self.running { self.cs[i].st = St::Idle; return; }
@@ -116,7 +115,8 @@ impl Lg {
         self.idle.retain(|x| *x != i);
         self.again_conn(i);
     }
-    /// parse one HTTP/1.1 response at the head of inb; Some(len) when complete
+    /// Parses the HTTP/1.1 response at the start of `b`. Once it is complete, returns its length,
+    /// whether the connection closes, and the status.
     fn http_len(b: &[u8]) -> Result<Option<(usize, bool, u16)>, ()> {
         let Some(e) = find(b, b"\r\n\r\n") else { return Ok(None) };
         let head = &b[..e];
@@ -177,7 +177,8 @@ impl Lg {
                     }
                     Mode::Http => {
                         let c = &mut self.cs[i];
-                        // fast path: same length and status as the last fully parsed response
+                        // Fast path: the response has the same length and status as the last fully
+                        // parsed one.
                         let fast = c.inb.is_empty() && c.explen == d.len() && d.starts_with(b"HTTP/1.1 200") && !self.close_each;
                         let mut cls = false;
                         if !fast {
@@ -212,7 +213,9 @@ impl Lg {
                             let mut end = false;
                             match ty {
                                 1 => { end = fl & 1 != 0; let mut k = 0; while k < pl.len() && pl[k] & 0xe0 == 0x20 { let more = pl[k] & 0x1f == 0x1f; k += 1; if more { while k < pl.len() && pl[k] & 0x80 != 0 { k += 1 } k += 1; } }
-                                       // the first header block of a stream must say :status 200 (static index 8); trailers do not start with a pseudo header
+                                       // A stream's first header block must have `:status 200`
+                                       // (static index 8). Trailers do not start with a
+                                       // pseudo-header.
                                        if k < pl.len() && (0x89..=0x8e).contains(&pl[k]) { self.non2xx += self.measuring as u64; } }
                                 0 => end = fl & 1 != 0,
                                 3 => { if self.cs[i].inflight.remove(&sid).is_some() { self.fail("rst_stream"); fin += 1; } }
@@ -238,10 +241,10 @@ impl Lg {
     }
 }
 pub(super) fn client(cmd: &str, a: &Args) {
-    unsafe { prctl(29, 1, 0, 0, 0) }; // timer slack 1 ns
+    unsafe { prctl(29, 1, 0, 0, 0) }; // Set the timer slack to 1 ns.
     let conns = a.n("conns", 1);
     let (dur, warm) = (a.f("duration", 3.0), a.f("warmup", 0.5));
-    // ends once so many were answered, if that comes first
+    // Stop early after this many responses.
     let most = a.n("requests", usize::MAX) as u64;
     let host = a.s("host").unwrap_or("svc-0.mesh").to_string();
     let path = a.s("path").unwrap_or("/").to_string();
@@ -266,7 +269,7 @@ pub(super) fn client(cmd: &str, a: &Args) {
     let mut buf = vec![0u8; 256 * 1024];
     for _ in 0..conns { g.cs.push(C { fd: -1, st: St::Idle, t: 0, inb: vec![], out: vec![], want_out: false, got: 0, first: true, next_sid: 1, inflight: HashMap::new(), used: 0, explen: 0 }); }
     if g.hold {
-        // open in waves of 32, then hold
+        // Open the connections in waves of 32, then keep them open.
         let t0 = now();
         g.measuring = true;
         let mut i = 0;
@@ -318,7 +321,7 @@ pub(super) fn client(cmd: &str, a: &Args) {
                 else { g.due.push_front(t); }
             }
         }
-        // connections that died while connecting are reopened slowly
+        // Slowly reopen connections that failed to connect.
         if g.errs.len() > 0 { for i in 0..conns { if g.cs[i].fd < 0 && !(g.rate > 0.0 && per_req_conn) { g.open(i); } } }
         let m = g.ep.wait(to);
         for k in 0..m { let EpollEvent { events, data } = g.ep.ev[k]; g.on_event(data as usize, events, &mut buf); }

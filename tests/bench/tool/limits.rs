@@ -1,7 +1,8 @@
-//! What the machine itself costs.
+//! Measures the machine's baseline cost of system calls and loopback TCP.
 use super::*;
 
-/// ns per call: the best of 200 short batches, so that being descheduled does not count
+/// Returns the nanoseconds per call in the fastest of 200 short batches, which excludes time spent
+/// descheduled.
 fn best(batch: u64, mut f: impl FnMut()) -> f64 {
     let mut m = f64::MAX;
     for _ in 0..200 { let t = now(); for _ in 0..batch { f() } m = m.min((now() - t) as f64 / batch as f64); }
@@ -13,7 +14,7 @@ pub(super) fn limits() {
     let mut b = [0u8; 65536];
     let bp = b.as_mut_ptr();
     let pipe_wr = best(500, || unsafe { write(p[1], bp, 1); read(p[0], bp, 1); });
-    // loopback TCP, both ends in one thread: no other task is woken
+    // Loopback TCP with both ends in one thread, so that no other task is woken.
     let l = tcp_listen(&parse_addr("127.0.0.1:0"));
     let port = { extern "C" { fn getsockname(fd: c_int, a: *mut SockaddrIn, l: *mut u32) -> c_int; } let mut s = SockaddrIn { family: 0, port: 0, addr: 0, zero: [0; 8] }; let mut n = 16u32; unsafe { getsockname(l, &mut s, &mut n) }; u16::from_be(s.port) };
     let c = tcp_connect(&parse_addr(&format!("127.0.0.1:{port}")));

@@ -107,7 +107,7 @@ impl Ep {
     }
     fn add(&self, fd: c_int, events: u32, data: u64) { self.ctl(1, fd, events, data) }
     fn modify(&self, fd: c_int, events: u32, data: u64) { self.ctl(3, fd, events, data) }
-    /// timeout in ns; u64::MAX = forever
+    /// Waits for events. The timeout is in nanoseconds, and `u64::MAX` waits forever.
     fn wait(&mut self, ns: u64) -> usize {
         let ts = Timespec { sec: (ns / 1_000_000_000) as i64, nsec: (ns % 1_000_000_000) as i64 };
         let p = if ns == u64::MAX { std::ptr::null() } else { &ts as *const _ };

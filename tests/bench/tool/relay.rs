@@ -1,4 +1,4 @@
-//! The floor: a plaintext relay on epoll.
+//! A plaintext epoll relay, the baseline for the cost of any proxy.
 use super::*;
 
 struct Half { fd: c_int, peer: usize, out: Vec<u8>, want_out: bool, paused: bool, eof_in: bool, shut: bool, connecting: bool, dead: bool }

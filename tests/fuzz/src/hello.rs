@@ -1,28 +1,28 @@
-//! The hello of a TLS client, read from RFC 8446 §4.1.2, §4.2 and §5.1 as a sender wrote it.
+//! A reference parser for the TLS ClientHello, written from RFC 8446 §4.1.2, §4.2 and §5.1.
 
-/// What a whole hello says.
+/// The fields of a complete ClientHello.
 #[derive(Debug, Default)]
 pub struct Hello {
     /// The first name of type `host_name` (RFC 6066 §3).
     pub name: Option<Vec<u8>>,
-    /// RFC 7301 §3.1.
+    /// The ALPN protocols (RFC 7301 §3.1).
     pub protocols: Option<Vec<Vec<u8>>>,
-    /// How many bytes it took with its records.
+    /// The number of bytes consumed, including record headers.
     pub taken: usize,
 }
 
-/// What stands at the beginning of some bytes.
+/// The result of parsing the start of the input.
 #[derive(Debug)]
 pub enum Found {
-    /// A hello by its framing; nothing if its content has no reading.
+    /// A completely framed hello, or `None` if its contents are malformed.
     Whole(Option<Hello>),
-    /// The beginning of one, so far.
+    /// A possible prefix of a hello.
     Part,
-    /// Something else.
+    /// Not a hello.
     Other,
 }
 
-/// Puts the records together until the message is whole.
+/// Reassembles records until the message is complete, and parses it.
 pub fn read(bytes: &[u8]) -> Found {
     let (mut message, mut at) = (Vec::new(), 0);
     loop {
@@ -63,7 +63,7 @@ fn content(body: &[u8]) -> Option<Hello> {
         match kind {
             0 => {
                 let mut names = take(&mut content, 2)?;
-                // what follows another type has no form that is known
+                // Stop at any other name type, because its format is unknown.
                 while let [0, after @ ..] = names {
                     names = after;
                     let name = take(&mut names, 2)?;
@@ -83,7 +83,7 @@ fn content(body: &[u8]) -> Option<Hello> {
     (extensions.is_empty() && rest.is_empty()).then_some(hello)
 }
 
-/// What stands after its length in `size` bytes.
+/// Takes a vector with a length prefix of `size` bytes.
 fn take<'a>(bytes: &mut &'a [u8], size: usize) -> Option<&'a [u8]> {
     let (len, rest) = bytes.split_at_checked(size)?;
     let len = len.iter().fold(0, |len, byte| len << 8 | usize::from(*byte));

@@ -1,13 +1,13 @@
-//! The canonical form of a host, as `mesh_core::path` describes it.
+//! A reference implementation of the host canonicalization that `mesh_core::path` documents.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-/// The canonical name and the port; none if the host is refused.
+/// Returns the canonical name and the port, or `None` if the host is invalid.
 pub fn canonical(host: &str) -> Option<(String, Option<u16>)> {
     if host.len() > 255 || !host.bytes().all(|b| b.is_ascii_graphic()) {
         return None;
     }
-    // behind a bracket only a port may stand; otherwise the first colon begins one
+    // Only a port may follow a closing bracket. Without brackets, the first colon starts the port.
     let end = match host.strip_prefix('[') {
         Some(rest) => rest.find(']')? + 2,
         None => host.find(':').unwrap_or(host.len()),
@@ -29,7 +29,7 @@ pub fn canonical(host: &str) -> Option<(String, Option<u16>)> {
     Some((name, port))
 }
 
-/// 1 to 65535, with any zeros before it.
+/// Parses a port from 1 to 65535, allowing leading zeros.
 fn number(digits: &str) -> Option<u16> {
     if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
         return None;
@@ -47,7 +47,7 @@ fn is_label(label: &str) -> bool {
     inner && bytes.len() <= 63 && is_end(bytes.first()) && is_end(bytes.last())
 }
 
-/// Whether a name that ends in this label is an IPv4 address to readers of URLs.
+/// Returns whether URL parsers treat a name that ends in this label as an IPv4 address.
 fn looks_numeric(label: &str) -> bool {
     let (digits, hex) = match label.strip_prefix("0x") {
         Some(rest) => (rest, true),

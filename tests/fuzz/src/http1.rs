@@ -1,22 +1,22 @@
-//! Requests of HTTP/1.1 in a row of bytes, as RFC 9112 has them and no other way.
+//! A reference parser for a sequence of HTTP/1.1 requests, written from RFC 9112.
 //!
-//! Stricter than the RFC wherever it leaves a choice: CRLF only, no folding, one framing, one
-//! Content-Length of digits, and `chunked` as the only coding.
+//! It is strict wherever the RFC leaves a choice: CRLF only, no line folding, one framing, a single
+//! Content-Length of digits, and `chunked` as the only transfer coding.
 
 /// One request.
 #[derive(Debug, Default)]
 pub struct Request {
-    /// Empty lines before it (RFC 9112 §2.2).
+    /// The number of empty lines before the request (RFC 9112 §2.2).
     pub blank: usize,
     pub method: String,
     pub target: String,
-    /// Whether it is HTTP/1.1; else it is 1.0.
+    /// Whether the version is HTTP/1.1 rather than HTTP/1.0.
     pub one_one: bool,
-    /// Names in lower case, in their order.
+    /// The headers in order, with lowercase names.
     pub fields: Vec<(String, Vec<u8>)>,
-    /// What can be read of the body.
+    /// The part of the body that could be read.
     pub body: Vec<u8>,
-    /// Whether that is the whole of it.
+    /// Whether the body is complete.
     pub whole: bool,
 }
 
@@ -26,7 +26,7 @@ impl Request {
         self.fields.iter().filter(move |(n, _)| n == name).map(|(_, value)| &value[..])
     }
 
-    /// Whether the connection may go on after it.
+    /// Returns whether the connection stays open after this request.
     fn keeps(&self) -> bool {
         let values: Vec<&[u8]> = self.values("connection").collect();
         let says = |option: &str| {
@@ -37,8 +37,8 @@ impl Request {
     }
 }
 
-/// The requests that `bytes` begin with, up to the first that is none or not whole; and what
-/// follows the last, if it could still be the beginning of one.
+/// Parses requests from `bytes`, stopping at the first invalid or incomplete one. The flag is true
+/// if all input was consumed and the connection is still open.
 pub fn requests(mut bytes: &[u8]) -> (Vec<Request>, bool) {
     let mut found = Vec::new();
     loop {
@@ -76,7 +76,7 @@ enum Framing {
     Chunked,
 }
 
-/// A line without its CRLF, and what follows. No CR and no LF stands anywhere else.
+/// Splits off a line without its CRLF. A bare CR or LF is an error.
 fn line(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let end = bytes.iter().position(|b| matches!(b, b'\r' | b'\n'))?;
     Some((&bytes[..end], bytes[end..].strip_prefix(b"\r\n")?))
@@ -105,7 +105,7 @@ fn head(bytes: &[u8]) -> Option<(Request, &[u8])> {
 
 type Fields = Vec<(String, Vec<u8>)>;
 
-/// Lines up to the blank one.
+/// Parses header lines up to the blank line.
 fn fields(mut bytes: &[u8]) -> Option<(Fields, &[u8])> {
     let mut fields = Vec::new();
     loop {
@@ -151,7 +151,7 @@ fn decimal(digits: &[u8]) -> Option<u64> {
     (!digits.is_empty()).then(|| digits.iter().try_fold(0, add))?
 }
 
-/// What can be read of a chunked body, and what follows if it was all of it.
+/// Returns the readable part of a chunked body and, if the body is complete, the remaining input.
 fn chunks(mut bytes: &[u8]) -> (Vec<u8>, Option<&[u8]>) {
     let mut body = Vec::new();
     loop {

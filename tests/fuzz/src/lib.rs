@@ -1,5 +1,6 @@
-//! Second readings, written from the pages that say what is read and not from the code that reads
-//! it: slow, plain, and in agreement with it or one of the two is wrong.
+//! Reference implementations for differential fuzzing. They are slow and simple, and are written
+//! from the specifications rather than from the production code, so any disagreement is a bug in
+//! one of the two.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 

@@ -1,4 +1,4 @@
-//! Which requests a route takes, as docs/policy.md has it.
+//! A reference implementation of route matching, written from docs/reference/policy.md.
 
 use mesh_core::policy::{PathMatch, Pattern, ValueMatch};
 use mesh_core::resource::CompiledRoute;
@@ -6,14 +6,14 @@ use mesh_core::resource::CompiledRoute;
 use crate::pattern;
 use crate::request::Asked;
 
-/// Whether `route` takes a request of the service `web` in `dc1`.
+/// Returns whether `route` matches a request from the service `web` in `dc1`.
 pub fn takes(route: &CompiledRoute, asked: &Asked<'_>) -> bool {
     let wanted = &route.matches;
     let values = |wanted: &str| {
         let named = asked.headers.iter().filter(move |(name, _)| *name == wanted);
         named.map(|(_, value)| *value).collect::<Vec<_>>()
     };
-    // a browser that asks for leave is answered by the route that would take the request itself
+    // A CORS preflight is handled by the route that would match the actual request.
     let leave = values("access-control-request-method");
     let leave = leave.first().and_then(|method| std::str::from_utf8(method).ok());
     let asks = asked.method == "OPTIONS" && !values("origin").is_empty();
@@ -34,7 +34,7 @@ fn path(wanted: &PathMatch, path: &str) -> bool {
     match wanted {
         PathMatch::Any => true,
         PathMatch::Exact(exact) => exact == path,
-        // segment by segment; one at the end that is empty asks nothing
+        // Compare whole segments. A trailing slash in the prefix is ignored.
         PathMatch::Prefix(prefix) => {
             let wanted: Vec<&str> = prefix.trim_end_matches('/').split('/').collect();
             let found: Vec<&str> = path.split('/').collect();
@@ -62,12 +62,12 @@ fn value(wanted: &ValueMatch, value: &[u8]) -> bool {
 
 fn matches(wanted: &Pattern, text: &[u8]) -> bool {
     let slow = || pattern::all(wanted.as_str(), text);
-    // a second reading of a long text would take long
+    // The reference matcher is too slow for long strings.
     let read = if text.len() <= pattern::TEXT_MAX { slow() } else { None };
     read.unwrap_or_else(|| wanted.decides(text).expect("it was compiled"))
 }
 
-/// The parameters of a query, decoded as forms are.
+/// Returns the query parameters, with form decoding.
 fn parameters(query: &str) -> Vec<(Vec<u8>, Vec<u8>)> {
     let pair = |pair: &str| {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));

@@ -1,6 +1,7 @@
-//! The canonical form of a path, as docs/policy.md and `mesh_core::path` describe it.
+//! A reference implementation of the path canonicalization that docs/reference/policy.md and
+//! `mesh_core::path` document.
 
-/// The canonical form; none if the path is refused.
+/// Returns the canonical form, or `None` if the path is invalid.
 pub fn canonical(path: &str) -> Option<String> {
     if path.len() > 8192 || !path.starts_with('/') {
         return None;
@@ -26,7 +27,7 @@ pub fn canonical(path: &str) -> Option<String> {
     (out.len() <= 8192).then_some(out)
 }
 
-/// Every escape as its byte. A slash stands only between segments: its escape is refused.
+/// Decodes percent escapes. An escaped slash is rejected, because slashes only separate segments.
 fn decode(mut path: &[u8]) -> Option<Vec<u8>> {
     let mut out = Vec::new();
     loop {
@@ -52,7 +53,7 @@ fn decode(mut path: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// Whether what was decoded holds an escape that would mean something if it were decoded again.
+/// Returns whether `decoded` contains an escape that would be significant if it were decoded again.
 fn is_twice(decoded: &[u8]) -> bool {
     decoded.windows(3).any(|three| {
         let inner = if three[0] == b'%' { pair(three[1], three[2]) } else { None };

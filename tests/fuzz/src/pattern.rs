@@ -1,19 +1,20 @@
-//! Regular expressions by their tree: to which places of a text each part leads. Slow, and without
-//! the machines that the library makes of them.
+//! A slow reference matcher for regular expressions. It walks the syntax tree and computes the
+//! positions that each node can reach, without the library's automata.
 
 use regex_syntax::ParserBuilder;
 use regex_syntax::hir::{Class, Hir, HirKind, Look};
 
-/// Places of a text, a bit each.
+/// A set of string positions, one bit each.
 type Places = u128;
 
-/// Where a part of a pattern may end, for each place where it begins.
+/// For each start position, the positions at which a subpattern can end.
 type Ends = Vec<Places>;
 
-/// Texts up to so many bytes are read in a moment.
+/// The longest string that this matcher handles quickly.
 pub const TEXT_MAX: usize = 64;
 
-/// Whether all of `text` matches `pattern`, which is sound; none where that takes Unicode's tables.
+/// Returns whether the valid `pattern` matches all of `text`, or `None` if that needs Unicode
+/// tables.
 pub fn all(pattern: &str, text: &[u8]) -> Option<bool> {
     let mut parser = ParserBuilder::new().unicode(false).utf8(false).build();
     let tree = parser.parse(pattern).expect("it was compiled");
@@ -23,7 +24,8 @@ pub fn all(pattern: &str, text: &[u8]) -> Option<bool> {
     Some(ends(&tree, text)[0] >> text.len() & 1 == 1)
 }
 
-/// Each part of the tree is asked once: `a+++++` would double the work at each `+` otherwise.
+/// Computes the end positions of `tree`. Each node is visited once; otherwise `a+++++` would double
+/// the work at each `+`.
 fn ends(tree: &Hir, text: &[u8]) -> Ends {
     let each = |end: &dyn Fn(usize) -> Option<usize>| -> Ends {
         (0..=text.len()).map(|at| end(at).map_or(0, |end| 1 << end)).collect()
@@ -59,7 +61,7 @@ fn ends(tree: &Hir, text: &[u8]) -> Ends {
     }
 }
 
-/// Where two parts end that follow each other.
+/// Returns the end positions of two subpatterns in sequence.
 fn then(first: &Ends, second: &Ends) -> Ends {
     let after = |places: &Places| {
         let at = (0..second.len()).filter(|at| places >> at & 1 == 1);
@@ -68,7 +70,7 @@ fn then(first: &Ends, second: &Ends) -> Ends {
     first.iter().map(after).collect()
 }
 
-/// How long the character is that `text` begins with, if it is of `class`.
+/// Returns the length of the first character of `text`, if it is in `class`.
 fn one(class: &Class, text: &[u8]) -> Option<usize> {
     match class {
         Class::Bytes(class) => {

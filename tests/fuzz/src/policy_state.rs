@@ -1,4 +1,4 @@
-//! A mesh in which one file of policy is in force, and nothing else.
+//! Builds a mesh state that contains a single applied policy file and nothing else.
 
 use std::sync::{Arc, LazyLock};
 
@@ -8,7 +8,7 @@ use mesh_core::state::{Mesh, MeshState};
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::{CertAuthority, CertDer, Principal, Role, SealedKey};
 
-/// A mesh without anything in it.
+/// An initialised, empty mesh.
 static EMPTY: LazyLock<MeshState> = LazyLock::new(|| {
     let ca = CertAuthority {
         root: CertDer(Vec::new()),
@@ -25,7 +25,7 @@ static EMPTY: LazyLock<MeshState> = LazyLock::new(|| {
     MeshState { feature_level: 1, mesh: Some(Arc::new(mesh)), ..MeshState::default() }
 });
 
-/// The mesh by `file`, which passed the checks.
+/// Returns the state after applying `file`, which must be valid.
 pub fn state(file: &PolicyFile) -> MeshState {
     let apply = ApplyPolicy1 {
         expected: None,
@@ -42,7 +42,7 @@ pub fn state(file: &PolicyFile) -> MeshState {
     state
 }
 
-/// The file in `policy` and the mesh by it; none if anything is wrong with it.
+/// Parses and applies `policy`. Returns `None` if it is invalid.
 pub fn parsed(policy: &[u8]) -> Option<(PolicyFile, MeshState)> {
     let file = text::parse_bytes("policy.toml", policy).ok()?;
     if !text::check(std::slice::from_ref(&file)).is_empty() {

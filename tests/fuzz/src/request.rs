@@ -1,29 +1,30 @@
-//! A request and a file of policy in one row of bytes: a line such as `GET /a?b=c`, a line for each
-//! header, a blank one, and the policy.
+//! A fuzz input that holds a request and a policy file: a request line such as `GET /a?b=c`, one
+//! line per header, a blank line, and the policy.
 
 use mesh_core::access::HttpRequest;
 use mesh_core::path::canonical;
 use mesh_core::route::RouteRequest;
 
-/// The request.
+/// The request part of a fuzz input.
 #[derive(Debug)]
 pub struct Asked<'a> {
     pub method: &'a str,
-    /// In canonical form.
+    /// The path in canonical form.
     pub path: String,
     pub query: Option<&'a str>,
     pub headers: Vec<(&'a str, &'a [u8])>,
 }
 
 impl Asked<'_> {
-    /// The same as routes look at it, from `caller`.
+    /// Returns the request as route matching sees it, sent by `caller`.
     pub fn request<'a>(&'a self, caller: &'a mesh_core::identity::SpiffeId) -> RouteRequest<'a> {
         let http = HttpRequest { method: self.method, path: &self.path, headers: &self.headers };
         RouteRequest { caller, http, query: self.query }
     }
 }
 
-/// The request and the policy in `data`; none where the proxy would refuse the path.
+/// Splits `data` into a request and a policy. Returns `None` if it is malformed or the proxy would
+/// reject the path.
 pub fn read(data: &[u8]) -> Option<(Asked<'_>, &[u8])> {
     let end = data.windows(2).position(|two| two == b"\n\n")?;
     let mut lines = data[..end].split(|b| *b == b'\n');

@@ -1,4 +1,5 @@
-//! A server of the edge with an application that keeps what it saw, and a client that is bytes.
+//! Fixtures for fuzzing the HTTP servers: a service that records its requests, and a client that
+//! replays fixed bytes.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -16,13 +17,13 @@ use mesh_agent::message::{Body, Part, Request, Response};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::Runtime;
 
-/// Longer than any run: what waits for time fails by libFuzzer's own timeout.
+/// Timeouts longer than any run, so that anything that waits for them trips libFuzzer's timeout.
 pub const WAITS: Config<'_> =
     Config { rest: Duration::from_secs(60), head: Duration::from_secs(60), places: &PLACES };
 
 static PLACES: Places = Places::new();
 
-/// Runs what serves to its end.
+/// Runs a server future to completion.
 pub fn run<T>(serving: impl Future<Output = T>) {
     static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
         tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime")
@@ -30,7 +31,7 @@ pub fn run<T>(serving: impl Future<Output = T>) {
     drop(RUNTIME.block_on(serving));
 }
 
-/// A request as the service got it.
+/// A request as the service received it.
 #[derive(Debug)]
 pub struct Seen {
     pub head: Request<()>,
@@ -39,14 +40,14 @@ pub struct Seen {
     pub admitted: Option<Admitted>,
 }
 
-/// Reads each request to its end and keeps what it saw.
+/// A service that reads each request completely and records it.
 #[derive(Default)]
 pub struct App {
     seen: Mutex<Vec<Seen>>,
 }
 
 impl App {
-    /// What it saw.
+    /// Returns the recorded requests.
     pub fn seen(self) -> Vec<Seen> {
         self.seen.into_inner().expect("no panic")
     }
@@ -77,7 +78,7 @@ impl Service for App {
     }
 }
 
-/// The body of an answer, at once.
+/// A response body with a single chunk.
 pub struct Text(Option<&'static str>);
 
 impl Body for Text {
@@ -97,7 +98,7 @@ impl Body for Text {
     }
 }
 
-/// A client that has all its bytes there, gives so many at a time, and then leaves.
+/// A client connection that delivers fixed bytes, `step` at a time, and then closes.
 pub struct Wire {
     bytes: Vec<u8>,
     at: usize,
@@ -110,7 +111,7 @@ impl Wire {
         Self { bytes: bytes.to_vec(), at: 0, step, sent: Arc::default() }
     }
 
-    /// What is sent to it.
+    /// Returns the buffer of bytes that the server has written.
     pub fn sent(&self) -> Arc<Mutex<Vec<u8>>> {
         Arc::clone(&self.sent)
     }

@@ -1,10 +1,10 @@
-//! Writes to a log until it is killed, and says on standard output what the log acknowledged.
+//! Writes to a log until it is killed, and prints what the log has acknowledged.
 //!
-//! `wal-writer DIR`. Lines, each flushed before the next call to the log:
-//! - `entry INDEX TERM`: the entry is on disk, as are all before it.
-//! - `vote TERM`: the vote is on disk.
-//! - `truncate INDEX`: from now on entries above it may be gone.
-//! - `purge INDEX`: from now on entries up to it may be gone.
+//! Usage: `wal-writer DIR`. Each output line is flushed before the next log operation:
+//! - `entry INDEX TERM`: this entry and all earlier ones are durable.
+//! - `vote TERM`: the vote is durable.
+//! - `truncate INDEX`: entries after this index may be removed from here on.
+//! - `purge INDEX`: entries up to this index may be removed from here on.
 
 #![expect(clippy::expect_used, reason = "a test's tool fails by panicking")]
 

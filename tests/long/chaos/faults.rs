@@ -1,4 +1,4 @@
-//! Breaking things, and mending them.
+//! Injects faults and repairs them.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -13,22 +13,22 @@ use crate::process::{Process, output};
 use crate::tmpfs::Tmpfs;
 use crate::within;
 
-/// `EX_IOERR` of sysexits(3): what a server with a full disk ends with.
+/// `EX_IOERR` from sysexits(3), the exit code of a server whose disk is full.
 const EXIT_DISK: i32 = 74;
-/// What it says before.
+/// The message that the server logs before it exits.
 const FULL: &str = "No space left";
 
-/// A fault under way.
+/// A fault in progress.
 #[derive(Debug)]
 pub(super) struct Broken {
     fault: Fault,
     servers: BTreeSet<String>,
     from: Duration,
-    /// How often the server with the small disk had said that it is full.
+    /// How many "disk full" messages the server with the small disk had logged before the fault.
     said_full: usize,
 }
 
-/// Breaks it.
+/// Injects `fault`.
 pub(super) fn begin(world: &mut World, fault: Fault) -> Broken {
     let (from, said_full) = (world.elapsed(), world.logged(SMALL_DISK, FULL));
     let wanted = fault.servers().iter();
@@ -44,7 +44,7 @@ pub(super) fn begin(world: &mut World, fault: Fault) -> Broken {
         Fault::PartServer { from, to, one_way } => {
             let (from, to) = (name_of(world, *from), name_of(world, *to));
             match one_way {
-                // from itself nobody can be cut off
+                // A server cannot be partitioned from itself, so isolate it completely.
                 _ if from == to => world.mesh.net.link(&from, false),
                 true => world.mesh.net.block(&from, &to),
                 false => world.mesh.net.part(&[&from], &[&to]),
@@ -74,7 +74,7 @@ pub(super) fn begin(world: &mut World, fault: Fault) -> Broken {
 }
 
 impl Broken {
-    /// Mends it; what is wrong besides.
+    /// Repairs the fault and returns any failures observed.
     pub(super) fn mend(&self, world: &mut World) -> Vec<String> {
         let servers = self.servers.iter();
         match &self.fault {
@@ -105,8 +105,8 @@ impl Broken {
         Vec::new()
     }
 
-    /// A server that has met the full disk ends, and is started again by whoever made room; one that
-    /// had nothing to write meanwhile goes on.
+    /// Frees the disk space. A server that hit the full disk must exit, and is restarted. One that
+    /// had nothing to write keeps running.
     fn room_again(&self, world: &mut World) -> Vec<String> {
         if let Some(disk) = &world.disk {
             disk.empty();
@@ -128,8 +128,9 @@ impl Broken {
         }
     }
 
-    /// Says when calls may have failed for this: it was mended from `mending` to now. A fault that
-    /// is `alone` is noticed within a grace, and later calls go elsewhere.
+    /// Adds the windows in which this fault may cause failed requests. The repair lasted from
+    /// `mending` to `now`. If the fault is the only one (`alone`), it must be detected within a
+    /// grace period, after which traffic goes elsewhere.
     pub(super) fn explain(
         &self, windows: &mut Windows, mending: Duration, now: Duration, alone: bool,
     ) {
@@ -141,7 +142,7 @@ impl Broken {
             | Fault::WipeServer
             | Fault::FillDisk
             | Fault::BadLink { .. } => return,
-            // nobody else carries the callers' calls
+            // All client traffic goes through this agent.
             Fault::KillAgent(FRONT) => mending,
             Fault::KillAgent(_) | Fault::PauseAgent(_) | Fault::CutAgent(_) if alone => BY_LEASE,
             Fault::KillBackend { .. } if alone => BY_CHECK,
@@ -156,12 +157,12 @@ impl Broken {
     }
 }
 
-/// The server without a disk joins anew; what is wrong.
+/// Rejoins the wiped server with a new token, and returns any failures.
 fn back_by_token(world: &mut World) -> Vec<String> {
     let token = world.mesh.server(WIPED).dir.join("again.token");
     let (operator, file) = (world.mesh.operator(), path(&token));
     let mut last = None;
-    // refused as long as the leader does not know that it is silent
+    // This is rejected until the leader notices that the server is unreachable.
     let made = within(READY, || {
         let ran = operator.cli(&["server", "add", WIPED, "--out", file, "--timeout", "5s"]);
         let good = ran.code == Some(0);
@@ -194,7 +195,7 @@ fn signal(process: &Option<Process>, signal: Signal) {
     }
 }
 
-/// Starts again what ended without having been told to; who it was.
+/// Restarts the processes that exited unexpectedly, and returns their names.
 pub(super) fn dead(world: &mut World) -> Vec<String> {
     let mut dead = Vec::new();
     let deadline = Instant::now() + READY;
@@ -217,13 +218,15 @@ pub(super) fn dead(world: &mut World) -> Vec<String> {
     dead
 }
 
-/// A server with a full disk is gone after this.
+/// How long a server with a full disk may take to exit.
 const ENDS_WITHIN: Duration = Duration::from_secs(20);
-/// Until an agent is ready.
+/// How long an agent may take to become ready.
 const READY: Duration = Duration::from_secs(20);
-/// An application that is gone is noticed by its check: three times 500 ms, and the way.
+/// The grace period for a dead application, which its health check detects after three intervals of
+/// 500 ms, plus propagation.
 pub(super) const BY_CHECK: Duration = Duration::from_secs(8);
-/// A host that is gone is noticed when its lease of 10 s ends, and its last heartbeat was 3 s old.
+/// The grace period for a dead host, which is detected when its 10 s lease expires. Its last
+/// heartbeat may be 3 s old.
 pub(super) const BY_LEASE: Duration = Duration::from_secs(20);
-/// After the mending.
+/// The grace period after a repair.
 pub(super) const AFTER: Duration = Duration::from_secs(5);

@@ -1,4 +1,4 @@
-//! One leader after another is killed: how long until a write is taken again.
+//! Kills the leader repeatedly and measures the time until writes succeed again.
 
 use std::path::PathBuf;
 use std::thread::sleep;
@@ -16,10 +16,10 @@ use crate::long::Outcome;
 use crate::long::scale::stats::spread;
 use crate::within;
 
-/// Between two tries to write.
+/// The interval between write attempts.
 const TRY_EVERY: Duration = Duration::from_millis(20);
 
-/// Kills whoever leads every 5 to 15 s, and starts it again as soon as a write was taken.
+/// Kills the leader every 5 to 15 s, and restarts it as soon as a write has succeeded.
 pub(super) fn run(options: &Options) -> Outcome {
     let mut times = Vec::new();
     let mut outcome = under_load(options, |chaos| {
@@ -40,7 +40,7 @@ pub(super) fn run(options: &Options) -> Outcome {
 }
 
 impl Chaos {
-    /// The time from the leader's death to the next write that is taken.
+    /// Kills the leader and returns the time until the next successful write.
     fn leader_dies(&mut self, number: usize) -> Result<Duration, String> {
         let leader = within(WHOLE_AGAIN, || self.world.leader()).ok_or("there is no leader")?;
         let mesh = &self.world.mesh;
@@ -59,7 +59,7 @@ impl Chaos {
     }
 }
 
-/// Who writes a file of policy.
+/// A client that writes one policy file.
 struct Writer {
     servers: Vec<String>,
     token: PathBuf,
@@ -67,7 +67,7 @@ struct Writer {
 }
 
 impl Writer {
-    /// Tries until it is taken; how long after `killed` that was.
+    /// Retries until the write succeeds, and returns the time since `killed`.
     fn write(self, killed: Instant) -> Result<Duration, String> {
         let ca = std::fs::read_to_string(self.token.with_file_name("ca.pem")).expect("ca.pem");
         let request = ApplyRequest {

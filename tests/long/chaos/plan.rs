@@ -1,4 +1,5 @@
-//! What breaks, in which order and for how long: a function of the seed alone.
+//! The fault plan: which faults occur, in which order and for how long. It depends only on the
+//! seed.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,50 +9,50 @@ use crate::long::world::{FRONT, SERVERS};
 /// The hosts of the applications.
 pub(super) const BACKS: [&str; 2] = ["back-1", "back-2"];
 
-/// Something that breaks.
+/// A fault to inject.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     /// Servers are killed.
     KillServers(Vec<Server>),
-    /// A server is stopped in its tracks, and goes on later.
+    /// A server is paused with SIGSTOP and resumed later.
     PauseServer(Server),
-    /// A server is cut off from everybody.
+    /// A server is isolated from all other hosts.
     CutServer(Server),
-    /// A server hears nothing of another one, and says nothing to it unless only one way is cut; no
-    /// word tells either.
+    /// Packets from one server to another are silently dropped, in both directions unless
+    /// `one_way`.
     PartServer { from: Server, to: Server, one_way: bool },
-    /// The disk of [`WIPED`] is lost: it comes back by a token under a new id.
+    /// The disk of `WIPED` is lost. The server rejoins with a token under a new id.
     WipeServer,
-    /// The disk of [`SMALL_DISK`] is full.
+    /// The disk of `SMALL_DISK` is full.
     FillDisk,
-    /// A host's cable delays and loses.
+    /// A host's link has delay and packet loss.
     BadLink { host: &'static str, delay_ms: u64, loss_permille: u64 },
     /// An agent is killed.
     KillAgent(&'static str),
-    /// An agent is stopped in its tracks, and goes on later.
+    /// An agent is paused with SIGSTOP and resumed later.
     PauseAgent(&'static str),
-    /// A host of applications is cut off from everybody.
+    /// An application host is isolated from all other hosts.
     CutAgent(&'static str),
     /// An application is killed.
     KillBackend { host: &'static str, instance: &'static str },
 }
 
-/// A server, by what it is when the fault begins.
+/// Selects a server when the fault begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Server {
-    /// Whoever leads.
+    /// The current leader.
     Leader,
-    /// By name.
+    /// The server with this name.
     Named(&'static str),
 }
 
 /// The server whose disk is small.
 pub(super) const SMALL_DISK: &str = SERVERS[2];
-/// The server that loses its disk: neither the first, by which the others join, nor the one whose
-/// disk is a mount.
+/// The server that loses its disk. It is neither the first, through which the others join, nor the
+/// one whose disk is a mount.
 pub(super) const WIPED: &str = SERVERS[1];
 
-/// Faults that begin and are mended together, and the peace after them.
+/// Faults that are injected and repaired together, and the pause after them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Step {
     pub(super) faults: Vec<Fault>,
@@ -59,7 +60,7 @@ pub(super) struct Step {
     pub(super) rest: Duration,
 }
 
-/// The steps, without end.
+/// An endless sequence of steps.
 #[derive(Clone, Debug)]
 pub(super) struct Plan {
     rng: u64,
@@ -68,18 +69,18 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// The plan of a seed, with no fault longer than `longest`; with `shapes`, also cables that are
-    /// cut between two servers, one way or both, and lost disks.
+    /// Creates the plan for `seed`, with no fault longer than `longest`. `shapes` adds lost disks
+    /// and one-way or two-way partitions between two servers.
     pub(super) fn new(seed: u64, longest: Duration, shapes: bool) -> Self {
         Self { rng: seed, longest, shapes }
     }
 
-    /// How far two deaths of leaders are apart, where only they die.
+    /// Returns the time between two kills in the leader-only test.
     pub(super) fn apart(&mut self) -> Duration {
         self.between(5_000, 15_000)
     }
 
-    /// SplitMix64: from 0 to below `end`.
+    /// Returns a number in `0..end`, using SplitMix64.
     fn draw(&mut self, end: u64) -> u64 {
         self.rng = self.rng.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.rng;
@@ -99,7 +100,7 @@ impl Plan {
         }
     }
 
-    /// A fault of the control cluster. Calls go on.
+    /// Picks a control plane fault, which must not affect traffic.
     fn control(&mut self) -> Fault {
         if self.shapes && self.draw(2) == 0 {
             return match self.draw(5) {
@@ -121,7 +122,7 @@ impl Plan {
         }
     }
 
-    /// A fault where the calls go.
+    /// Picks a data plane fault.
     fn data(&mut self) -> Fault {
         match self.draw(7) {
             0 => Fault::KillAgent(FRONT),
@@ -161,7 +162,7 @@ impl Iterator for Plan {
 }
 
 impl Fault {
-    /// The control servers that it hits, but for those with a disk or a cable.
+    /// Returns the servers that this fault kills, pauses or isolates.
     pub(super) fn servers(&self) -> &[Server] {
         match self {
             Self::KillServers(servers) => servers,
@@ -222,14 +223,14 @@ mod tests {
     const LONGEST: Duration = Duration::from_secs(60);
 
     #[test]
-    fn the_seed_is_the_whole_plan() {
+    fn seed_determines_plan() {
         let steps = |seed| Plan::new(seed, LONGEST, false).take(50).collect::<Vec<_>>();
         assert_eq!(steps(7), steps(7));
         assert_ne!(steps(7), steps(8));
     }
 
     #[test]
-    fn every_kind_of_fault_comes_and_none_lasts_too_long() {
+    fn plan_covers_every_fault_within_duration_limit() {
         let longest = Duration::from_secs(6);
         let steps: Vec<Step> = Plan::new(1, longest, false).take(400).collect();
         assert!(steps.iter().all(|step| step.lasts <= longest && step.rest <= longest));

@@ -1,4 +1,4 @@
-//! Clients that write while things break, and remember what they were told.
+//! Clients that write during faults and record which writes were acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -18,33 +18,33 @@ use crate::operator::Operator;
 use crate::process::{Ran, output};
 use crate::registers::Registers;
 
-/// What one client knows.
+/// One client's record of its writes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ledger {
-    /// What it wrote, by id.
+    /// The expected state of each object that it wrote, by id.
     pub(super) known: BTreeMap<String, Known>,
-    /// Writes that were acknowledged.
+    /// The number of acknowledged writes.
     pub(super) acknowledged: u64,
-    /// Writes that were not.
+    /// The number of writes with an unknown outcome.
     pub(super) unknown: u64,
-    /// Reads that had to show its own writes, and did answer.
+    /// The number of completed consistent reads, each of which had to show the client's own writes.
     pub(super) reads: u64,
-    /// The versions it was told, in order.
+    /// The versions returned by its writes, in order.
     pub(super) versions: Vec<u64>,
-    /// The longest time for an acknowledged write.
+    /// The highest latency of an acknowledged write.
     pub(super) slowest: Duration,
-    /// What is wrong.
+    /// The violations found.
     pub(super) wrong: Vec<String>,
 }
 
-/// What a client knows of one thing.
+/// The state that a client expects an object to be in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Known {
-    /// It was told that it is there.
+    /// Its creation was acknowledged.
     There,
-    /// It was told that it is gone.
+    /// Its deletion was acknowledged.
     Gone,
-    /// It was told nothing.
+    /// The last write was not acknowledged.
     Unknown,
 }
 
@@ -59,8 +59,8 @@ pub(super) struct Writers {
 }
 
 impl Writers {
-    /// Starts three that write policy, each by another server first, and one on each host of
-    /// applications that declares instances; and three that write, swap and read registers.
+    /// Starts three policy writers, each preferring a different server; one client per application
+    /// host that registers instances; and three register clients.
     pub(super) fn start(world: &World) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let policy = (0..3).map(|number| {
@@ -92,10 +92,11 @@ impl Writers {
         Self { stop, policy, services, registers, swappers }
     }
 
-    /// Stops them; what those of policy and those of services know, and those of registers.
+    /// Stops the clients. Returns the ledgers of the policy writers, those of the instance writers,
+    /// and the registers.
     ///
     /// # Panics
-    /// If one of them panicked.
+    /// If a client panicked.
     pub(super) fn stop(self) -> (Vec<Ledger>, Vec<Ledger>, Arc<Registers>) {
         self.stop.store(true, Ordering::Relaxed);
         let join = |threads: Vec<JoinHandle<Ledger>>| {
@@ -134,7 +135,7 @@ impl Client {
         })
     }
 
-    /// Makes something new, takes the oldest away, or reads what it wrote.
+    /// Performs one operation: creates an object, deletes the oldest one, or reads.
     fn turn(&mut self, turn: u64) {
         let live = self.ledger.known.iter().filter(|(_, known)| **known == Known::There);
         let (count, oldest) = (live.clone().count(), live.map(|(id, _)| id.clone()).next());
@@ -149,7 +150,7 @@ impl Client {
         let began = Instant::now();
         let (id, ran) = match &self.work {
             Work::Policy { number, operator, dir } => {
-                // in order of age
+                // The names sort by age.
                 let name = format!("w{number}-{turn:06}");
                 let file = dir.join(format!("{name}.toml"));
                 let text = format!("[[allow.orders]]\nname = \"{name}\"\nfrom = [\"web\"]\n");
@@ -178,7 +179,7 @@ impl Client {
         self.ledger.written(id.to_owned(), &ran, Known::Gone, began.elapsed());
     }
 
-    /// What was acknowledged is seen by every consistent read that begins later.
+    /// Checks that a consistent read shows every write acknowledged before it began.
     fn read(&mut self) {
         let Work::Policy { operator, number, .. } = &self.work else { return };
         let mut other = operator.clone();
@@ -197,7 +198,7 @@ impl Client {
     }
 }
 
-/// The ids of the objects in the answer to `mesh get -o json`.
+/// Returns the object ids in the output of `mesh get -o json`.
 pub(super) fn policy_ids(list: &Value) -> Option<BTreeSet<String>> {
     let all = list["objects"].as_array()?;
     all.iter().map(|one| Some(one["id"].as_str()?.to_owned())).collect()
@@ -229,7 +230,7 @@ impl Ledger {
         self.known.insert(id, told);
     }
 
-    /// How what is there differs from what this client was told.
+    /// Returns the differences between `found` and this client's acknowledged writes.
     pub(super) fn differs(&self, found: &BTreeSet<String>) -> Vec<String> {
         let wrong = self.known.iter().filter_map(|(id, known)| match (known, found.contains(id)) {
             (Known::There, false) => Some(format!("{id} was acknowledged and is lost")),
@@ -240,7 +241,7 @@ impl Ledger {
     }
 }
 
-/// Things of one client at most at once.
+/// The maximum number of live objects per client.
 const LIVE_MOST: usize = 40;
 const BETWEEN: Duration = Duration::from_millis(300);
 
@@ -254,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_told_is_held_against_what_is_there() {
+    fn ledger_detects_lost_and_resurrected_writes() {
         let mut ledger = Ledger::default();
         let took = Duration::from_millis(1);
         ledger.written("a".to_owned(), &ran(0, 1), Known::There, took);

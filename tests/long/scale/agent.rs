@@ -1,5 +1,5 @@
-//! A simulated agent: an agent's own session, config and registration on real connections, without
-//! a proxy and without a disk.
+//! A simulated agent. It uses the real agent's session, config and registration code on real
+//! connections, but has no proxy and no disk.
 
 mod phase_hooks;
 
@@ -33,21 +33,21 @@ pub(super) use phase_hooks::Awaited;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// What an agent is to be.
+/// The configuration of a simulated agent.
 #[derive(Clone, Debug)]
 pub(super) struct Plan {
     pub(super) node: NodeName,
     pub(super) service: ServiceName,
-    /// What it hosts besides; only the first one's health ever changes.
+    /// The other services that it hosts. Only the health of `service` ever changes.
     pub(super) others: Vec<ServiceName>,
-    /// What the first one calls.
+    /// The upstreams of `service`.
     pub(super) upstreams: Vec<ServiceName>,
     pub(super) address: AddressRequest,
-    /// API addresses; the first is asked first.
+    /// The API addresses, in order of preference.
     pub(super) servers: Vec<String>,
 }
 
-/// An agent that is enrolled.
+/// An enrolled agent.
 pub(super) struct Agent {
     pub(super) plan: Plan,
     pub(super) live: Arc<Live>,
@@ -55,54 +55,55 @@ pub(super) struct Agent {
     trust: Arc<TrustStore>,
     wanted: BTreeSet<ResourceKey>,
     health: watch::Sender<Health>,
-    /// How often it was made to lose its stream.
+    /// How many times the test has dropped its stream.
     losses: watch::Sender<usize>,
-    /// What it asks for while it reads nothing.
+    /// The resource that it subscribes to while it has stopped reading.
     stalled: watch::Sender<Option<ResourceKey>>,
-    /// How many instances its first service has here.
+    /// The number of local instances of its first service.
     instances: AtomicUsize,
     seen: Mutex<Seen>,
 }
 
 impl Plan {
-    /// All that it hosts.
+    /// Returns all services that the agent hosts.
     pub(super) fn hosted(&self) -> impl Iterator<Item = &ServiceName> {
         [&self.service].into_iter().chain(&self.others)
     }
 }
 
-/// What an agent saw.
+/// An agent's observations.
 #[derive(Debug, Default)]
 pub(super) struct Seen {
-    /// The server of the stream that is open.
+    /// The server of the open stream.
     pub(super) server: Option<String>,
-    /// When the last stream was greeted on.
+    /// When the last server hello arrived.
     pub(super) greeted: Option<Instant>,
-    /// Whether its instance is registered, as it last asked, and its service
-    /// has a certificate.
+    /// Whether the instances are registered as last requested, and their services have
+    /// certificates.
     pub(super) registered: bool,
-    /// What was put in force and acknowledged, and when.
+    /// The revisions applied and acknowledged, with their times.
     pub(super) acks: Vec<(Revision, Instant)>,
-    /// What must never happen.
+    /// Protocol violations.
     pub(super) faults: Vec<String>,
-    /// Why streams ended.
+    /// The reasons why streams closed.
     pub(super) ends: Vec<String>,
-    /// How often a server asked it to come back later, and to go to another one.
+    /// The number of redirects that said to retry later, and to use another server.
     pub(super) redirects: [usize; 2],
-    /// Endpoints that came as gone.
+    /// The number of endpoints received in the state `Gone`.
     pub(super) gone: usize,
-    /// Endpoints that came as suspect: many fell silent at once.
+    /// The number of endpoints received in the state `Suspect`, which means that many nodes missed
+    /// heartbeats at once.
     pub(super) suspect: usize,
-    /// Changes that are timed and not in force yet.
+    /// Timed changes that have not been applied yet.
     pub(super) awaited: Vec<Awaited>,
-    /// How long those took that are.
+    /// The propagation delays of the timed changes that were applied.
     pub(super) delays: Vec<Duration>,
-    /// Bytes that waited in a stream that it did not read.
+    /// The bytes that were waiting in a stream that it had stopped reading.
     pub(super) unread: Option<usize>,
     leaves: BTreeMap<String, UnixMillis>,
 }
 
-/// Why a registration came to nothing, or a stream.
+/// The reason why a registration or stream failed.
 type Why = String;
 
 enum Ended {
@@ -121,10 +122,10 @@ fn chained(why: &(impl std::error::Error + 'static)) -> Why {
 }
 
 impl Agent {
-    /// Joins the mesh by the text of a token, registers, and gets its certificates.
+    /// Enrolls with `token`, registers the instances and obtains their certificates.
     ///
     /// # Errors
-    /// Why not; unavailable servers are tried no further.
+    /// Returns the cause. Unavailable servers are not retried.
     pub(super) async fn enrol(plan: Plan, token: &str) -> Result<Arc<Self>, Why> {
         let token = JoinToken::from_str(token).map_err(|why| chained(&why))?;
         let (key, csr_pem) = csr::generate().map_err(|why| chained(&why))?;
@@ -174,7 +175,7 @@ impl Agent {
         }))
     }
 
-    /// What it saw so far.
+    /// Returns the observations so far.
     pub(super) fn seen(&self) -> MutexGuard<'_, Seen> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -184,16 +185,16 @@ impl Agent {
         self.health.send_replace(health);
     }
 
-    /// Ends its stream, and has it come back by a new connection.
+    /// Drops the stream, so that the agent reconnects on a new connection.
     pub(super) fn lose_stream(&self) {
-        // A client begins anew once a bundle was put in force, also the same.
+        // Applying a bundle, even an unchanged one, makes the client open new connections.
         if let Err(why) = self.trust.update(&self.trust.bundle()) {
             self.fault(chained(&why));
         }
         self.losses.send_modify(|count| *count += 1);
     }
 
-    /// Whether it holds everything it wants, and is registered.
+    /// Returns whether the agent is registered and has all subscribed resources.
     pub(super) fn is_whole(&self) -> bool {
         let held = self.live.load().held();
         self.seen().registered && self.wanted.iter().all(|key| held.contains_key(key))
@@ -204,7 +205,7 @@ impl Agent {
         self.wanted.contains(key)
     }
 
-    /// How it fares, for whoever must find out why.
+    /// Describes the agent's status for diagnostics.
     pub(super) fn describe(&self) -> String {
         let (seen, held) = (self.seen(), self.live.load().held());
         let missing = self.wanted.iter().filter(|key| !held.contains_key(key)).count();
@@ -218,7 +219,7 @@ impl Agent {
         )
     }
 
-    /// Keeps a stream to some server, as the agent does, until dropped.
+    /// Maintains a stream to a server, as the real agent does, until dropped.
     pub(super) async fn run(self: Arc<Self>) {
         let mut attempt: u32 = 0;
         loop {
@@ -280,7 +281,7 @@ impl Agent {
                     | Event::Left(_)
                     | Event::FlowsTaken(_)
                     | Event::Drained(_) => {}
-                    // whoever asks hears that it takes too long
+                    // Ignore queries. They time out for the requester.
                     Event::Ask(_) | Event::Unask(_) => {}
                     Event::Redirect(redirect) => return Err(Ended::Redirect(redirect)),
                     Event::Goodbye(reason) => return Err(format!("goodbye: {reason}").into()),
@@ -333,8 +334,8 @@ impl Agent {
         }
     }
 
-    /// Puts a batch in force and acknowledges it. What is refused is a fault: servers must not
-    /// send it.
+    /// Applies and acknowledges a batch. A rejected batch is a violation, because servers must
+    /// never send one.
     async fn apply(&self, sender: &StreamSender, batch: &MeshBatch) -> Result<(), Why> {
         self.inspect(batch);
         let revision = batch.revision;
@@ -349,7 +350,7 @@ impl Agent {
         sent
     }
 
-    /// Looks for what a batch must not hold.
+    /// Checks a batch for unsubscribed resources and revisions that go backwards.
     fn inspect(&self, batch: &MeshBatch) {
         let held = self.live.load().held();
         let whole = batch.resources.iter().map(|resource| (resource.key(), revision_of(resource)));
@@ -393,8 +394,8 @@ impl Agent {
         self.seen().faults.push(format!("{}: {what}", self.plan.node));
     }
 
-    /// Compares what it hosts with what the servers know, as after each new stream, and gets the
-    /// certificate of its service at the first time.
+    /// Reconciles the instances with the servers, as after each new stream. The first time, also
+    /// obtains the service certificates.
     async fn register(&self) {
         let mut attempt = 0;
         while let Err(why) = self.try_register().await {
@@ -406,7 +407,7 @@ impl Agent {
     }
 
     async fn try_register(&self) -> Result<(), Why> {
-        // The node's own comes with its enrolment.
+        // The node's own certificate comes from enrollment.
         let first = self.seen().leaves.len() < 2;
         if first {
             self.client.set_address(&self.plan.address).await.map_err(|why| chained(&why))?;
@@ -419,7 +420,7 @@ impl Agent {
         if !request.upsert.is_empty() || !request.remove.is_empty() {
             self.client.sync_instances(&request).await.map_err(|why| chained(&why))?;
         }
-        // One for each service that it hosts, beside the node's own.
+        // There is one certificate per hosted service, plus the node's own.
         let certified = self.seen().leaves.len() - 1;
         for service in self.plan.hosted().skip(certified) {
             let (key, csr_pem) = csr::generate().map_err(|why| chained(&why))?;
@@ -452,7 +453,7 @@ fn spec(plan: &Plan, service: &ServiceName, number: usize) -> InstanceSpec {
     }
 }
 
-/// An address for the agents: nobody dials them.
+/// Returns a placeholder address for the agents, which nothing connects to.
 pub(super) fn address(ip: IpAddr) -> AddressRequest {
     AddressRequest { address: ip, port: 7443, zone: None }
 }

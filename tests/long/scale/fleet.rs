@@ -1,4 +1,4 @@
-//! The agents together: which are there, and waiting for all of them.
+//! The fleet of simulated agents: creating them and waiting for all of them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,12 +18,13 @@ use tokio::task::JoinSet;
 use super::agent::{Agent, Plan, address};
 use super::{Options, UPSTREAMS};
 
-/// Agents that join at once.
+/// The number of agents that enroll concurrently.
 const JOINING_AT_ONCE: usize = 64;
 const TOKENS_AT_ONCE: usize = 16;
-/// After a server said that tokens are asked for too often.
+/// The delay after a server has rate-limited token creation.
 const TOKEN_PAUSE: Duration = Duration::from_millis(100);
-/// Between two streams to one server: a little longer than it asks for.
+/// The interval between new streams to one server, slightly longer than its admission rate
+/// requires.
 const OPEN_EVERY: Duration = Duration::from_millis(6);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
@@ -40,14 +41,14 @@ pub(super) fn service(number: usize, options: &Options) -> ServiceName {
     name.parse().expect("a service's name")
 }
 
-/// The services that each agent hosts: all instances go round the agents, and a further round
-/// begins with another service, so that no agent has two instances of one.
+/// Returns the services that agent `number` hosts. Instances are assigned round robin, and each
+/// round starts with a different service, so that no agent has two instances of one service.
 fn hosted(options: &Options, number: usize) -> Vec<ServiceName> {
     let rounds = (number..options.instances).step_by(options.agents).enumerate();
     rounds.map(|(round, instance)| service(instance + round, options)).collect()
 }
 
-/// What each agent is to be: they host the services in turn, and ask the servers in turn first.
+/// Returns each agent's plan. Services and preferred servers are assigned round robin.
 pub(super) fn plans(options: &Options, ip: IpAddr, servers: &[String]) -> Vec<Plan> {
     let plan = |number: usize| {
         let mut servers = servers.to_vec();
@@ -66,7 +67,7 @@ pub(super) fn plans(options: &Options, ip: IpAddr, servers: &[String]) -> Vec<Pl
     (0..options.agents).map(plan).collect()
 }
 
-/// A join token for each plan.
+/// Creates a join token for each plan.
 pub(super) async fn tokens(admin: &Client, plans: &[Plan]) -> Result<Vec<String>, String> {
     let token = async |plan: &Plan| {
         let services = plan.hosted().map(|name| name.as_str().parse().expect("a service's name"));
@@ -89,8 +90,8 @@ pub(super) async fn tokens(admin: &Client, plans: &[Plan]) -> Result<Vec<String>
 }
 
 impl Fleet {
-    /// Lets every agent join; how long each joining took. None has a stream yet: every write
-    /// wakes every stream, so that the time for all would grow with the square of their number.
+    /// Enrolls every agent and returns how long each took. No streams are opened yet: every write
+    /// would wake every stream, which makes the total time quadratic.
     pub(super) async fn join(
         &mut self, plans: Vec<Plan>, tokens: Vec<String>,
     ) -> Result<Vec<Duration>, String> {
@@ -111,7 +112,7 @@ impl Fleet {
         Ok(times)
     }
 
-    /// Has the agents open their streams, as fast as so many `servers` let them in.
+    /// Opens the agents' streams as fast as this number of `servers` admits them.
     pub(super) async fn connect(&mut self, servers: usize) {
         for agents in self.agents.chunks(servers) {
             for agent in agents {
@@ -121,12 +122,12 @@ impl Fleet {
         }
     }
 
-    /// The agents that want `key`.
+    /// Returns the agents that subscribe to `key`.
     pub(super) fn wanting(&self, key: &ResourceKey) -> Vec<Arc<Agent>> {
         self.agents.iter().filter(|agent| agent.wants(key)).cloned().collect()
     }
 
-    /// How many streams each server has open.
+    /// Returns the number of open streams per server.
     pub(super) fn streams(&self) -> BTreeMap<String, usize> {
         let mut streams = BTreeMap::new();
         for server in self.agents.iter().filter_map(|agent| agent.seen().server.clone()) {
@@ -135,16 +136,16 @@ impl Fleet {
         streams
     }
 
-    /// Forgets what was acknowledged so far.
+    /// Clears the recorded acknowledgements.
     pub(super) fn forget_acks(&self) {
         self.agents.iter().for_each(|agent| agent.seen().acks.clear());
     }
 }
 
-/// When each of `agents` acknowledged `revision` or a later one, once all have.
+/// Waits until all `agents` have acknowledged `revision` or a later one, and returns when each did.
 ///
 /// # Errors
-/// At `end`, who has not.
+/// At `end`, describes the agents that have not.
 pub(super) async fn acknowledged(
     agents: &[Arc<Agent>], revision: Revision, end: Instant,
 ) -> Result<Vec<Instant>, String> {
@@ -155,14 +156,14 @@ pub(super) async fn acknowledged(
     all(agents, end, &format!("acknowledged {revision}"), first).await
 }
 
-/// What `look` finds at each of `agents`, once it finds something at all of them.
+/// Waits until `look` returns a value for each of `agents`, and returns those values.
 ///
 /// # Errors
-/// At `end`, where it did not.
+/// At `end`, describes the agents for which it has not.
 pub(super) async fn all<T>(
     agents: &[Arc<Agent>], end: Instant, what: &str, look: impl Fn(&Agent) -> Option<T>,
 ) -> Result<Vec<T>, String> {
-    // One after another: to look at thousands again and again would take a processor from them.
+    // Poll one agent at a time. Polling thousands repeatedly would take a CPU core away from them.
     let mut found = Vec::with_capacity(agents.len());
     while let Some(agent) = agents.get(found.len()) {
         if let Some(seen) = look(agent) {
@@ -184,7 +185,7 @@ mod tests {
     use crate::long::args::Args;
 
     #[test]
-    fn instances_go_round_the_agents_and_none_has_a_service_twice() {
+    fn instances_are_spread_evenly_without_duplicates() {
         for (agents, services, instances) in
             [(20, 5, 50), (20, 5, 20), (7, 3, 21), (2000, 500, 5000)]
         {

@@ -1,4 +1,4 @@
-//! What is done with the agents, in order, and what is asked of them at the end.
+//! Runs the phases of the scale test in order, and makes the final checks.
 
 mod changes;
 mod convergence;
@@ -23,23 +23,23 @@ use super::stats::{Usage, millis, round, spread, wire_bytes};
 use super::{FLEET, Options, Phase};
 use crate::cluster::Mesh;
 
-/// Longest wait for all agents to get one change.
+/// How long all agents may take to receive one change.
 const CHANGE_MAX: Duration = Duration::from_secs(60);
 
-/// The servers, the agents, and what was found so far.
+/// The servers, the agents and the results so far.
 pub(super) struct Phases<'a> {
     mesh: &'a mut Mesh,
     options: &'a Options,
     end: Instant,
     admin: Client,
     fleet: Fleet,
-    /// Policies applied so far.
+    /// The number of policies applied so far.
     applied: usize,
     pub(super) figures: Map<String, Value>,
     pub(super) failures: Vec<String>,
 }
 
-/// An apply that was answered.
+/// A completed policy apply.
 struct Applied {
     sent: Instant,
     answered: Instant,
@@ -61,8 +61,10 @@ impl<'a> Phases<'a> {
         Self { mesh, options, end, admin, fleet, applied: 0, figures, failures }
     }
 
+    /// Runs the selected phases.
+    ///
     /// # Errors
-    /// What did not come to its end.
+    /// Describes the phase that did not complete.
     pub(super) async fn run(&mut self) -> Result<(), String> {
         self.join().await?;
         let options = self.options;
@@ -93,7 +95,7 @@ impl<'a> Phases<'a> {
         Ok(())
     }
 
-    /// Every agent joins, registers, gets its certificates and all that it subscribes to.
+    /// Every agent enrolls, registers, and receives its certificates and all subscribed resources.
     async fn join(&mut self) -> Result<(), String> {
         let plans = plans(self.options, self.mesh.net.host(FLEET).ip, &apis(self.mesh));
         self.apply_rules(0..self.options.services).await?;
@@ -126,8 +128,8 @@ impl<'a> Phases<'a> {
         self.settle().await
     }
 
-    /// Who waited longer than a lease for its stream has lapsed, and rightly: that counts only from
-    /// when all are known to live.
+    /// Waits until all agents are alive and resets the counters. An agent that waited longer than a
+    /// lease for its stream was correctly considered dead.
     async fn settle(&mut self) -> Result<(), String> {
         self.servers_know_all().await?;
         self.until_all_healthy().await?;
@@ -143,7 +145,7 @@ impl<'a> Phases<'a> {
         all(&self.fleet.agents, self.by(CHANGE_MAX), "found all healthy", healthy).await.map(drop)
     }
 
-    /// Nothing happens but heartbeats.
+    /// Measures the cost of heartbeats alone.
     async fn idle(&mut self) {
         let (before, bytes, began) = (self.usage(), wire_bytes(), Instant::now());
         tokio::time::sleep(self.options.idle).await;
@@ -159,7 +161,7 @@ impl<'a> Phases<'a> {
         self.figures.insert("idle".to_owned(), figure);
     }
 
-    /// Puts a new rule in force for each of these services, in one apply.
+    /// Applies a new rule for each of these services in a single request.
     async fn apply_rules(&mut self, services: std::ops::Range<usize>) -> Result<Applied, String> {
         self.applied += 1;
         let name = self.rule();
@@ -182,24 +184,24 @@ impl<'a> Phases<'a> {
         Ok(Applied { sent, answered: Instant::now(), revision: answer.revision })
     }
 
-    /// The name of the rule applied last.
+    /// Returns the name of the last applied rule.
     fn rule(&self) -> String {
         format!("change-{}", self.applied)
     }
 
-    /// Whether the rule applied last is in force at an agent that hosts `service`.
+    /// Returns whether an agent that hosts `service` has the last applied rule.
     fn has_rule(&self, agent: &Agent, service: &ServiceName) -> bool {
         let (now, rule) = (agent.live.load(), self.rule());
         let rules = now.access.get(service).map(|access| access.rules.as_slice());
         rules.unwrap_or_default().iter().any(|found| found.id.to_string().ends_with(&rule))
     }
 
-    /// The deadline of a wait of at most `longest`.
+    /// Returns the deadline for a wait of at most `longest`.
     fn by(&self, longest: Duration) -> Instant {
         (Instant::now() + longest).min(self.end)
     }
 
-    /// What each server's process has used.
+    /// Returns the resource usage of each server process.
     fn usage(&self) -> Vec<Usage> {
         let servers = self.mesh.server_names();
         let pid = |name: &String| self.mesh.server(name).process.as_ref().map(|own| own.pid());
@@ -210,13 +212,13 @@ impl<'a> Phases<'a> {
         round(total / self.options.agents as f64)
     }
 
-    /// Bytes on the agents' wire since `before`, both ways, for each agent.
+    /// Returns the bytes per agent sent and received since `before`.
     fn bytes_each(&self, before: Option<(u64, u64)>) -> Option<f64> {
         let ((in_before, out_before), (bytes_in, bytes_out)) = (before?, wire_bytes()?);
         Some(self.each((bytes_in - in_before + bytes_out - out_before) as f64))
     }
 
-    /// Until servers were killed, no stream had a reason to end.
+    /// Checks that no stream has closed. None should before the disruptive phases.
     fn no_stream_ended(&mut self) {
         let ends = |agent: &Arc<Agent>| agent.seen().ends.clone();
         let ends: Vec<String> = self.fleet.agents.iter().flat_map(ends).collect();
@@ -226,7 +228,7 @@ impl<'a> Phases<'a> {
         }
     }
 
-    /// What no agent may ever see.
+    /// Reports protocol violations and live agents that were marked as gone.
     pub(super) fn verdict(&mut self) {
         let faults = |agent: &Arc<Agent>| agent.seen().faults.clone();
         let faults: Vec<_> = self.fleet.agents.iter().flat_map(faults).collect();
@@ -250,18 +252,18 @@ impl<'a> Phases<'a> {
     }
 }
 
-/// The servers' APIs.
+/// Returns the servers' API addresses.
 fn apis(mesh: &Mesh) -> Vec<String> {
     mesh.server_names().iter().map(|name| mesh.server(name).api()).collect()
 }
 
-/// Milliseconds of processor that all servers used between.
+/// Returns the CPU milliseconds that all servers used between two samples.
 fn cpu_between(before: &[Usage], after: &[Usage]) -> f64 {
     let used = |(before, after): (&Usage, &Usage)| after.cpu.saturating_sub(before.cpu);
     before.iter().zip(after).map(used).sum::<Duration>().as_secs_f64() * 1e3
 }
 
-/// KiB by which all servers grew.
+/// Returns the total memory growth of all servers in KiB.
 fn grown(before: &[Usage], after: &[Usage]) -> f64 {
     let total = |all: &[Usage]| all.iter().map(|usage| usage.rss_kib).sum::<u64>() as f64;
     total(after) - total(before)

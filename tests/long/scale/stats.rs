@@ -1,11 +1,11 @@
-//! Figures: spreads of times, and what processes and wires used.
+//! Measurements: latency percentiles, process resource usage and network traffic.
 
 use std::fs;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-/// Median, 99th percentile and maximum of times, in milliseconds.
+/// Returns the median, 99th percentile and maximum of `times`, in milliseconds.
 pub(in crate::long) fn spread(mut times: Vec<Duration>) -> Value {
     times.sort_unstable();
     let at = |permille: usize| {
@@ -15,27 +15,27 @@ pub(in crate::long) fn spread(mut times: Vec<Duration>) -> Value {
     json!({ "p50_ms": at(500), "p99_ms": at(990), "max_ms": at(1000), "count": times.len() })
 }
 
-/// Milliseconds with one decimal.
+/// Converts to milliseconds with one decimal place.
 pub(super) fn millis(time: Duration) -> f64 {
     round(time.as_secs_f64() * 1e3)
 }
 
-/// One decimal.
+/// Rounds to one decimal place.
 pub(super) fn round(number: f64) -> f64 {
     (number * 10.0).round() / 10.0
 }
 
-/// What a process has used so far.
+/// A process's resource usage so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Usage {
-    /// On any core, user and system.
+    /// The total user and system CPU time.
     pub(super) cpu: Duration,
-    /// Resident, in KiB.
+    /// Resident memory, in KiB.
     pub(super) rss_kib: u64,
 }
 
 impl Usage {
-    /// Of the process `pid`; `None` if it is gone.
+    /// Reads the usage of the process `pid`. Returns `None` if it has exited.
     pub(super) fn of(pid: i32) -> Option<Self> {
         let tasks = fs::read_dir(format!("/proc/{pid}/task")).ok()?;
         let on_core = |task: fs::DirEntry| {
@@ -50,7 +50,7 @@ impl Usage {
     }
 }
 
-/// Bytes that this thread's host has received and sent over `eth0`.
+/// Returns the bytes received and sent on `eth0` in this thread's network namespace.
 pub(super) fn wire_bytes() -> Option<(u64, u64)> {
     wire_of(&fs::read_to_string("/proc/thread-self/net/dev").ok()?)
 }
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spreads_take_the_nearest_rank() {
+    fn percentiles_use_nearest_rank() {
         let times = (1..=200).rev().map(Duration::from_millis).collect();
         let want = json!({ "p50_ms": 100.0, "p99_ms": 198.0, "max_ms": 200.0, "count": 200 });
         assert_eq!(spread(times), want);
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_is_read_of_a_process() {
+    fn process_usage_is_read() {
         let own = i32::try_from(std::process::id()).unwrap();
         let usage = Usage::of(own).unwrap();
         assert!(usage.rss_kib > 0 && usage.cpu > Duration::ZERO);

@@ -1,5 +1,5 @@
-//! Connections of HTTP/2. The clients share the processors with what they measure, so both systems
-//! get the same ones.
+//! HTTP/2 client connections. The clients share the CPUs with the servers under test, so both
+//! systems use the same client code.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use super::load::turn;
 #[derive(Clone)]
 pub(super) struct Lines {
     senders: Arc<[SendRequest<Full<Bytes>>]>,
-    /// What drives them, until the last client is dropped.
+    /// The connection driver tasks, which run until the last client is dropped.
     _drivers: Arc<JoinSet<()>>,
 }
 
@@ -37,7 +37,7 @@ impl Lines {
         Self { senders: senders.into(), _drivers: Arc::new(drivers) }
     }
 
-    /// Sends the `count`th request of `client`; all of its answer, if that has status 200.
+    /// Sends request number `count` of `client`. Returns the response body if the status is 200.
     pub(super) async fn send(
         &self, (client, count): (usize, usize), head: Builder, body: Vec<u8>,
     ) -> Result<Collected<Bytes>, String> {

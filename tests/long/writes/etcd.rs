@@ -1,4 +1,4 @@
-//! etcd: a cluster of its own processes, and puts over gRPC.
+//! Runs an etcd cluster and sends it puts over gRPC.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,13 +13,13 @@ use crate::eventually;
 use crate::net::Host;
 use crate::process::{Process, output};
 
-/// Its processes, one on each host; ended when dropped.
+/// An etcd cluster with one process per host, stopped on drop.
 pub(super) struct Etcd {
     _members: Vec<Process>,
 }
 
 impl Etcd {
-    /// Starts a cluster with default settings; its data lies below `dir`.
+    /// Starts a cluster with default settings and its data under `dir`.
     pub(super) fn start(hosts: &[Host], dir: &Path) -> Self {
         let peers = hosts.iter().map(|host| format!("{}=http://{}:2380", host.name, host.ip));
         let peers = peers.collect::<Vec<_>>().join(",");
@@ -60,7 +60,7 @@ fn endpoint(host: &Host) -> String {
     format!("http://{}:2379", host.ip)
 }
 
-/// The endpoint whose member is the leader that all name.
+/// Returns the endpoint of the member that reports itself as the leader.
 fn leader_of(status: &str) -> Option<String> {
     let status: Value = serde_json::from_str(status).ok()?;
     let leads = |one: &&Value| {
@@ -97,7 +97,7 @@ impl Writer for Client {
     }
 }
 
-/// A message of gRPC with a `PutRequest`: its fields 1 and 2 are key and value.
+/// Encodes a gRPC message with a `PutRequest`, whose fields 1 and 2 are the key and the value.
 fn put(key: &str, value: &str) -> Vec<u8> {
     let mut message = Vec::new();
     for (field, bytes) in [(1u8, key), (2, value)] {
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_put_is_written_as_protobuf_writes_it() {
+    fn put_matches_protobuf_encoding() {
         assert_eq!(put("k", "v"), [0, 0, 0, 0, 6, 0x0a, 1, b'k', 0x12, 1, b'v']);
         let long = put("k", &"v".repeat(256));
         assert_eq!(long[8..11], [0x12, 0x80, 0x02], "256 takes two bytes");
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leader_is_who_names_itself() {
+    fn leader_is_member_that_names_itself() {
         let status = |own: u64| {
             serde_json::json!({
                 "Endpoint": format!("http://10.0.0.{own}:2379"),

@@ -1,4 +1,4 @@
-//! Clients that write one value after the other.
+//! Closed-loop clients that write one value after another.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
 
-/// Something that can be written to.
+/// A system that accepts writes.
 pub(super) trait Writer: Clone + Send + Sync + 'static {
-    /// Has `client` write its `count`th value; done once that is durable.
+    /// Writes value number `count` of `client`, and completes once it is durable.
     fn write(&self, client: usize, count: usize)
     -> impl Future<Output = Result<(), String>> + Send;
 }
 
-/// What one measurement gave.
+/// The results of one measurement.
 #[derive(Clone, Debug)]
 pub(super) struct Figures {
     pub(super) per_second: f64,
@@ -31,7 +31,7 @@ impl fmt::Display for Figures {
     }
 }
 
-/// The writes of one measurement, which is taken in slices.
+/// The writes of one measurement, which is collected in time slices.
 #[derive(Debug, Default)]
 pub(super) struct Taken {
     took: Vec<Duration>,
@@ -40,7 +40,7 @@ pub(super) struct Taken {
 }
 
 impl Taken {
-    /// Has `clients` write for `time`, after a fifth of it that does not count.
+    /// Runs `clients` writers for `time`, after a warm-up of a fifth of that.
     pub(super) async fn measure(&mut self, writer: &impl Writer, clients: usize, time: Duration) {
         let from = Instant::now() + time / 5;
         let mut running = JoinSet::new();
@@ -52,11 +52,11 @@ impl Taken {
             self.took.extend(times);
             self.errors += failed;
         }
-        // until the last write ended: a stall counts whole
+        // Count until the last write has finished, so that a stall is fully included.
         self.time += from.elapsed();
     }
 
-    /// How many writes were tried.
+    /// Returns the number of writes attempted.
     pub(super) fn len(&self) -> usize {
         self.took.len() + self.errors
     }
@@ -71,12 +71,14 @@ impl Taken {
     }
 }
 
-/// How long each write took that ended after `from`, and how many failed.
+/// Runs one client. Returns the latency of each write that finished after `from`, and the number of
+/// failures.
 async fn one(
     writer: impl Writer, client: usize, from: Instant, until: Instant,
 ) -> (Vec<Duration>, usize) {
     let (mut took, mut errors) = (Vec::new(), 0);
-    // from where the last slice cannot have ended: the same value again would change nothing
+    // Start beyond any earlier slice's counter, because writing the same value again would be a
+    // no-op.
     let first = SLICES.fetch_add(1, Ordering::Relaxed) << 20;
     for count in first.. {
         let began = Instant::now();
@@ -99,17 +101,17 @@ async fn one(
     (took, errors)
 }
 
-/// How many clients have begun a slice.
+/// The number of client slices started so far.
 static SLICES: AtomicUsize = AtomicUsize::new(0);
 
-/// A value that no other write has, of `bytes` bytes.
+/// Returns a unique value of `bytes` bytes.
 pub(super) fn value(client: usize, count: usize, bytes: usize) -> String {
     let mut text = format!("{client}-{count}-");
     text.extend(std::iter::repeat_n('x', bytes.saturating_sub(text.len())));
     text
 }
 
-/// Which of `all` a client's next write goes over: they share them in turn.
+/// Picks the connection for a client's next write, round robin.
 pub(super) fn turn<T>(all: &Arc<[T]>, client: usize, count: usize) -> &T {
     &all[(client + count) % all.len()]
 }
@@ -130,7 +132,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_fails_counts_as_no_write() {
+    async fn failed_writes_are_not_counted() {
         let slow = Slow::default();
         let mut taken = Taken::default();
         taken.measure(&slow, 2, Duration::from_millis(150)).await;

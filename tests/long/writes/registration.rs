@@ -1,4 +1,5 @@
-//! Registrations over the API, by nodes with certificates of their own.
+//! Writes to the mesh: instance registrations through the API, by nodes with their own
+//! certificates.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -20,7 +21,7 @@ use super::VALUE_BYTES;
 use super::connections::{Lines, dial};
 use super::load::{Writer, value};
 
-/// What the nodes may host.
+/// The service that the nodes may host.
 pub(super) const SERVICE: &str = "written";
 
 /// The nodes that write.
@@ -28,7 +29,7 @@ pub(super) const SERVICE: &str = "written";
 pub(super) struct Ours(Uri, Lines);
 
 impl Ours {
-    /// Enrols a node by each of `tokens`.
+    /// Enrols one node per token and connects it.
     pub(super) async fn connect(server: &str, tokens: &[String]) -> Self {
         let mut nodes = Vec::new();
         for (at, token) in tokens.iter().enumerate() {

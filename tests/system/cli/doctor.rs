@@ -1,4 +1,4 @@
-//! `mesh doctor` on real hosts: what is well, and what is not, each with what to do.
+//! Tests `mesh doctor` on real hosts, both healthy and broken.
 
 use std::fs;
 
@@ -11,7 +11,7 @@ use crate::turn;
 
 const ORDERS: &str = "[instance.orders-1]\nservice = \"orders\"\nport = 8081\n";
 
-/// What the doctor finds on `host` about `topic`, with its exit code.
+/// Runs `mesh doctor` for `topic` on `host`, and returns the exit code and the findings.
 fn asked(mesh: &Mesh, host: &str, topic: &str) -> (Option<i32>, Vec<Value>) {
     let dir = mesh.folder(host);
     let (agent, server) = (dir.join("agent.toml"), dir.join("meshd.toml"));
@@ -26,7 +26,7 @@ fn asked(mesh: &Mesh, host: &str, topic: &str) -> (Option<i32>, Vec<Value>) {
     (ran.code, findings)
 }
 
-/// The verdict on `check`, and what was found.
+/// Returns the verdict and the description of the finding for `check`.
 fn on(findings: &[Value], check: &str) -> (String, String) {
     let found = findings.iter().find(|one| one["check"] == check);
     let found = found.unwrap_or_else(|| panic!("nothing about {check}: {findings:#?}"));
@@ -35,7 +35,7 @@ fn on(findings: &[Value], check: &str) -> (String, String) {
 }
 
 #[test]
-fn the_doctor_finds_what_is_wrong_and_nothing_else() {
+fn doctor_reports_only_real_problems() {
     let _turn = turn();
     if !has(&[Needs::Root]) || !has(&["ip", "nsenter", "curl"].map(Needs::Program)) {
         return;

@@ -1,15 +1,15 @@
-//! Files that are wrong, for every way in which one reaches the mesh: what is in them, where the
-//! error is, and what must be said about it.
+//! Invalid files for the tests of every input path, each with the expected error position and
+//! message.
 
-/// One wrong file.
+/// One invalid file.
 pub(crate) struct Row {
-    /// For who reads a failure.
+    /// A description for failure messages.
     pub(crate) what: &'static str,
-    /// The file.
+    /// The file's contents.
     pub(crate) text: Vec<u8>,
-    /// `LINE:COLUMN` of the error, or its beginning.
+    /// The error's `LINE:COLUMN`, or a prefix of it.
     pub(crate) place: &'static str,
-    /// What was found, and what is expected.
+    /// The strings that the error must contain: what was found and what was expected.
     pub(crate) words: &'static [&'static str],
 }
 
@@ -20,15 +20,15 @@ fn row(
     Row { what, text: text.into(), place, words }
 }
 
-/// Wrong as TOML, so in policy and in host files alike: `head` is the first line, a table's, and
-/// `key = "value"` a line that may follow it.
+/// Returns files with TOML errors, which apply to both policy and host files. `head` is a table
+/// header for the first line, and `key = "value"` is a valid line in that table.
 pub(crate) fn toml(head: &str, key: &str, value: &str) -> Vec<Row> {
     let line = |line: &str| format!("{head}\n{line}\n").into_bytes();
     let joined = |parts: &[&[u8]]| parts.concat();
     let good = format!("{key} = \"{value}\"");
     let deep = "[".repeat(10_000);
     let dotted = vec!["a"; 10_000].join(".");
-    // Its first letter is Cyrillic.
+    // The key's first letter is Cyrillic.
     let alike = format!("\u{440}{key} = \"{value}\"");
     let utf16: Vec<u8> = "\u{feff}[a]".encode_utf16().flat_map(u16::to_le_bytes).collect();
     vec![
@@ -98,7 +98,7 @@ pub(crate) fn toml(head: &str, key: &str, value: &str) -> Vec<Row> {
     ]
 }
 
-/// Wrong as policy.
+/// Returns files that are invalid as policy.
 pub(crate) fn policy() -> Vec<Row> {
     let service = |line: &str| format!("[service.orders]\n{line}\n");
     let duration = &["expected a duration such as \"250ms\""];
@@ -141,7 +141,7 @@ pub(crate) fn policy() -> Vec<Row> {
     ]
 }
 
-/// Wrong as a host's file.
+/// Returns files that are invalid as host files.
 pub(crate) fn host() -> Vec<Row> {
     let web = |line: &str| format!("[instance.web-2]\nservice = \"web\"\n{line}\n");
     vec![

@@ -1,5 +1,5 @@
-//! Files and names that are wrong, by the commands, the API and a host's folder: each is refused
-//! with its place, what was found and what is expected, and nothing of it is in force.
+//! Tests invalid files and names given to the CLI, the API and a host's service directory. Each is
+//! rejected with its position, what was found and what was expected, and none of it is applied.
 
 use std::fs;
 use std::path::Path;
@@ -26,7 +26,8 @@ fn mesh(hosts: &[&str]) -> Option<Mesh> {
     Some(mesh)
 }
 
-/// What of `row` is not in `said`, which is about the file `name`.
+/// Returns the expected parts of `row` that are missing from `said`, an error about the file
+/// `name`.
 fn unsaid<'r>(row: &'r Row, name: &str, said: &str) -> Vec<&'r str> {
     let placed = said.contains(&format!("{name}:{}", row.place));
     let words = row.words.iter().copied().filter(|word| !said.contains(word));
@@ -34,7 +35,7 @@ fn unsaid<'r>(row: &'r Row, name: &str, said: &str) -> Vec<&'r str> {
 }
 
 #[test]
-fn a_wrong_policy_is_refused_by_lint_apply_and_the_api() {
+fn invalid_policy_is_rejected_by_lint_apply_and_api() {
     let _turn = turn();
     let Some(mesh) = mesh(&["ctl-1"]) else { return };
     let before = version(&mesh);
@@ -46,7 +47,7 @@ fn a_wrong_policy_is_refused_by_lint_apply_and_the_api() {
         fs::write(&file, &row.text).unwrap();
         for command in ["lint", "apply"] {
             let ran = mesh.cli(&[command, path(&file)]);
-            // To look is the purpose of `lint`: what it finds is its output.
+            // For `lint`, the problems are the normal output.
             let said = if command == "lint" { &ran.stdout } else { &ran.stderr };
             let unsaid = unsaid(row, path(&file), said);
             if ran.code != Some(1) || !unsaid.is_empty() {
@@ -63,12 +64,13 @@ fn a_wrong_policy_is_refused_by_lint_apply_and_the_api() {
     println!("measured: {} wrong policies, each by lint, apply and the API", rows.len());
 }
 
-/// What the API says wrongly of `row`. What is no UTF-8 is no JSON either.
+/// Describes how the API's response to `row` differs from the expected one. Skips files that are
+/// not UTF-8, which JSON cannot carry.
 fn wrong_by_api(mesh: &Mesh, row: &Row) -> Option<String> {
     let text = std::str::from_utf8(&row.text).ok()?;
     let (status, answer) = apply_by_api(mesh, &apply_body("row.toml", text));
     if row.text.len() > 1 << 20 {
-        // Too large for a request at all.
+        // The request itself is too large.
         return (status != "413").then(|| format!("{}, API: {status} {answer}", row.what));
     }
     let answer: Value = serde_json::from_str(&answer).unwrap_or_default();
@@ -83,7 +85,8 @@ fn several_faults_at_once(mesh: &Mesh, file: &Path) {
     both.bad(1, "row.toml:1:10").bad(1, "row.toml:3:3").bad(1, "nothing was changed");
 }
 
-/// What a file refers to may be in force already; what is nowhere is told by the path given.
+/// A file may refer to policy that is already applied. An unresolved reference is reported with the
+/// path as given.
 fn one_file_speaks_of_another(mesh: &Mesh, file: &Path) {
     let rule = "[[allow.orders]]\nname = \"r\"\nfrom = [\"web\"]\nhttp = [{ path = \"/\" }]\n";
     fs::write(file, rule.replace("orders", "nowhere")).unwrap();
@@ -101,7 +104,7 @@ fn windows_line_ends_are_fine(mesh: &Mesh, file: &Path) {
     assert!(shown.contains("protocol = \"tcp\"") && !shown.contains('\r'), "{shown:?}");
 }
 
-/// Names that are none, and what is said of each.
+/// Invalid names and the expected error for each.
 const NO_NAMES: &[(&str, &str)] = &[
     ("Orders", "'O' at byte 0"),
     ("or_ders", "'_' at byte 2"),
@@ -111,7 +114,7 @@ const NO_NAMES: &[(&str, &str)] = &[
     ("or ders", "' ' at byte 2"),
     ("-orders", "'-' at byte 0"),
     ("orders-", "'-' at byte 6"),
-    // Letters of Cyrillic and of full width, a joiner that shows nothing, one that folds to k.
+    // Cyrillic and full-width letters, a zero-width joiner, and a character that case-folds to `k`.
     ("\u{43e}rders", "(U+043E) at byte 0"),
     ("\u{ff4f}rders", "(U+FF4F) at byte 0"),
     ("or\u{200d}ders", "(U+200D) at byte 2"),
@@ -123,10 +126,11 @@ const NO_NAMES: &[(&str, &str)] = &[
     ("or\0ders", "'\\0' at byte 2"),
 ];
 
-/// Names of the mesh's own parts, that no service may have.
+/// Names reserved for the mesh's own components.
 const RESERVED: &[&str] = &["meshd", "mesh-agent", "mesh", "admin", "localhost"];
 
-/// Where names stand in files: the text around one, its place, and whether it is a service's.
+/// Where names appear in files: the surrounding text, the position, and whether it is a service
+/// name.
 const PLACES: &[(&str, &str, bool)] = &[
     ("[service.NAME]\nprotocol = \"http\"\n", "1:10", true),
     ("[[allow.NAME]]\nfrom = [\"web\"]\n", "1:9", true),
@@ -144,7 +148,7 @@ const PLACES: &[(&str, &str, bool)] = &[
 ];
 
 #[test]
-fn a_wrong_name_is_refused_wherever_it_is_given() {
+fn invalid_name_is_rejected_everywhere() {
     let _turn = turn();
     let Some(mut mesh) = mesh(&["ctl-1", "n1"]) else { return };
     mesh.add_agent("n1", "*", "");
@@ -175,10 +179,10 @@ fn a_wrong_name_is_refused_wherever_it_is_given() {
     println!("measured: {} names in {} places each", names.len(), PLACES.len() + 7);
 }
 
-/// Commands that take a name, with what they do wrong given `name`.
+/// Runs the commands that take a name, and describes each that does not reject `name` as expected.
 fn wrong_by_commands(mesh: &Mesh, name: &str, say: &str, reserved: bool) -> Vec<String> {
     let agent = mesh.agent("n1");
-    // No command line holds NUL, and what begins with a hyphen is an option.
+    // A command line cannot contain NUL, and a leading hyphen starts an option.
     if name.contains('\0') || name.starts_with('-') {
         return Vec::new();
     }
@@ -205,7 +209,7 @@ fn wrong_by_commands(mesh: &Mesh, name: &str, say: &str, reserved: bool) -> Vec<
 const WEB_2: &str = "[instance.web-2]\nservice = \"web\"\nport = 8082\n";
 
 #[test]
-fn a_wrong_host_file_leaves_what_was_good_in_force() {
+fn invalid_host_file_keeps_last_good_version() {
     let _turn = turn();
     let Some(mut mesh) = mesh(&["ctl-1", "n1"]) else { return };
     mesh.add_agent("n1", "web", "[instance.web-1]\nservice = \"web\"\nport = 8081\n");
@@ -221,7 +225,7 @@ fn a_wrong_host_file_leaves_what_was_good_in_force() {
         let lint = mesh.cli(&["lint", path(&web)]);
         let good = lint.code == Some(1) && unsaid(row, path(&web), &lint.stdout).is_empty();
         assert!(good, "{}: {lint:?}", row.what);
-        // A good file beside it, so that the wrong one is known to have been read.
+        // Also write a valid file, to know when the invalid one has been read.
         port += 1;
         fs::write(&other, format!("[instance.web-3]\nservice = \"web\"\nport = {port}\n")).unwrap();
         let listed = eventually("the other file loads", Duration::from_secs(10), || {
@@ -236,11 +240,11 @@ fn a_wrong_host_file_leaves_what_was_good_in_force() {
     }
     registered(&mesh, &[("web-1", 8081), ("web-2", 8082), ("web-3", port)]);
     status_tells_of(&mesh, &format!("{}:4:", web.display()));
-    // Mended, with the line ends of Windows.
+    // Fix the file, using Windows line endings.
     fs::write(&web, WEB_2.replace("8082", "8083").replace('\n', "\r\n")).unwrap();
     registered(&mesh, &[("web-1", 8081), ("web-2", 8083), ("web-3", port)]);
     mesh.wait_synced();
-    // A wrong file that goes takes what it had declared with it.
+    // Removing an invalid file removes the instances of its last good version.
     fs::write(&web, "[instance").unwrap();
     status_tells_of(&mesh, &format!("{}:1:", web.display()));
     fs::remove_file(&web).unwrap();
@@ -249,7 +253,7 @@ fn a_wrong_host_file_leaves_what_was_good_in_force() {
     println!("measured: {} wrong host files on a running agent", rows.len());
 }
 
-/// Waits until the servers know these instances of n1, by name and port, and no others.
+/// Waits until the servers have exactly these instances of n1, by name and port.
 fn registered(mesh: &Mesh, want: &[(&str, u64)]) {
     eventually(&format!("{want:?} is registered"), Duration::from_secs(10), || {
         let node = mesh.json(&["node", "show", "n1"]);
@@ -260,7 +264,7 @@ fn registered(mesh: &Mesh, want: &[(&str, u64)]) {
     });
 }
 
-/// Waits until `mesh status` ends with 1 and names n1 and the place.
+/// Waits until `mesh status` exits with 1 and mentions n1 and `place`.
 fn status_tells_of(mesh: &Mesh, place: &str) {
     eventually(&format!("the status tells of {place}"), Duration::from_secs(15), || {
         let ran = mesh.cli(&["status"]);

@@ -1,4 +1,4 @@
-//! Input that is wrong: each a clear refusal that says what to do, and nothing changes.
+//! Tests invalid input: each case must get a clear error with a remedy, and change nothing.
 
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
@@ -16,7 +16,7 @@ const NOBODY: u32 = 65_534;
 const WEB: &str = "[instance.web-1]\nservice = \"web\"\nport = 8080\n";
 
 #[test]
-fn wrong_input_is_refused_and_changes_nothing() {
+fn invalid_input_is_rejected_without_changes() {
     let _turn = turn();
     if !has(&[Needs::Root]) || !has(&["ip", "nsenter", "setpriv", "curl"].map(Needs::Program)) {
         return;
@@ -31,12 +31,12 @@ fn wrong_input_is_refused_and_changes_nothing() {
     a_port_taken_from_the_agent(&mut mesh);
 }
 
-/// The version of policy in force.
+/// Returns the active policy version.
 pub(crate) fn version(mesh: &Mesh) -> u64 {
     mesh.json(&["status"])["status"]["policy_version"].as_u64().unwrap()
 }
 
-/// The server does not rely on what the command has looked at.
+/// Checks that the server validates policy itself, without relying on the CLI.
 fn policy_past_the_command(mesh: &Mesh) {
     let before = version(mesh);
     let bad = "[service.orders]\ntimeot = \"2s\"\n";
@@ -56,7 +56,7 @@ fn policy_past_the_command(mesh: &Mesh) {
     assert_eq!(version(mesh), before, "policy changed");
 }
 
-/// Posts `text` as an apply, past the command: the status and the body of the answer.
+/// Posts `text` directly to the apply API. Returns the response's status and body.
 pub(crate) fn apply_by_api(mesh: &Mesh, text: &str) -> (String, String) {
     let (body, header) = (mesh.folder("api").join("body"), mesh.folder("api").join("header"));
     let token = fs::read_to_string(mesh.admin_token()).unwrap();
@@ -64,7 +64,8 @@ pub(crate) fn apply_by_api(mesh: &Mesh, text: &str) -> (String, String) {
     fs::write(&body, text).unwrap();
     let server = mesh.server("ctl-1");
     let mut curl = server.host.command("curl");
-    // Over HTTP/2 it takes an answer that does not wait for all of a body for an error.
+    // Use HTTP/1.1, because over HTTP/2 curl treats a response that arrives before the whole body
+    // was sent as an error.
     curl.args(["-skS", "--http1.1", "-w", " %{http_code}", "--max-time", "10", "-X", "POST"]);
     curl.args(["-H", "content-type: application/json"]);
     curl.args(["-H", &format!("@{}", header.display())]);
@@ -75,7 +76,7 @@ pub(crate) fn apply_by_api(mesh: &Mesh, text: &str) -> (String, String) {
     (status.to_owned(), format!("{answer}{}", ran.stderr))
 }
 
-/// The body of an apply of one file.
+/// Returns the request body that applies one file.
 pub(crate) fn apply_body(name: &str, text: &str) -> String {
     serde_json::json!({
         "expected": null, "files": [[name, text]], "prune": false, "dry_run": false, "message": "",
@@ -83,7 +84,7 @@ pub(crate) fn apply_body(name: &str, text: &str) -> String {
     .to_string()
 }
 
-/// Starts the agent on `host`, which must end with `said` in its log.
+/// Starts the agent on `host` and asserts that it fails with all of `said` in its log.
 fn ends(mesh: &mut Mesh, host: &str, said: &[&str]) {
     let agent = mesh.agent_mut(host);
     let before = fs::read_to_string(agent.dir.join("log")).unwrap_or_default().len();
@@ -156,7 +157,7 @@ fn another_user_on_the_agents_socket(mesh: &Mesh) {
     let agent = mesh.agent("n1");
     agent.local_cli(None, &["service", "list"]).good();
     agent.local_cli(Some(NOBODY), &["service", "list"]).bad(1, "run this as root or as a member");
-    // Even where the file lets everybody in, the agent asks the kernel who it is.
+    // Even if the file mode allows everyone, the agent checks the peer's credentials.
     let socket = agent.dir.join("agent.sock");
     fs::set_permissions(&socket, fs::Permissions::from_mode(0o666)).unwrap();
     let add = ["service", "add", "evil", "--port", "1"];

@@ -21,21 +21,21 @@ const NEEDS: &[Needs] = &[
     Needs::Program("nginx"),
 ];
 const NAMES: [&str; 4] = ["ctl-1", "ctl-2", "ctl-3", "web-1"];
-/// Longer than the README says that anything takes.
+/// A timeout longer than any step in the README should take.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// What is done with a block of the page, in the order of the page.
+/// How to execute a code block of the README, in document order.
 enum Step {
-    /// Typed on a host.
+    /// Run on one host.
     Type(&'static str),
-    /// Typed on a host, then on others with their name for the first one's.
+    /// Run on the first host, and then on the others with their name substituted for it.
     Each(&'static [&'static str]),
-    /// Written to a file on a host; the page names both before the block.
+    /// Write to a file on a host. The text before the block names both.
     File(&'static str, &'static str),
 }
 
 #[test]
-fn the_five_minutes_of_the_readme_work_as_written() {
+fn readme_quick_start_works_as_written() {
     if !has(NEEDS) {
         return;
     }
@@ -67,7 +67,7 @@ fn the_five_minutes_of_the_readme_work_as_written() {
     lab.any_server_may_be_lost();
 }
 
-/// Hosts with files of their own, and what runs there.
+/// Hosts with private file systems, and their processes.
 struct Lab {
     machines: Vec<Machine>,
     units: Units,
@@ -96,7 +96,7 @@ impl Lab {
         self.machines.iter_mut().find(|machine| machine.host.name == name).unwrap()
     }
 
-    /// Takes the blocks of `part` one by one.
+    /// Executes the code blocks of `part` in order.
     fn follow(&mut self, part: &str, steps: &[Step]) {
         let blocks = blocks(part);
         let page: Vec<&str> = blocks.iter().map(|(_, block)| block.as_str()).collect();
@@ -119,7 +119,8 @@ impl Lab {
         }
     }
 
-    /// The block of `first`, on `host` under its name. Tokens are made where the admin's is.
+    /// Runs the block written for `first` on `host`, substituting its name. Tokens are created on
+    /// the host with the admin token.
     fn typed_as(&mut self, first: &str, host: &str, block: &str) {
         if block.starts_with("mesh server add") {
             return self.typed("ctl-1", &block.replace(first, host));
@@ -129,7 +130,7 @@ impl Lab {
             let token = fs::read(self.at("ctl-1").path(&file)).unwrap();
             fs::write(self.at(host).path(&file), token).unwrap();
         }
-        // The server that is joined keeps its name.
+        // The name of the server being joined is not substituted.
         let own = block.replace(&format!("/root/{first}.token"), &file);
         let own = if first == "ctl-1" { own } else { own.replace(first, host) };
         self.typed(host, &own);
@@ -142,7 +143,7 @@ impl Lab {
         }
     }
 
-    /// What the page says of callers: web may GET, nothing else, and nobody else may anything.
+    /// Checks the README's claims: web may GET and nothing else, and other callers are denied.
     fn only_web_gets_through(&self) {
         let code = |who: &str, method: &str| {
             let ran = self.call(who, &["-X", method, "http://127.0.0.1:9001/v2/x"]);
@@ -157,7 +158,7 @@ impl Lab {
         assert_eq!(code("other.service", "GET").as_deref(), Some("403"));
     }
 
-    /// curl on web-1 from within a unit; the last line is the status.
+    /// Runs curl on web-1 inside a unit. The last line of output is the status.
     fn call(&self, unit: &str, args: &[&str]) -> Ran {
         let mut command = Command::new("sh");
         command.args(["-c", "echo $$ > \"$0\"/cgroup.procs && exec \"$@\""]);
@@ -168,7 +169,8 @@ impl Lab {
         output(command, Duration::from_secs(10))
     }
 
-    /// Each server is stopped in turn: agents go to another, one of which takes writes.
+    /// Stops each server in turn. Agents must move to another server, and writes must still
+    /// succeed.
     fn any_server_may_be_lost(&mut self) {
         let all = "MESH_ADDR=ctl-1:7300,ctl-2:7300,ctl-3:7300";
         let well = format!("{all} mesh status");
@@ -191,7 +193,8 @@ impl Lab {
     }
 }
 
-/// `/etc/hosts` of the host `own` as Debian's installer writes it: its own name leads to loopback.
+/// Returns `/etc/hosts` for the host `own` as Debian's installer writes it, with its own name on
+/// loopback.
 fn hosts_file(net: &Net, own: &str) -> String {
     let names = NAMES.map(|name| match name == own {
         true => format!("127.0.1.1 {name}\n"),
@@ -220,11 +223,11 @@ fn blocks(page: &str) -> Vec<(String, String)> {
     all
 }
 
-/// A host that looks as one does after the installation: its own name, `/etc`, `/root`, `/run` and
-/// `/var/lib`. Nothing of that is on this machine's disk, and all of it ends with `init`.
+/// A freshly installed host with its own hostname, `/etc`, `/root`, `/run` and `/var/lib`. They are
+/// on a tmpfs that disappears when `init` exits.
 struct Machine {
     host: Host,
-    /// What runs, by unit.
+    /// The running processes, by unit.
     running: Vec<(String, Process, Notify)>,
     init: Process,
     dir: PathBuf,
@@ -246,7 +249,7 @@ impl Machine {
         Self { host: host.clone(), running: Vec::new(), init, dir, cgroup_root }
     }
 
-    /// A path of this host as it is reached from outside.
+    /// Returns the path through which a file on this host is reached from outside.
     fn path(&self, file: &str) -> PathBuf {
         let file = Path::new("/root").join(file);
         Path::new(&format!("/proc/{}/root", self.init.pid())).join(file.strip_prefix("/").unwrap())
@@ -258,7 +261,7 @@ impl Machine {
         fs::write(path, text).unwrap();
     }
 
-    /// A command in this host, where the binaries are on the path.
+    /// Returns a command that runs on this host, with the binaries on the path.
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new("nsenter");
         let target = format!("--target={}", self.init.pid());
@@ -274,7 +277,7 @@ impl Machine {
         output(command, Duration::from_secs(70))
     }
 
-    /// Types a line; its comment on the page may tell the exit code and what is said.
+    /// Runs a line. Its comment in the README may specify the exit code and output.
     fn typed(&mut self, line: &str, comment: &str) {
         if let Some(args) = line.strip_prefix("systemctl ") {
             return self.systemctl(args);
@@ -284,17 +287,17 @@ impl Machine {
             None => ("0", ""),
         };
         let code = code.parse().unwrap();
-        // The page gives it a moment: agents and checks are at work.
+        // Retry status commands, because agents and health checks need a moment.
         let asks = line.starts_with("mesh why ") || line == "mesh status";
         let ran = self.until(line, code, if asks { PATIENCE } else { Duration::ZERO });
-        // `allow.orders/readers, orders.toml:4`: names and places, not words
+        // Check only rule ids and file positions, such as `allow.orders/readers, orders.toml:4`.
         let names = said.split(", ").filter(|name| name.contains(['/', ':']));
         for name in names {
             assert!(ran.stdout.contains(name), "{line}: {name} is promised: {ran:?}");
         }
     }
 
-    /// Runs a line, again and again while there is patience, until it exits with `code`.
+    /// Retries a line for up to `patience` until it exits with `code`.
     fn until(&self, line: &str, code: i32, patience: Duration) -> Ran {
         let deadline = Instant::now() + patience;
         loop {
@@ -315,7 +318,7 @@ impl Machine {
             .collect()
     }
 
-    /// What systemd does with the units of this project: they notify, and stop when asked to.
+    /// Simulates `systemctl` for this project's units, which use sd_notify and stop on SIGTERM.
     fn systemctl(&mut self, args: &str) {
         match args.rsplit_once(' ').unwrap() {
             ("enable --now" | "start", unit) => self.start(unit),
@@ -344,9 +347,11 @@ impl Machine {
     }
 }
 
-/// Where a host has the binaries: the tree itself may lie below what it has of its own.
+/// Where the binaries are mounted on a host. The source tree may be hidden by one of the host's
+/// private mounts.
 const BINARIES: &str = "/run/binaries";
-/// `$0` is the host's name, `$1` its folder, `$2` the file of all names, `$3` the binaries' folder.
+/// The boot script. `$0` is the hostname, `$1` the host's directory, `$2` its hosts file and `$3`
+/// the binaries' directory.
 const BOOT: &str = r#"
 hostname "$0"
 ip route add default dev eth0
@@ -365,13 +370,13 @@ echo up
 exec sleep infinity
 "#;
 
-/// Units as systemd would make them, under a cgroup of the test.
+/// Unit cgroups laid out as systemd would create them, under a test cgroup.
 struct Units {
     root: PathBuf,
 }
 
 impl Units {
-    /// `None`, with the reason printed, where cgroup v2 cannot be written.
+    /// Creates the cgroups. If cgroup v2 is not writable, prints why and returns `None`.
     fn make() -> Option<Self> {
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
         let mount = mounts.lines().find(|line| line.split(' ').nth(2) == Some("cgroup2"));
@@ -398,7 +403,7 @@ impl Drop for Units {
         let units = ["web.service", "other.service"].map(|unit| self.unit(unit));
         let above = [self.root.join("system.slice"), self.root.clone()];
         for path in units.iter().chain(&above) {
-            // What is left does no harm, and a test that failed says more.
+            // Leftovers are harmless, and a panic here would hide the test's own failure.
             let _left = fs::remove_dir(path);
         }
     }

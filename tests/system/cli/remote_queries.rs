@@ -1,5 +1,4 @@
-//! An operator asks hosts from afar: what their proxies do, which calls pass, what happened, and for all
-//! that helps to find a fault.
+//! Tests remote diagnostics: proxy status, tap, events and the debug archive.
 
 use std::fs;
 use std::path::Path;
@@ -14,8 +13,8 @@ use crate::security::private_keys;
 use crate::world::{BATCH_ORDERS, POLICY, WEB_ORDERS, World, local};
 use crate::{security, turn};
 
-/// Sends credentials along, asks for one and answers with one: no archive may hold any, whatever its header
-/// is called.
+/// Routes that set, match and respond with credentials. The archive must not contain any of them,
+/// whatever the header's name.
 const ROUTES: &str = r#"
 [[service.orders.route]]
 match = { path = "/closed", header = { x-door = "b3BlbiBzZXNhbWU" } }
@@ -29,7 +28,7 @@ request = { set = { authorization = "Basic cGFydG5lcjpwYXNz", x-vault-token = "h
 const SECRETS: [&[u8]; 2] = [b"cGFydG5lcjpwYXNz", b"b3BlbiBzZXNhbWU"];
 
 #[test]
-fn any_host_is_asked_from_where_one_is() {
+fn any_host_can_be_inspected_remotely() {
     let _turn = turn();
     let Some(mut world) = World::start() else { return };
     let policy = POLICY.replace("\n[[allow.orders]]", &format!("{ROUTES}\n[[allow.orders]]"));
@@ -56,7 +55,7 @@ fn the_proxy_of_any_host_is_seen(mesh: &Mesh) {
     mesh.cli(&["proxy", "status", "nobody"]).bad(1, "\"nobody\" does not exist");
 }
 
-/// Runs `mesh tap` while `calls` are made over and over, until it has seen enough.
+/// Runs `mesh tap` and repeats `calls` until it exits.
 fn tapped(world: &World, args: &[&str], calls: impl Fn()) -> Ran {
     std::thread::scope(|threads| {
         let tap = threads.spawn(|| world.mesh.cli(&[&["tap"], args].concat()));
@@ -147,7 +146,8 @@ fn the_archive_holds_no_secret(world: &World) {
     }
 }
 
-/// A host dies: that is told, and who asks it hears since when.
+/// Kills a host's agent, and checks that an event is recorded and that queries to it report when it
+/// was last seen.
 fn what_happened_is_told(world: &mut World) {
     let mesh = &mut world.mesh;
     mesh.agent_mut("back").kill();

@@ -1,7 +1,7 @@
-//! `mesh top` and `mesh tap` as a person has them: keys pressed in a terminal, and what is on it then.
+//! Tests `mesh top` and `mesh tap` in a real terminal, by pressing keys and comparing the screen.
 //!
-//! Screens lie in `screens/`, with a `#` for each number, which differs from run to run.
-//! `MESH_GOLDEN=write` writes them anew.
+//! The expected screens are in `screens/`, with `#` in place of each number, which varies between
+//! runs. `MESH_GOLDEN=write` regenerates them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,10 +15,10 @@ use mesh_tests::{Needs, eventually, has, http, within};
 use crate::turn;
 use crate::world::{BATCH_ORDERS, WEB_CACHE, WEB_ORDERS, World, local};
 
-/// Calls a second of `web` to `orders`.
+/// The requests per second from `web` to `orders`.
 const RATE: u32 = 100;
 
-/// A terminal of 80 columns and 24 rows that runs `script`.
+/// A tmux terminal with 24 rows that runs a script.
 struct Terminal<'a> {
     world: &'a World,
     folder: PathBuf,
@@ -47,7 +47,7 @@ impl<'a> Terminal<'a> {
         self.tmux(&[&["send-keys"], keys].concat());
     }
 
-    /// What is on the screen, once all of `texts` are.
+    /// Waits until the screen contains all of `texts`, and returns it.
     fn shows(&self, texts: &[&str]) -> Vec<String> {
         let mut last = String::new();
         let shown = within(Duration::from_secs(90), || {
@@ -58,7 +58,7 @@ impl<'a> Terminal<'a> {
         last.lines().map(str::to_owned).collect()
     }
 
-    /// The same, and that it is the screen `name`.
+    /// Like `wait_for_screen`, and also compares the screen with the golden file `name`.
     fn is(&self, name: &str, texts: &[&str]) {
         is_screen(name, &self.shows(texts));
     }
@@ -81,7 +81,7 @@ impl Drop for Terminal<'_> {
     }
 }
 
-/// A screen without what differs from run to run: a number with its unit, and how far it is from the next.
+/// Masks what varies between runs: numbers, their units and the spacing between columns.
 fn masked(screen: &[String]) -> String {
     let line = |line: &String| {
         let words = line.split_whitespace().map(|word| {
@@ -102,7 +102,7 @@ fn masked(screen: &[String]) -> String {
 }
 
 #[test]
-fn top_and_tap_look_as_they_did_and_leave_the_terminal_as_it_was() {
+fn top_and_tap_match_golden_screens_and_restore_terminal() {
     let _turn = turn();
     if !has(&[Needs::Program("tmux")]) {
         return;
@@ -117,7 +117,7 @@ fn top_and_tap_look_as_they_did_and_leave_the_terminal_as_it_was() {
     running.stop();
 }
 
-/// Has `batch` refused while `work` goes on.
+/// Sends requests from `batch`, which are denied, while `work` runs.
 fn denied_now_and_then(world: &World, work: impl FnOnce()) {
     let done = std::sync::atomic::AtomicBool::new(false);
     let front = world.front();
@@ -126,7 +126,7 @@ fn denied_now_and_then(world: &World, work: impl FnOnce()) {
             while !done.load(std::sync::atomic::Ordering::Relaxed) {
                 let answer = front.run(|| http::get(local(BATCH_ORDERS), "orders", "/v2/list"));
                 assert_eq!(answer.unwrap().status, 403);
-                // a connection of redis' own: `cache` has callers, too
+                // Also connect to redis, so that `cache` has traffic too.
                 drop(front.run(|| std::net::TcpStream::connect(local(WEB_CACHE))));
                 std::thread::sleep(Duration::from_millis(200));
             }
@@ -179,9 +179,9 @@ fn top(world: &World) {
     assert_eq!(settings("before"), settings("after"));
 }
 
-/// What is masked on other screens is there, and right.
+/// Checks the numbers that are masked in the other screens.
 fn numbers_are_those_of_the_load(world: &World) {
-    // short enough that all of it was under load soon
+    // Use a short window, so that it is soon entirely under load.
     let script = format!("{} top --every 1s --since 20s", binary("mesh").display());
     let terminal = Terminal::open(world, "numbers", (80, &script));
     let mut last = String::new();
@@ -192,14 +192,14 @@ fn numbers_are_those_of_the_load(world: &World) {
         let cells: Vec<&str> = cells.collect();
         let [_, rate, _failed, refused, p50, p99] = cells[..] else { return None };
         let rate: f64 = rate.strip_suffix("/s")?.parse().ok()?;
-        // `batch` adds up to five a second, all of them refused
+        // `batch` adds up to five requests per second, all of them denied.
         let is_near = (0.9..1.15).contains(&(rate / f64::from(RATE)));
         (is_near && ![refused, p50, p99].contains(&"-")).then_some(())
     });
     assert!(shown.is_some(), "{RATE} calls a second and some refused ones do not show:\n{last}");
 }
 
-/// `line` without what stands between `from` and `to`.
+/// Returns `line` with the text between `from` and `to` elided.
 fn without(line: &str, from: &str, to: &str) -> String {
     let parts = line.split_once(from).and_then(|(start, rest)| Some((start, rest.split_once(to)?)));
     match parts {
@@ -224,10 +224,10 @@ fn tap(world: &World) {
     let terminal = Terminal::open(world, "tap", (180, &script));
     let screen = terminal.shows(&["done"]);
     let text = screen.join("\n");
-    // instances and tokens take turns
+    // Mask the instance, which varies between requests.
     let calm =
         ["orders-1", "orders-2"].iter().fold(text, |text, one| text.replace(one, "orders-N"));
-    // as do names that each mesh makes anew
+    // Mask the names that each mesh generates randomly.
     let named = |line: &str| {
         let line = without(line, "spiffe://", ".mesh.internal");
         without(&line, "token:", " ")
@@ -236,7 +236,7 @@ fn tap(world: &World) {
     is_screen("tap", &screen);
     assert_eq!(calm.matches("batch -> orders").count(), 2, "{calm}");
     assert!(calm.contains("web -> orders") && calm.contains("lacks the permission Tap"), "{calm}");
-    // one refused, two that looked, one that wanted to
+    // One tap exited with an error, and the audit log has two taps and one denied tap.
     assert!(calm.contains("code 1\n2\n1\ndone"), "{calm}");
     let events = world.mesh.cli(&["events", "--since", "5m"]).good().stdout;
     assert!(events.lines().any(|line| line.contains("access_denied")), "{events}");

@@ -25,7 +25,8 @@ const NEEDS: &[Needs] = &[
 ];
 const ORDERS: u16 = 9001;
 const REPORTS: u16 = 9002;
-/// Flows reach the servers within some seconds, and a slow machine has its time.
+/// The timeout for each step. Flow reports take a few seconds to reach the servers, and longer on a
+/// slow machine.
 const SOON: Duration = Duration::from_secs(60);
 
 const CALLER: &str = r#"
@@ -54,7 +55,8 @@ name = "readers"
 from = ["web"]
 "#;
 
-/// What runs on hosts ends before they do.
+/// The scenario's state. The applications are declared first so that they are dropped before their
+/// hosts.
 struct Hunt {
     slow: Option<App>,
     _fast: [Process; 2],
@@ -63,7 +65,7 @@ struct Hunt {
 }
 
 #[test]
-fn three_faults_are_found_from_the_command_line() {
+fn three_faults_are_diagnosed_with_the_cli() {
     let _turn = turn();
     let Some(mut hunt) = Hunt::start() else { return };
     hunt.a_slow_instance();
@@ -116,7 +118,8 @@ impl Hunt {
         answer.ok().map(|answer| answer.status)
     }
 
-    /// Runs a command of the page until it tells all of `texts`, and shows it as people see it.
+    /// Runs a command from the documentation until its output contains all of `texts`, and prints
+    /// the output.
     fn tells(&self, command: &str, texts: &[&str]) -> String {
         let words: Vec<String> = words(command);
         let args: Vec<&str> = words.iter().map(String::as_str).skip(1).collect();
@@ -136,7 +139,7 @@ impl Hunt {
         told
     }
 
-    /// Calls of orders are slow now and then: one instance of two is.
+    /// Some requests to orders are slow, because one of its two instances is.
     fn a_slow_instance(&mut self) {
         let load = Load::start(&self.web(), local(ORDERS), "/v2/items", 50, 20);
         sleep(Duration::from_secs(12));
@@ -153,13 +156,13 @@ impl Hunt {
         };
         assert!(latency("orders-2") > 5.0 * latency("orders-1"), "{told}");
         load.stop();
-        // whoever is called for it mends it
+        // Fix the slow instance.
         self.slow = None;
         let two = self.mesh.net.host("db-2").clone();
         self.slow = Some(App::start(&two, 8081, Does::Answer(200)));
     }
 
-    /// Somebody mistyped a path in a rule: web is refused.
+    /// A mistyped path in a rule causes web to be denied.
     fn a_wrong_rule(&mut self) {
         self.mesh.apply("mesh.toml", &POLICY.replace("\"/v2\"", "\"/V2\""));
         self.mesh.wait_synced();
@@ -175,7 +178,7 @@ impl Hunt {
         eventually("web is let through", SOON, || (self.status(ORDERS) == Some(200)).then_some(()));
     }
 
-    /// A firewall keeps db-2 from the servers; a day later its certificates end.
+    /// A firewall cuts db-2 off from the servers, and a day later its certificates expire.
     fn an_expired_certificate(&mut self) {
         self.mesh.net.part(&["db-2"], &["ctl-1"]);
         for _ in 0..2 {
@@ -210,7 +213,7 @@ impl Hunt {
     }
 }
 
-/// The words of a command, of which some stand in quotes.
+/// Splits a command into words, keeping double-quoted parts together.
 fn words(command: &str) -> Vec<String> {
     let parts = command.split('"').enumerate();
     parts

@@ -1,4 +1,4 @@
-//! Three servers, two agents, nginx and redis: everything in reach of a newcomer works.
+//! Checks that the basic features work with three servers, two agents, nginx and redis.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ fn http_reaches_both_instances(world: &World) {
     assert_eq!(answer.status, 200, "{answer:?}");
     assert!(answer.body.contains("/items/1?q=1"), "{answer:?}");
     assert!(answer.body.contains("/svc/web"), "the backend is not told who calls: {answer:?}");
-    // They are alike, so that each gets about half.
+    // The instances are identical, so each gets about half.
     let load = Load::start(&front, local(WEB_ORDERS), "/spread", 500, 20);
     std::thread::sleep(Duration::from_secs(3));
     let seen = load.stop();
@@ -74,7 +74,7 @@ fn what_is_not_allowed_is_refused_by_rule(world: &World) {
     }
     let process = world.mesh.agent("back").process.as_ref().unwrap();
     let logged = |line: &str| ["access", "batch", "denied"].iter().all(|word| line.contains(word));
-    // a task writes it, after the answer
+    // A background task writes the log line after the response.
     eventually("the denial is logged", Duration::from_secs(5), || {
         process.output().lines().any(logged).then_some(())
     });
@@ -124,7 +124,7 @@ fn the_api_describes_itself(world: &World) {
     }
 }
 
-/// By the command on the agent's host, not by a file.
+/// Adds and removes an instance with the CLI on the agent's host instead of a host file.
 fn the_host_declares_and_takes_back(world: &World) {
     let agent = world.mesh.agent("back");
     let known = || {
@@ -161,7 +161,7 @@ fn a_failing_check_takes_an_instance_out(world: &mut World) {
     eventually("its check fails", SOON, || (!usable(world, "orders-1")?).then_some(()));
     let front = world.front();
     let ask = || front.run(|| http::get(local(WEB_ORDERS), "orders", "/rest"));
-    // What the servers know is at the agents at once, not before it.
+    // The agents learn of the change shortly after the servers.
     eventually("only the other is asked", SOON, || {
         let all: Vec<_> = (0..20).map(|_| ask()).collect();
         let good = all.iter().all(|one| one.as_ref().is_ok_and(|answer| answer.status == 200));

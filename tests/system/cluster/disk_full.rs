@@ -1,4 +1,4 @@
-//! A server whose disk is full: it says so, stops, and has lost nothing.
+//! Tests a full disk: the server reports it, exits and loses nothing, and the agent keeps serving.
 
 use std::time::Duration;
 
@@ -14,14 +14,14 @@ use crate::turn;
 /// `EX_IOERR` of sysexits(3).
 const EXIT_DISK: i32 = 74;
 
-/// Writes through the API; whether it was acknowledged.
+/// Makes a write through the API. Returns whether it was acknowledged.
 fn write(mesh: &Mesh, note: &str) -> bool {
     let args = ["token", "create", "--role", "viewer", "--note", note, "--timeout", "3s"];
     mesh.cli(&args).code == Some(0)
 }
 
 #[test]
-fn a_full_disk_does_not_cut_an_agent_off() {
+fn agent_serves_with_full_disk() {
     let _turn = turn();
     let needs = ["ip", "nsenter", "mount"].map(Needs::Program);
     if !has(&[Needs::Root]) || !has(&needs) {
@@ -56,7 +56,7 @@ fn a_full_disk_does_not_cut_an_agent_off() {
 }
 
 #[test]
-fn a_full_disk_stops_a_server_and_loses_nothing() {
+fn full_disk_stops_server_without_data_loss() {
     let _turn = turn();
     let needs = ["ip", "nsenter", "mount", "curl"].map(Needs::Program);
     if !has(&[Needs::Root]) || !has(&needs) {
@@ -90,7 +90,7 @@ fn a_full_disk_stops_a_server_and_loses_nothing() {
     assert!(last.contains(path(&data)), "the error does not name the path: {last}");
     assert!(last.contains("No space left"), "the error does not say what is wrong: {last}");
 
-    // Still full: it must not come up and pretend.
+    // The disk is still full, so a restarted server must not acknowledge writes.
     mesh.server_mut("ctl-1").start();
     let process = mesh.server_mut("ctl-1").process.as_mut().unwrap();
     std::thread::sleep(Duration::from_secs(1));

@@ -1,4 +1,4 @@
-//! What the log acknowledged survives the end of its process, and a power cut.
+//! Tests that acknowledged log writes survive process kills and power losses.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use crate::turn;
 const KILLS: u32 = 200;
 const CUTS: u32 = 10;
 
-/// Runs a writer on the log in `dir` for `life`, then kills it; what it printed.
+/// Runs a writer on the log in `dir` for `life`, kills it and returns its output.
 fn write_until_killed(dir: &Path, log: &Path, life: Duration) -> String {
     File::create(log).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_wal-writer"));
@@ -27,14 +27,14 @@ fn write_until_killed(dir: &Path, log: &Path, life: Duration) -> String {
 }
 
 #[test]
-fn what_was_acknowledged_survives_two_hundred_kills() {
+fn acknowledged_writes_survive_repeated_kills() {
     let _turn = turn();
     let began = Instant::now();
     let home = tempfile::tempdir().unwrap();
     let (dir, log) = (home.path().join("wal"), home.path().join("printed"));
     let mut acknowledged = Acknowledged::default();
     for round in 0..KILLS {
-        // From before the log is open to a few segments in.
+        // Vary the kill time from before the log is open to a few segments in.
         let life = Duration::from_millis(u64::from(4 + round * 7 % 45));
         acknowledged.read(&write_until_killed(&dir, &log, life));
         acknowledged.check(&dir);
@@ -53,7 +53,7 @@ impl Disk {
     fn mount(image: &Path, at: &Path) -> Self {
         std::fs::create_dir_all(at).unwrap();
         let mut command = Command::new("mount");
-        // No commit by the clock: what is on the disk is what was synced.
+        // Delay ext4's periodic commit, so that only synced data reaches the disk.
         command.args(["-o", "loop,commit=300"]).args([image, at]);
         let (code, output) = run(command, Duration::from_secs(20));
         assert_eq!(code, Some(0), "mount: {output}");
@@ -99,7 +99,7 @@ fn can_mount(home: &Path) -> bool {
 }
 
 #[test]
-fn what_was_acknowledged_survives_ten_power_cuts() {
+fn acknowledged_writes_survive_power_losses() {
     let _turn = turn();
     if !has(&[Needs::Root, Needs::Program("mkfs.ext4"), Needs::Program("mount")]) {
         return;
@@ -118,7 +118,7 @@ fn what_was_acknowledged_survives_ten_power_cuts() {
         let printed = write_until_killed(&at.join("wal"), &home.path().join("printed"), life);
         acknowledged.read(&printed);
         std::fs::write(at.join("not-synced"), vec![b'x'; 1 << 20]).unwrap();
-        // What the disk holds now is what a machine finds that lost its power now.
+        // A copy of the image is what a machine would find after losing power at this point.
         let cut = home.path().join(format!("disk-{}", round + 1));
         shell("cp", &[Path::new("--sparse=always"), &image, &cut]);
         drop(disk);

@@ -1,4 +1,5 @@
-//! Clients of single servers that write and read while things break, and what they were told.
+//! Clients that each read and write through a single server during faults, and the history of their
+//! results.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -10,13 +11,13 @@ use mesh_tests::operator::Operator;
 use mesh_tests::registers::Registers;
 use serde_json::Value;
 
-/// The longest time that a client is left without an answer: its own limit, and the command's start.
+/// The longest that a client may wait for a result: its own timeout plus the CLI's startup time.
 pub(crate) const ANSWER_MAX: Duration = Duration::from_secs(12);
 const LIMIT: &str = "4s";
 
-/// What clients were told. Each write adds a note of its own, so a read is right exactly if it shows
-/// every note that was acknowledged before it began. Besides they write, swap and read registers, whose
-/// answers must fit one order.
+/// The history of client operations. Each write adds a unique note, so a read is correct exactly if
+/// it shows every note acknowledged before it began. The clients also operate on registers, whose
+/// history must be linearizable.
 #[derive(Default)]
 pub(crate) struct History {
     next: AtomicUsize,
@@ -35,14 +36,14 @@ struct Acknowledged {
     ended: Instant,
 }
 
-/// A client that asks one server and no other.
+/// Returns a client that uses only `server`.
 pub(crate) fn client(mesh: &Mesh, server: &str) -> Operator {
     let at = mesh.server(server);
     Operator { host: at.host.clone(), servers: vec![at.api()], token: mesh.admin_token() }
 }
 
 impl History {
-    /// Writes once through `by`; whether it was acknowledged.
+    /// Writes once through `by`. Returns whether the write was acknowledged.
     pub(crate) fn write(&self, by: &Operator) -> bool {
         let note = format!("note-{}", self.next.fetch_add(1, Ordering::SeqCst));
         let asked = Instant::now();
@@ -55,7 +56,7 @@ impl History {
                 lock(&self.acknowledged).push(Acknowledged { note, by, began: asked, ended });
                 true
             }
-            // 3: nobody could take it; 1: nobody knows what became of it
+            // Exit code 3 means that no server accepted it, and 1 that the outcome is unknown.
             Some(1 | 3) => {
                 self.refused.fetch_add(1, Ordering::SeqCst);
                 false
@@ -67,7 +68,7 @@ impl History {
         }
     }
 
-    /// Reads once through `by`, linearizably; whether it was answered.
+    /// Makes one linearizable read through `by`. Returns whether it succeeded.
     pub(crate) fn read(&self, by: &Operator) -> bool {
         let told: Vec<String> =
             lock(&self.acknowledged).iter().map(|write| write.note.clone()).collect();
@@ -96,8 +97,8 @@ impl History {
         }
     }
 
-    /// How long after `since` the first write through any of `these` was acknowledged that began
-    /// after it.
+    /// Returns the time from `since` to the first acknowledged write through any of `these` that
+    /// began after it.
     pub(crate) fn resumed(&self, these: &[&str], since: Instant) -> Option<Duration> {
         let all = lock(&self.acknowledged);
         let after =
@@ -105,8 +106,8 @@ impl History {
         after.map(|write| write.ended - since).min()
     }
 
-    /// Makes sure that every server shows every acknowledged write, and that no client was told
-    /// anything wrong.
+    /// Asserts that every server shows every acknowledged write, and that no client saw an
+    /// incorrect result.
     pub(crate) fn holds(&self, mesh: &Mesh, what: &str) {
         for server in mesh.server_names() {
             assert!(self.read(&client(mesh, &server)), "{what}: {server} answers no read");
@@ -135,7 +136,7 @@ impl History {
     }
 }
 
-/// The notes of the tokens in an answer.
+/// Returns the notes of the tokens in a response.
 fn notes(answer: &Value) -> BTreeSet<String> {
     let all = answer.as_array().into_iter().flatten();
     all.filter_map(|token| token["note"].as_str().map(str::to_owned)).collect()

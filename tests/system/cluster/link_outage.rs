@@ -1,4 +1,5 @@
-//! A host whose cable was out for longer than TCP waits between two tries.
+//! Tests a host whose link was down for long enough that TCP's retransmission backoff has grown
+//! large.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -9,14 +10,15 @@ use mesh_tests::load::Load;
 use crate::turn;
 use crate::world::{WEB_ORDERS, World, local};
 
-/// After so long a kernel tries again only 12 s later, whether the cable is back or not.
+/// The length of the outage. After it, the kernel's next retransmission is 12 s away, even if the
+/// link is back.
 const OUT: Duration = Duration::from_secs(14);
-/// A host is back once its agent has reconnected, and has its lease again; with what TCP waits it
-/// was eleven seconds.
+/// The time for the host's agent to reconnect and regain its lease. Waiting for TCP's
+/// retransmission would take eleven seconds.
 const BACK: Duration = Duration::from_secs(8);
 
 #[test]
-fn a_host_that_was_cut_off_is_called_again_soon() {
+fn host_gets_traffic_soon_after_link_returns() {
     let _turn = turn();
     let Some(world) = World::start() else { return };
     let calls = || Load::start(&world.front(), local(WEB_ORDERS), "/load", 100, 10);

@@ -1,4 +1,4 @@
-//! Servers that come, go, lose their disks, and one that goes on alone; and disks that fail.
+//! Tests adding and removing servers, lost and failing disks, and disaster recovery.
 
 use std::fs::File;
 use std::os::unix::fs::PermissionsExt;
@@ -19,7 +19,7 @@ use crate::turn;
 
 const NEEDS: [Needs; 4] =
     [Needs::Root, Needs::Program("ip"), Needs::Program("nsenter"), Needs::Program("curl")];
-/// What is promised; the tests fail at three times that.
+/// The documented limits. The tests fail at three times these values.
 const LEADER_WITHIN: Duration = Duration::from_secs(5);
 const WRITES_WITHIN: Duration = Duration::from_secs(3);
 /// `EX_IOERR` of sysexits(3).
@@ -33,7 +33,7 @@ fn one(mesh: &Mesh, name: &str) -> Value {
     list(mesh).into_iter().find(|one| one["name"] == name).unwrap_or_default()
 }
 
-/// Runs a command of the server's own host on its settings.
+/// Runs `mesh` on a server's host with that server's configuration file.
 fn on_host(mesh: &Mesh, name: &str, args: &[&str]) -> Ran {
     let server = mesh.server(name);
     let mut command = server.host.mesh("mesh");
@@ -42,7 +42,7 @@ fn on_host(mesh: &Mesh, name: &str, args: &[&str]) -> Ran {
 }
 
 #[test]
-fn servers_are_added_listed_handed_to_and_removed_by_hand() {
+fn servers_can_be_added_listed_transferred_to_and_removed() {
     let _turn = turn();
     if !has(&NEEDS) {
         return;
@@ -56,7 +56,7 @@ fn servers_are_added_listed_handed_to_and_removed_by_hand() {
     let mut mesh = Mesh::start(net, &["ctl-1", "ctl-2"]);
     wait_voters(&mesh, 2);
 
-    // A token by `add`, refused for a name that answers.
+    // `add` creates a token, but not for the name of a reachable server.
     mesh.cli(&["server", "add", "ctl-2"]).bad(1, "is there and answers");
     let token = mesh.cli(&["server", "add", "ctl-3", "--ttl", "10m"]).good();
     assert!(token.stderr.contains("mesh server join"), "{token:?}");
@@ -76,7 +76,7 @@ fn servers_are_added_listed_handed_to_and_removed_by_hand() {
     assert_eq!(mesh.leader(), "ctl-2");
     mesh.cli(&["server", "transfer", "--to", "ctl-9"]).bad(1, "no member");
 
-    // With one silent, nobody else may go; the silent one may.
+    // While one server is unreachable, only that one may be removed.
     mesh.server_mut("ctl-3").kill();
     eventually("its silence shows", Duration::from_secs(20), || {
         let silent = one(&mesh, "ctl-3")["health"]["silent_ms"].as_u64();
@@ -90,7 +90,7 @@ fn servers_are_added_listed_handed_to_and_removed_by_hand() {
     mesh.cli(&["server", "remove", "ctl-3"]).good();
     assert_eq!(list(&mesh).len(), 2);
     mesh.cli(&["server", "remove", "ctl-3"]).bad(1, "does not exist");
-    // Who may: an admin and nobody else.
+    // Only an admin may change the membership.
     let viewer = mesh.folder("viewer.token").with_extension("txt");
     std::fs::write(&viewer, mesh.token(&["--role", "viewer"])).unwrap();
     let by = mesh_tests::operator::Operator { token: viewer, ..mesh.operator() };
@@ -103,7 +103,8 @@ fn servers_are_added_listed_handed_to_and_removed_by_hand() {
     backups_lie_there(&mesh, &backups.path().join("kept"), began);
 }
 
-/// One of each server, private, whole, and newer than the first.
+/// Checks that each server keeps exactly one scheduled backup, which is private and intact, after
+/// the first has been replaced.
 fn backups_lie_there(mesh: &Mesh, folder: &Path, began: Instant) {
     std::thread::sleep(Duration::from_secs(12).saturating_sub(began.elapsed()));
     let found = || {
@@ -130,10 +131,10 @@ fn backups_lie_there(mesh: &Mesh, folder: &Path, began: Instant) {
     assert!(last["bytes"].as_u64().unwrap() > 1000, "{told:#}");
 }
 
-/// The disk of one of three is gone: under its old id it does not start, by a token it is back
-/// under a new one, and nobody had to take the old one out.
+/// One of three servers loses its disk. It refuses to start under its old id, and rejoins with a
+/// token under a new id, without the old one having to be removed.
 #[test]
-fn f_wipe() {
+fn wiped_server_rejoins_under_new_id() {
     let _turn = turn();
     if !has(&NEEDS) {
         return;
@@ -146,7 +147,7 @@ fn f_wipe() {
     let old = one(&mesh, "ctl-3")["id"].as_u64().unwrap();
     mesh.server_mut("ctl-3").kill();
 
-    // The log alone, and then all of it.
+    // Remove only the log first, and then the whole data directory.
     let data = mesh.server("ctl-3").dir.join("data");
     std::fs::remove_dir_all(data.join("raft/wal")).unwrap();
     for (text, remedy) in
@@ -189,7 +190,7 @@ fn f_wipe() {
 }
 
 #[test]
-fn f_killall() {
+fn cluster_recovers_after_all_servers_are_killed() {
     let _turn = turn();
     if !has(&NEEDS) {
         return;
@@ -215,10 +216,10 @@ fn f_killall() {
     history.holds(&mesh, "all killed");
 }
 
-/// Two of three are lost for good: the third goes on alone, once somebody says so, in a new epoch
-/// and with all it has. While a majority is there, nobody can.
+/// Two of three servers are lost permanently. On an operator's command, the third continues alone
+/// in a new epoch with all its data. Recovery is rejected while a majority is reachable.
 #[test]
-fn one_of_three_goes_on_alone_by_hand() {
+fn last_server_is_recovered_manually() {
     let _turn = turn();
     if !has(&NEEDS) {
         return;
@@ -242,7 +243,7 @@ fn one_of_three_goes_on_alone_by_hand() {
     for text in ["lost      every write after entry", "ctl-2 (does not answer), ctl-3", "--yes"] {
         assert!(asked.code == Some(2) && asked.stderr.contains(text), "{text:?}: {asked:?}");
     }
-    // The data directory is another user's, as systemd makes it: so it stays.
+    // Under systemd the data directory belongs to another user, and recovery must preserve that.
     let data = mesh.server("ctl-1").dir.join("data");
     let mut chown = Command::new("chown");
     chown.args(["-R", "12345:12345", path(&data)]);
@@ -262,7 +263,8 @@ fn one_of_three_goes_on_alone_by_hand() {
     for number in 0..4 {
         assert!(tokens.contains(&format!("\"note-{number}\"")), "note-{number}: {tokens}");
     }
-    // The agent is of the new epoch by itself, and a lost one that comes back leads nobody.
+    // The agent moves to the new epoch automatically, and a lost server that returns cannot disrupt
+    // the mesh.
     eventually("the agent follows", Duration::from_secs(30), || {
         let agents = mesh.json(&["status"])["agents"].take();
         let applied = agents[0]["report"]["applied"].as_str()?;
@@ -273,7 +275,7 @@ fn one_of_three_goes_on_alone_by_hand() {
     assert!(history.write(&by), "it is disturbed by one that was given up");
     assert_eq!(list(&mesh).len(), 1);
     mesh.server_mut("ctl-2").kill();
-    // A new one takes the lost one's name.
+    // A new server takes the lost server's name.
     let dir = mesh.server("ctl-2").dir.clone();
     std::fs::remove_dir_all(dir.join("data")).unwrap();
     let token = dir.join("again.token");
@@ -285,10 +287,10 @@ fn one_of_three_goes_on_alone_by_hand() {
     assert!(history.write(&client(&mesh, "ctl-2")));
 }
 
-/// Every server is lost, with its disk: a backup and the key-encryption key begin the mesh anew, with
-/// its CA, and agents come back to it.
+/// Every server is lost with its disk. A backup and the key-encryption key restore the mesh with
+/// its CA, and the agents reconnect.
 #[test]
-fn a_mesh_whose_servers_are_all_lost_begins_anew_with_a_backup() {
+fn mesh_is_restored_from_backup_after_losing_all_servers() {
     let _turn = turn();
     if !has(&NEEDS) {
         return;
@@ -338,9 +340,8 @@ fn a_mesh_whose_servers_are_all_lost_begins_anew_with_a_backup() {
     assert!(history.write(&client(&mesh, "ctl-2")));
 }
 
-/// A disk whose writes fail after the system took them: the file of a loop device lies where there
-/// is no room any more. A write goes to the page cache and is good; it is the sync that fails, with
-/// what the kernel makes of that.
+/// A disk on which writes succeed but syncs fail. It is a loop device whose backing file is on a
+/// full file system, so writes reach the page cache and the kernel reports the error on sync.
 struct BadDisk {
     room: Tmpfs,
     at: PathBuf,
@@ -379,9 +380,10 @@ impl Drop for BadDisk {
     }
 }
 
-/// The leader's disk fails a sync: it ends at once, tries nothing again, and the others go on.
+/// A sync fails on the leader's disk. The leader exits immediately without retrying, and the other
+/// servers continue.
 #[test]
-fn f_eio() {
+fn failed_sync_stops_leader_and_others_continue() {
     let _turn = turn();
     let programs = ["mount", "mkfs.ext4"].map(Needs::Program);
     if !has(&[&NEEDS[..], &programs].concat()) {
@@ -399,7 +401,7 @@ fn f_eio() {
     assert_eq!(mesh.leader(), "ctl-1");
     disk.room.fill();
     let broken = Instant::now();
-    // Each write is a sync; those before the first new block of the image still reach it.
+    // Each write causes a sync. They succeed until the image needs a new block.
     eventually("the failed disk ends its server", Duration::from_secs(60), || {
         history.write(&client(&mesh, "ctl-1"));
         let process = mesh.server_mut("ctl-1").process.as_mut().unwrap();

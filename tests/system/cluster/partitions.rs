@@ -1,5 +1,5 @@
-//! Cables that are cut between servers, in every shape; servers that stand still; clocks that jump.
-//! Whoever has a majority goes on, whoever has none says so, and nobody is told what is not so.
+//! Tests server partitions of various shapes, paused servers and clock jumps. The side with a
+//! majority continues, the side without one reports errors, and no client gets an incorrect result.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::sleep;
@@ -23,13 +23,13 @@ const NEEDS: [Needs; 5] = [
     Needs::Program("nft"),
     Needs::Program("curl"),
 ];
-/// What is promised; the tests fail at three times that.
+/// The documented limits. The tests fail at three times these values.
 const WRITES_WITHIN: Duration = Duration::from_secs(3);
 const LAG_WITHIN: Duration = Duration::from_secs(5);
-/// How long things stay broken.
+/// How long each fault lasts.
 const BROKEN: Duration = Duration::from_secs(5);
 
-/// A mesh of so many servers, all of which vote.
+/// Starts a mesh of `count` voting servers.
 fn mesh(count: usize) -> Option<Mesh> {
     if !has(&NEEDS) {
         return None;
@@ -49,7 +49,7 @@ pub(crate) fn wait_voters(mesh: &Mesh, count: usize) {
     });
 }
 
-/// What a server says of itself, also without a leader.
+/// Returns a server's own status, even without a leader.
 fn status(mesh: &Mesh, server: &str) -> Value {
     let own = client(mesh, server);
     let told = own.json(&["status", "--timeout", "3s"]);
@@ -63,7 +63,7 @@ fn term(mesh: &Mesh, server: &str) -> u64 {
     eventually("its term", Duration::from_secs(10), || status(mesh, server)["term"].as_u64())
 }
 
-/// Breaks the mesh for a while, with a client at each server; when it was broken.
+/// Injects a fault for a while, with a client at each server. Returns when the fault began.
 fn under_clients(mesh: &Mesh, history: &History, broken: impl FnOnce()) -> Instant {
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -82,7 +82,8 @@ fn under_clients(mesh: &Mesh, history: &History, broken: impl FnOnce()) -> Insta
     })
 }
 
-/// `minority` is cut off from the others: these go on, it refuses, and all are one again later.
+/// Partitions `minority` from the others. The majority must continue, the minority must reject
+/// requests, and all must converge afterwards.
 fn parted(mesh: &Mesh, minority: &[&str], what: &str) {
     let all = mesh.server_names();
     let majority: Vec<&str> =
@@ -99,7 +100,7 @@ fn parted(mesh: &Mesh, minority: &[&str], what: &str) {
 }
 
 #[test]
-fn f_part_leader() {
+fn majority_continues_when_leader_is_partitioned() {
     let _turn = turn();
     let Some(mesh) = mesh(3) else { return };
     let leader = mesh.leader();
@@ -108,7 +109,7 @@ fn f_part_leader() {
 }
 
 #[test]
-fn f_part_minority() {
+fn partitioned_follower_does_not_disrupt_leader() {
     let _turn = turn();
     let Some(mesh) = mesh(3) else { return };
     let (leader, before) = (mesh.leader(), term(&mesh, &mesh.leader()));
@@ -117,9 +118,9 @@ fn f_part_minority() {
     assert_eq!((mesh.leader(), term(&mesh, &leader)), (leader, before), "it disturbed the others");
 }
 
-/// Two sides that only one server in the middle sees.
+/// Two sides are connected only through one server in the middle.
 #[test]
-fn f_part_bridge() {
+fn cluster_survives_bridge_partition() {
     let _turn = turn();
     let Some(mesh) = mesh(5) else { return };
     let history = History::default();
@@ -134,10 +135,9 @@ fn f_part_bridge() {
     history.holds(&mesh, "a bridge");
 }
 
-/// Each sees only its two neighbours: that is a majority of five for each, and another one for
-/// each.
+/// Each server reaches only its two neighbours, so each sees a different majority of five.
 #[test]
-fn f_part_ring() {
+fn cluster_survives_ring_partition() {
     let _turn = turn();
     let Some(mesh) = mesh(5) else { return };
     let history = History::default();
@@ -164,10 +164,10 @@ fn f_part_ring() {
     history.holds(&mesh, "a ring");
 }
 
-/// A follower hears the leader no more, though the leader hears it: it asks to be elected, and is
-/// refused, for the others hear the leader.
+/// A follower stops receiving from the leader, but not the reverse. Its election attempts are
+/// rejected, because the others still hear from the leader.
 #[test]
-fn f_asym() {
+fn one_way_partition_causes_few_elections() {
     let _turn = turn();
     let Some(mesh) = mesh(3) else { return };
     let leader = mesh.leader();
@@ -189,7 +189,7 @@ fn f_asym() {
     assert!(after - before <= 2, "terms ran away from {before} to {after}");
     history.holds(&mesh, "one way cut");
 
-    // nobody hears the leader, for the minute in which terms are counted
+    // Block the leader's outgoing packets for a minute, and count the terms.
     let (leader, before) = (now, after);
     mesh.server_names().iter().filter(|name| **name != leader).for_each(|name| {
         mesh.net.block(&leader, name);
@@ -204,10 +204,10 @@ fn f_asym() {
     mesh.wait_same_state();
 }
 
-/// Connections that were there are black holes for a while: no word tells either end. Writes go
-/// on, and the follower catches up soon after.
+/// Existing connections are black-holed for a while, without either end being notified. Writes
+/// continue, and the follower catches up soon afterwards.
 #[test]
-fn f_halfopen() {
+fn follower_catches_up_after_half_open_connections() {
     let _turn = turn();
     let Some(mesh) = mesh(3) else { return };
     let leader = mesh.leader();
@@ -234,10 +234,10 @@ fn f_halfopen() {
     history.holds(&mesh, "half open");
 }
 
-/// The leader stands still for much longer than its lease, and goes on: what it answers then is
-/// what the others wrote meanwhile, or nothing.
+/// The leader is paused for much longer than its lease and then resumes. Its reads must include the
+/// others' writes, or fail.
 #[test]
-fn f_pause() {
+fn paused_leader_serves_no_stale_reads() {
     let _turn = turn();
     let Some(mesh) = mesh(3) else { return };
     let history = History::default();
@@ -253,7 +253,7 @@ fn f_pause() {
         println!("measured: pause {round}, a write after {} ms", paused.elapsed().as_millis());
         let old = client(&mesh, &leader);
         std::thread::scope(|scope| {
-            // asked while it stands still, and answered as soon as it goes on
+            // These reads are sent during the pause and handled as soon as the server resumes.
             for _ in 0..3 {
                 scope.spawn(|| history.read(&old));
             }
@@ -268,16 +268,16 @@ fn f_pause() {
     history.holds(&mesh, "pauses");
 }
 
-/// A client of `server` by the clock of another host.
+/// Returns a client of `server` that runs on another host, with that host's clock.
 fn from_afar(mesh: &Mesh, server: &str) -> Operator {
     Operator { host: mesh.server("ctl-1").host.clone(), ..client(mesh, server) }
 }
 
-/// One server's wall clock jumps by an hour, ahead and back, and runs a tenth fast and slow. Raft
-/// goes by monotonic time, so nobody is elected; and what that server writes while it leads never
-/// falls behind what was written.
+/// One server's wall clock jumps an hour forwards and backwards, and runs 10% fast and slow. Raft
+/// uses monotonic time, so there is no election. While that server leads, its writes never fall
+/// behind earlier ones.
 #[test]
-fn f_clock() {
+fn wall_clock_faults_cause_no_election() {
     let _turn = turn();
     if !has(&NEEDS) {
         return;
@@ -310,7 +310,7 @@ fn f_clock() {
             let all = mesh.json(&["server", "list"]);
             let own = all.as_array()?.iter().find(|one| one["name"] == "ctl-3")?;
             let off_ms = own["health"]["clock_off_ms"].as_i64()? * sign;
-            // for longer than a follower waits for its leader
+            // Keep going for longer than the election timeout.
             (off_ms > 200 && began.elapsed() > Duration::from_secs(2)).then_some(())
         });
         assert_eq!((mesh.leader(), term(&mesh, &leader)), (leader.clone(), before), "an election");

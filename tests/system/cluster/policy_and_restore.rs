@@ -1,4 +1,4 @@
-//! Policy changes under open connections, and the whole state goes back to a backup.
+//! Tests policy changes on open connections, and restoring the whole state from a backup.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -12,11 +12,11 @@ use serde_json::Value;
 use crate::turn;
 use crate::world::{BATCH_CACHE, BATCH_ORDERS, POLICY, WEB_CACHE, WEB_ORDERS, World, local};
 
-/// What is promised; the test fails at three times that.
+/// The documented limit. The test fails at three times this value.
 const REFUSED_WITHIN: Duration = Duration::from_secs(1);
 
 #[test]
-fn a_changed_policy_ends_what_it_denies_and_a_backup_brings_it_back() {
+fn policy_change_affects_open_connections_and_restore_reverts_it() {
     let _turn = turn();
     let Some(world) = World::start() else { return };
     allow_becomes_deny(&world);

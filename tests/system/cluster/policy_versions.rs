@@ -1,5 +1,5 @@
-//! Versions of policy and logins, on servers that die and come: what is on trial goes back without its
-//! leader, and who joins later knows every version.
+//! Tests policy versions and logins across server changes: an unconfirmed version is rolled back
+//! even if its leader dies, and a server that joins later has every version.
 
 use std::time::Duration;
 
@@ -17,14 +17,14 @@ const NEEDS: [Needs; 3] = [Needs::Root, Needs::Program("ip"), Needs::Program("ns
 
 const READERS: &str = "[[allow.orders]]\nname = \"readers\"\nfrom = [\"web\"]\n";
 
-/// The versions that `server` itself knows, the newest first.
+/// Returns the versions that `server` itself has, newest first.
 fn versions(mesh: &Mesh, server: &str) -> Vec<Value> {
     let log = client(mesh, server).json(&["log", "--limit", "200"]);
     log["versions"].as_array().cloned().unwrap_or_default()
 }
 
 #[test]
-fn a_trial_survives_its_leader_and_versions_reach_who_joins_later() {
+fn rollback_survives_leader_loss_and_new_server_gets_all_versions() {
     let _turn = turn();
     if !has(&NEEDS) {
         return;
@@ -45,7 +45,7 @@ fn a_trial_survives_its_leader_and_versions_reach_who_joins_later() {
         shown.contains("\"web\"").then_some(())
     });
     mesh.server_mut(&leader).start();
-    // enough for the log to begin after all this
+    // Write enough entries for the earlier ones to be purged from the log.
     for number in 0..110 {
         mesh.apply("more.toml", &format!("# {number}\n")).good();
     }
@@ -66,7 +66,7 @@ fn a_trial_survives_its_leader_and_versions_reach_who_joins_later() {
     an_operator_logs_in(&mesh);
 }
 
-/// With a token once, and without it from then on.
+/// Logs in with a token once, and works without it afterwards.
 fn an_operator_logs_in(mesh: &Mesh) {
     let host = &mesh.server("ctl-1").host;
     let servers: Vec<String> =

@@ -1,5 +1,5 @@
-//! Servers come and go: two of five, then the majority, then one by its disk. What was acknowledged
-//! stays, and a server without a majority says so.
+//! Tests the loss of servers: two of five, then the majority, and one through a full disk.
+//! Acknowledged writes survive, and a server without a majority reports that.
 
 use std::time::{Duration, Instant};
 
@@ -16,25 +16,26 @@ use crate::turn;
 
 const NEEDS: [Needs; 4] =
     [Needs::Root, Needs::Program("ip"), Needs::Program("nsenter"), Needs::Program("curl")];
-/// What is promised; the tests fail at three times that.
+/// The documented limit. The tests fail at three times this value.
 const WRITES_WITHIN: Duration = Duration::from_secs(3);
-/// How long a leader counts without an answer of a majority; the tests fail at three times that.
+/// How long a leader remains one without hearing from a majority. The tests fail at three times
+/// this value.
 const LEASE: Duration = Duration::from_secs(1);
-/// The longest answer of a server that waits for a leader.
+/// The maximum response time of a server that is waiting for a leader.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 /// `EX_IOERR` of sysexits(3).
 const EXIT_DISK: i32 = 74;
 /// How often the last-seen times of all nodes are written to the log, as one entry.
 const SEEN_EVERY: Duration = Duration::from_secs(10);
 
-/// An answer of one server's API.
+/// A response from one server's API.
 struct Got {
     status: String,
     body: Value,
     took: Duration,
 }
 
-/// Asks `server`, and no other.
+/// Queries only `server`.
 fn get(mesh: &Mesh, server: &str, page: &str) -> Got {
     let server = mesh.server(server);
     let token = std::fs::read_to_string(mesh.admin_token()).unwrap();
@@ -59,7 +60,7 @@ struct Written {
 }
 
 impl Written {
-    /// Writes through the command.
+    /// Makes one write through the CLI.
     fn write(&mut self, mesh: &Mesh, limit: &str) -> Ran {
         self.tried += 1;
         let note = format!("note-{}", self.tried);
@@ -101,7 +102,7 @@ fn wait_voters(mesh: &Mesh, count: usize) {
 }
 
 #[test]
-fn five_servers_lose_two_and_go_on_lose_a_third_and_wait() {
+fn five_servers_tolerate_two_failures_and_stop_at_three() {
     let _turn = turn();
     if !has(&NEEDS) {
         return;
@@ -147,17 +148,17 @@ fn five_servers_lose_two_and_go_on_lose_a_third_and_wait() {
     written.are_kept(&mesh);
 }
 
-/// The servers besides `these`.
+/// Returns the servers other than `these`.
 fn others(mesh: &Mesh, these: &[String]) -> Vec<String> {
     mesh.server_names().into_iter().filter(|name| !these.contains(name)).collect()
 }
 
-/// While agents only heartbeat the log stands still, but for one entry every ten seconds with all
-/// nodes' last-seen times; the death of an agent is an entry at once.
+/// While agents only send heartbeats, the log gets just one entry every ten seconds, with all
+/// nodes' last-seen times. An agent's death is logged immediately.
 fn heartbeats_stay_out_of_the_log(mesh: &mut Mesh) {
     let leader = mesh.leader();
     let applied = |mesh: &Mesh| get(mesh, &leader, "/v1/status").body["applied_index"].as_u64();
-    // Registrations and first reports of health are entries.
+    // Wait for the entries from registrations and first health reports.
     let mut still = (applied(mesh), Instant::now());
     eventually("the log stands still", Duration::from_secs(20), || {
         let now = applied(mesh);
@@ -174,7 +175,7 @@ fn heartbeats_stay_out_of_the_log(mesh: &mut Mesh) {
     let (mut beats, mut last_seen) = (0, first_seen);
     while began.elapsed() < Duration::from_secs(5) {
         let now = seen(mesh).unwrap();
-        // Less is the rounding of its age.
+        // Smaller differences are due to rounding.
         if now > last_seen + 100 {
             (beats, last_seen) = (beats + 1, now);
         }
@@ -200,7 +201,7 @@ fn heartbeats_stay_out_of_the_log(mesh: &mut Mesh) {
     assert_eq!(alive["node"]["liveness"], "alive", "{alive}");
 }
 
-/// What one server answers by itself.
+/// Checks how one server responds without a majority.
 fn without_a_majority(mesh: &Mesh, name: &str, written: &Written) {
     let asked = Instant::now();
     eventually("it knows no leader", 3 * LEASE, || {
@@ -219,10 +220,11 @@ fn without_a_majority(mesh: &Mesh, name: &str, written: &Written) {
     assert!(written.are_in(&stale.body.to_string()), "{:?}: {}", written.notes, stale.body);
 }
 
-/// The command's exit codes: 0 done, 1 not well, 2 wrong usage, 3 nobody can.
+/// Checks the CLI's exit codes: 0 for success, 1 for unhealthy, 2 for a usage error and 3 for
+/// unavailable.
 fn the_command_without_a_majority(mesh: &Mesh, written: &mut Written) {
     let read = |flags: &[&str]| mesh.cli(&[&["tokens"], flags].concat());
-    // On a busy machine its time may be over before any server says so.
+    // On a busy machine the command may time out before any server reports this.
     eventually("a read says that there is no leader", 3 * ANSWER_MAX, || {
         let ran = read(&["--timeout", "3s"]);
         assert_eq!(ran.code, Some(3), "{ran:?}");
@@ -243,14 +245,14 @@ fn the_command_without_a_majority(mesh: &Mesh, written: &mut Written) {
 }
 
 #[test]
-fn a_full_disk_takes_one_of_three_servers_and_nothing_else() {
+fn full_disk_stops_only_one_of_three_servers() {
     let _turn = turn();
     let programs = ["mount", "nginx"].map(Needs::Program);
     if !has(&[&NEEDS[..], &programs].concat()) {
         return;
     }
     let mut mesh = Mesh::new(Net::new(&["ctl-1", "ctl-2", "ctl-3", "front", "back"]));
-    // The leader's, which is the worst.
+    // Fill the leader's disk, which is the worst case.
     let disk = Tmpfs::mount(&mesh.folder("ctl-1").join("data"), "8m");
     ["ctl-1", "ctl-2", "ctl-3"].iter().for_each(|name| mesh.add_server(name));
     wait_voters(&mesh, 3);
@@ -284,7 +286,7 @@ fn a_full_disk_takes_one_of_three_servers_and_nothing_else() {
     }
     mesh.cli(&["status", "--timeout", "5s"]).bad(1, "");
 
-    // Still full: it ends again, and pretends nothing.
+    // The disk is still full, so the server exits again.
     mesh.server_mut("ctl-1").start();
     written.write(&mesh, "5s").good();
     says_what_to_do(&mut mesh);
@@ -304,7 +306,7 @@ fn a_full_disk_takes_one_of_three_servers_and_nothing_else() {
     assert!(seen.ok > 200, "only {} requests", seen.ok);
 }
 
-/// The server of the full disk has ended, with words for whoever finds it.
+/// Asserts that the server with the full disk has exited with an actionable error.
 fn says_what_to_do(mesh: &mut Mesh) {
     let data = mesh.server("ctl-1").dir.join("data");
     let process = mesh.server_mut("ctl-1").process.as_mut().unwrap();

@@ -1,5 +1,5 @@
-//! The cluster changes under a client: a snapshot is cut short, members come and go while cables are
-//! cut, and feature levels go up and back.
+//! Changes the cluster while a client is active: an interrupted snapshot, membership changes during
+//! a partition, and feature level upgrades and downgrades.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -29,10 +29,10 @@ const NEEDS: [Needs; 6] = [
 const SERVERS: [&str; 3] = ["ctl-1", "ctl-2", "ctl-3"];
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// A follower is behind where the log begins, and the leader dies while its snapshot is on the way:
-/// the next one sends another.
+/// A follower is behind the start of the log, and the leader dies while sending it a snapshot. The
+/// next leader must send another one.
 #[test]
-fn f_snap_the_leader_dies_while_it_sends_one() {
+fn leader_dies_while_sending_snapshot() {
     let _turn = turn();
     if !has(&NEEDS) {
         return;
@@ -44,9 +44,9 @@ fn f_snap_the_leader_dies_while_it_sends_one() {
     let history = History::default();
     mesh.server_mut("ctl-3").kill();
     writes(&mesh, &history, "ctl-1");
-    // so that a snapshot takes many seconds on a narrow cable
+    // Make the state large, so that a snapshot takes many seconds on a slow link.
     mesh.apply("ballast.toml", &format!("# {}\n", "x".repeat(77)).repeat(4_000));
-    // the log keeps 200 entries before a checkpoint, and is cut by hundreds
+    // The log keeps 200 entries before a checkpoint and is purged in steps of 100.
     fill_log(&mesh, 450);
     let leads = get(&mesh, "ctl-1", "/v1/status")["role"] == "leader";
     let (leader, other) = if leads { ("ctl-1", "ctl-2") } else { ("ctl-2", "ctl-1") };
@@ -57,13 +57,13 @@ fn f_snap_the_leader_dies_while_it_sends_one() {
         eventually("a snapshot is on its way", LIMIT, || {
             (said(&mesh, leader, "sending a snapshot") > sent).then_some(())
         });
-        // or its kernel would send the rest
+        // Partition first, or the leader's kernel would send the rest.
         mesh.net.part(&[leader], &["ctl-3"]);
         mesh.server_mut(leader).kill();
         assert_eq!(said(&mesh, "ctl-3", "received a snapshot"), 0, "it was not cut short");
         mesh.net.repair("ctl-3");
         let killed = Instant::now();
-        // there is no majority without the one that was behind
+        // A majority needs the lagging follower.
         writes(&mesh, &history, other);
         println!("measured: a snapshot cut short, a write after {:?}", killed.elapsed());
         assert!(said(&mesh, "ctl-3", "received a snapshot") > 0, "{}", mesh.last_words());
@@ -74,10 +74,10 @@ fn f_snap_the_leader_dies_while_it_sends_one() {
     history.holds(&mesh, "a snapshot cut short");
 }
 
-/// The leader is cut off, and replaced meanwhile. Then one more dies: there is a majority of the new
-/// members, and must be none of the old.
+/// The leader is partitioned and replaced. Then another server dies: the new membership has a
+/// majority, and the old one must not.
 #[test]
-fn f_memb_a_leader_that_is_cut_off_is_replaced() {
+fn partitioned_leader_is_replaced() {
     let _turn = turn();
     if !has(&NEEDS) {
         return;
@@ -114,9 +114,10 @@ fn f_memb_a_leader_that_is_cut_off_is_replaced() {
     history.holds(&mesh, "members that come and go");
 }
 
-/// Each server goes up and one goes back: the level rises only once all announce it at one time.
+/// Upgrades each server and downgrades one. The feature level rises only once all servers announce
+/// it at the same time.
 #[test]
-fn f_skew_servers_go_up_and_back_one_at_a_time() {
+fn feature_level_rises_only_when_all_servers_support_it() {
     let _turn = turn();
     if !has(&NEEDS) {
         return;
@@ -124,7 +125,7 @@ fn f_skew_servers_go_up_and_back_one_at_a_time() {
     let (old, new) = (FEATURE_LEVEL - 1, FEATURE_LEVEL);
     let mut mesh = Mesh::new(Net::new(&SERVERS));
     mesh.net.set_env("MESHD_FEATURE_LEVEL", &old.to_string());
-    // `mesh init` goes by the file alone
+    // `mesh init` reads only the configuration file.
     let file = mesh.folder("ctl-1").join("meshd.toml");
     std::fs::write(file, format!("feature_level = {old}\n")).unwrap();
     SERVERS.iter().for_each(|name| mesh.add_server(name));
@@ -163,7 +164,7 @@ fn announces(mesh: &Mesh, name: &str, level: u32) {
     });
 }
 
-/// Does `work` while `by` writes and reads.
+/// Runs `work` while `by` writes and reads.
 fn under_client(history: &History, by: &Operator, work: impl FnOnce()) {
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -173,7 +174,7 @@ fn under_client(history: &History, by: &Operator, work: impl FnOnce()) {
     });
 }
 
-/// Stops a client, also that of a test which fails.
+/// Stops a client on drop, even if the test panics.
 struct Stop<'a>(&'a AtomicBool);
 
 impl Drop for Stop<'_> {
@@ -187,7 +188,7 @@ fn writes(mesh: &Mesh, history: &History, server: &str) {
     eventually(&format!("a write through {server}"), LIMIT, || history.write(&by).then_some(()));
 }
 
-/// Writes at least so many entries, without a process for each.
+/// Writes at least `entries` log entries, without starting a process for each.
 fn fill_log(mesh: &Mesh, entries: usize) {
     let purpose = TokenPurpose::Api { role: Role::Viewer };
     let request = CreateTokenRequest { purpose, ttl_seconds: 600, note: String::new() };
@@ -203,7 +204,7 @@ fn fill_log(mesh: &Mesh, entries: usize) {
     });
 }
 
-/// Who votes, by the word of `server`.
+/// Returns the voters according to `server`.
 fn voters(mesh: &Mesh, server: &str) -> Vec<String> {
     let all = get(mesh, server, "/v1/servers?stale");
     let voters = all.as_array().into_iter().flatten().filter(|one| one["voter"] == true);
@@ -213,7 +214,7 @@ fn voters(mesh: &Mesh, server: &str) -> Vec<String> {
     names
 }
 
-/// Asks `server` alone: the command would wait for those that are cut off.
+/// Queries only `server`, because the CLI would wait for partitioned servers.
 fn get(mesh: &Mesh, server: &str, page: &str) -> Value {
     let url = format!("https://{}{page}", mesh.server(server).api());
     serde_json::from_str(&curl(mesh, server, &[&url])).unwrap_or_default()
@@ -227,7 +228,7 @@ fn curl(mesh: &Mesh, server: &str, args: &[&str]) -> String {
     output(curl, LIMIT).stdout
 }
 
-/// How often a server that runs has logged `text`.
+/// Returns how often a running server has logged `text`.
 fn said(mesh: &Mesh, server: &str, text: &str) -> usize {
     mesh.server(server).process.as_ref().unwrap().output().matches(text).count()
 }

@@ -1,4 +1,4 @@
-//! The short form of the scale test: few agents, and everything that is asked of many.
+//! A short version of the scale test, with all phases but few agents.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use mesh_tests::long::scale::{NEEDS, Options, Phase, run};
 use crate::alone;
 
 #[test]
-fn thirty_agents_get_every_change_and_come_back_after_their_servers() {
+fn thirty_agents_get_every_change_and_reconnect() {
     let _turn = alone();
     if !has(NEEDS) {
         return;

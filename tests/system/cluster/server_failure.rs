@@ -1,4 +1,4 @@
-//! Servers die while traffic flows.
+//! Kills servers while traffic is flowing.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,12 +15,12 @@ use crate::world::{WEB_ORDERS, World, local};
 const RATE: u32 = 500;
 const CONNECTIONS: u32 = 20;
 const WRITERS: usize = 3;
-/// What is promised, and three times that: where the test fails.
+/// The documented limits. The test fails at three times these values.
 const WRITES_WITHIN: Duration = Duration::from_secs(3);
 const SERVES_WITHIN: Duration = Duration::from_secs(1);
 
 #[test]
-fn the_leader_and_then_every_server_dies_under_load() {
+fn traffic_survives_loss_of_leader_and_all_servers() {
     let _turn = turn();
     let Some(mut world) = World::start() else { return };
     the_leader_dies(&mut world);
@@ -38,14 +38,14 @@ fn nothing_failed(what: &str, seen: &Seen, at_least: u64) {
     println!("measured: {what}, {} requests, none failed, slowest {:?}", seen.ok, seen.slowest);
 }
 
-/// A write that was answered: when it began and ended, and its note.
+/// An acknowledged write, with its start time, end time and note.
 struct Write {
     began: Instant,
     ended: Instant,
     note: String,
 }
 
-/// Writes again and again until told to stop, each time through the command.
+/// Writes repeatedly through the CLI until `stop`.
 fn write(mesh: &Mesh, writer: usize, stop: &AtomicBool, answered: &Mutex<Vec<Write>>) {
     for number in 0.. {
         if stop.load(Ordering::Relaxed) {
@@ -129,7 +129,7 @@ fn every_server_dies(world: &mut World) {
     world.mesh.wait_same_state();
 }
 
-/// The callers' agent is killed and starts while no server answers.
+/// Kills the client-side agent and restarts it while no server is reachable.
 fn restart_alone(world: &mut World) {
     let front = world.front();
     let agent = world.mesh.agent_mut("front");

@@ -1,4 +1,4 @@
-//! The long forms, for seconds: so that they work when somebody wants them for long.
+//! Runs the soak and stress tests for a few seconds each, to keep them working.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use mesh_tests::long::{Outcome, chaos, churn, flood, idle, soak, world};
 use crate::alone;
 
 #[test]
-fn a_short_soak_finds_nothing() {
+fn short_soak_passes() {
     let _turn = alone();
     if !has(world::NEEDS) {
         return;
@@ -19,14 +19,14 @@ fn a_short_soak_finds_nothing() {
     assert!(outcome.figures["policy_changes"].as_u64().unwrap() > 0);
 }
 
-/// The seed's first faults are the death of the leader and that of an application.
+/// This seed's first faults kill the leader and an application.
 #[test]
-fn a_short_chaos_finds_nothing() {
+fn short_chaos_passes() {
     let _turn = alone();
     if !has(&[world::NEEDS, chaos::NEEDS].concat()) {
         return;
     }
-    // time enough for the second to begin, also where the first takes long to mend
+    // Allow enough time for the second fault to start, even if recovery from the first is slow.
     let (length, longest) = (Duration::from_secs(10), Duration::from_secs(2));
     let options = chaos::Options { length, seed: 23, longest, rate: 100, shapes: false };
     let outcome = chaos::run(&options);
@@ -35,7 +35,7 @@ fn a_short_chaos_finds_nothing() {
 }
 
 #[test]
-fn five_hundred_connections_rest_and_are_of_use() {
+fn idle_connections_stay_usable() {
     let _turn = alone();
     if !has(world::NEEDS) {
         return;
@@ -53,7 +53,7 @@ fn five_hundred_connections_rest_and_are_of_use() {
 }
 
 #[test]
-fn connections_that_come_and_go_leave_nothing() {
+fn connection_churn_leaks_nothing() {
     let _turn = alone();
     if !has(world::NEEDS) {
         return;
@@ -65,7 +65,7 @@ fn connections_that_come_and_go_leave_nothing() {
 }
 
 #[test]
-fn a_flood_of_made_up_names_grows_nothing() {
+fn flood_of_unique_requests_stays_bounded() {
     let _turn = alone();
     if !has(world::NEEDS) {
         return;

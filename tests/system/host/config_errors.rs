@@ -1,4 +1,4 @@
-//! Settings that cannot be meant: both daemons say which, and end alike.
+//! Tests that both daemons name an invalid setting and exit with the same code.
 
 use std::fs;
 use std::process::Command;
@@ -11,7 +11,7 @@ use mesh_tests::process::{Ran, binary, output};
 const CONFIG: Option<i32> = Some(78);
 
 #[test]
-fn a_bad_setting_ends_both_daemons_alike() {
+fn invalid_setting_fails_both_daemons_the_same_way() {
     let dir = tempfile::tempdir().unwrap();
     let run = |daemon: &str, text: &str, args: &[&str]| -> Ran {
         let servers = "servers = [\"ctl-1:7300\"]\n";

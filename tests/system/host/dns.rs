@@ -1,5 +1,5 @@
-//! Names of the mesh, for applications that were not written here and know nothing of it: they look a
-//! name up as any other, by their host's `/etc/resolv.conf`, and connect.
+//! Tests mesh DNS with unmodified third-party applications, which resolve a name through their
+//! host's `/etc/resolv.conf` and connect.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -32,10 +32,10 @@ const NEEDS: &[Needs] = &[
     Needs::Program("openssl"),
 ];
 
-/// Whoever is this user on the callers' host is the service `web`.
+/// The uid that identifies the service `web` on the client host.
 const WEB: u32 = 4242;
 const NOBODY: u32 = 65_534;
-/// One upstream is declared, the others are only ever looked up.
+/// Declares one upstream. The others are found only through DNS.
 const FRONT: &str =
     "[instance.web-1]\nservice = \"web\"\nport = 8080\nuser = \"4242\"\nupstreams = [\"orders\"]\n";
 const BACK: &str = "[instance.orders-1]\nservice = \"orders\"\nport = 8082\n\
@@ -46,7 +46,7 @@ const POLICY: &str = "[service.orders]\nprotocol = \"http\"\n[[allow.orders]]\nf
 const SETTINGS: &str = "dns = \"127.0.0.1:53\"\ndns_consul = \"127.0.0.1:8600\"\n";
 
 struct Names {
-    /// Another program of the callers' host.
+    /// A listener that stands for another program on the client host.
     _other: Option<TcpListener>,
     mesh: Mesh,
     front: Host,
@@ -58,7 +58,8 @@ impl Names {
         Self::beside(None)
     }
 
-    /// On a callers' host of which another program has this `port` on all addresses.
+    /// Starts the mesh, with another program on the client host listening on `port` on all
+    /// addresses.
     fn beside(port: Option<u16>) -> Self {
         let mut mesh = Mesh::new(Net::new(&["ctl-1", "front", "back"]));
         let bind = |port| mesh.net.host("front").run(|| TcpListener::bind(("0.0.0.0", port)));
@@ -80,7 +81,7 @@ impl Names {
         Self { _other: other, mesh, front, resolv }
     }
 
-    /// A program of `user` on the callers' host, which resolves names as that host does.
+    /// Runs a program as `user` on the client host, with that host's resolver configuration.
     fn run(&self, user: u32, program: &str, args: &[&str]) -> Ran {
         let inside = self.front.command_as(user, program);
         let mut command = Command::new("unshare");
@@ -88,12 +89,12 @@ impl Names {
         command.args(["--mount", "sh", "-c", bind]).arg(&self.resolv);
         command.arg(inside.get_program()).args(inside.get_args()).args(args);
         command.env("PGSSLMODE", "require").env("PGCONNECT_TIMEOUT", "5");
-        // where no certificate of a client lies
+        // Use a home directory without a client certificate.
         command.env("HOME", "/");
         output(command, Duration::from_secs(20))
     }
 
-    /// What `dig` prints on the callers' host, asking the agent.
+    /// Runs `dig` against the agent on the client host and returns its output.
     fn dig(&self, args: &[&str]) -> String {
         let mut dig = self.front.command("dig");
         dig.args(["@127.0.0.1", "+tries=1", "+timeout=5"]).args(args);
@@ -105,7 +106,7 @@ impl Names {
     }
 }
 
-/// Waits until `ask` prints what is wanted.
+/// Waits until the output of `ask` contains `wanted`.
 fn prints(what: &str, wanted: &str, ask: impl Fn() -> Ran) {
     let mut last = None;
     let good = within(Duration::from_secs(20), || {
@@ -144,12 +145,12 @@ fn unmodified_applications_call_by_name() {
     answers_are_those_of_a_zone(&names);
     consuls_names_lead_around(&names, &back);
     who_holds_on_to_an_address_outlives_the_agent(&mut names);
-    // killed, it would leave memory that is shared behind
+    // Stop it cleanly, because killing it would leak shared memory.
     assert_eq!(db.stop(Duration::from_secs(30)), Some(0), "{}", db.output());
 }
 
 #[test]
-fn one_rule_brings_the_names_whose_ports_others_have() {
+fn interception_serves_names_whose_port_is_taken() {
     if !has(NEEDS) || !has(&[Needs::Program("nft")]) {
         return;
     }
@@ -184,7 +185,8 @@ fn one_rule_brings_the_names_whose_ports_others_have() {
     prints("the agent", "port 80 is taken by a process of this host", told);
 }
 
-/// By /etc/resolv.conf as it is, and as one that names a server which knows nothing of the mesh.
+/// Runs the doctor with a correct `/etc/resolv.conf`, and with one that names a server unaware of
+/// the mesh.
 fn the_doctor_tells_who_resolves(names: &Names) {
     let etc = names.mesh.agent("front").dir.join("agent.toml");
     let etc = path(&etc);
@@ -227,7 +229,7 @@ fn answers_are_those_of_a_zone(names: &Names) {
     assert!(told.contains(address.trim()) && told.contains("80, 8082"), "{told}");
 }
 
-/// Consul's names are for clients that go to the instances themselves.
+/// Consul-compatible names resolve to the instances themselves, bypassing the mesh.
 fn consuls_names_lead_around(names: &Names, back: &Host) {
     let consul = |args: &[&str]| names.dig(&[&["-p", "8600", "+short"][..], args].concat());
     let ip = format!("{}\n", back.ip);
@@ -239,13 +241,13 @@ fn consuls_names_lead_around(names: &Names, back: &Host) {
     assert_eq!(consul(&[target]), ip, "{target}");
 }
 
-/// Many applications look a name up once, when they start.
+/// Many applications resolve a name only once, at startup.
 fn who_holds_on_to_an_address_outlives_the_agent(names: &mut Names) {
     let cache = names.dig(&["+short", "cache.mesh"]).trim().to_owned();
     names.mesh.agent_mut("front").kill();
     crate::host::resolver::start_agent(&mut names.mesh, "front");
     names.mesh.wait_ready("front");
-    // nothing is looked up from here on
+    // No name is resolved from here on.
     prints("redis-cli", "PONG", || names.run(WEB, "redis-cli", &["-h", &cache, "ping"]));
     let kept = names.mesh.agent("front").dir.join("data/names");
     assert!(Path::new(&kept).is_file(), "{} is not there", path(&kept));

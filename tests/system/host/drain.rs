@@ -1,5 +1,5 @@
-//! An agent that is stopped under load, the callers' and the callee's: what began ends well, and
-//! what has no end ends at the deadline.
+//! Stops the client-side and the server-side agent under load. In-flight requests must complete,
+//! and long-lived streams must close at the drain deadline.
 
 pub(crate) mod app;
 pub(crate) mod clients;
@@ -58,11 +58,11 @@ from = ["web"]
 from = ["web"]
 "#;
 
-/// An agent's default, `limits.drain`.
+/// The agent's default `limits.drain`.
 const DRAIN: Duration = Duration::from_secs(5);
-/// What a busy machine is given beyond what is promised.
+/// The extra time allowed for a busy machine.
 const GRACE: Duration = Duration::from_secs(10);
-/// How many clients of each kind that ends, and of each that lasts.
+/// The number of clients per protocol.
 const CLIENTS: usize = 4;
 
 /// The mesh with its applications.
@@ -72,7 +72,7 @@ struct World {
     _apps: [App; 2],
 }
 
-/// gRPC by its makers' library.
+/// A gRPC server that uses the official library.
 struct Rpc {
     venv: PathBuf,
     folder: PathBuf,
@@ -105,7 +105,7 @@ impl World {
         self.mesh.net.host("front").clone()
     }
 
-    /// Waits until every service answers.
+    /// Waits until every service responds.
     fn answers(&self) {
         let front = self.front();
         eventually("HTTP, TCP and gRPC answer", Duration::from_secs(30), || {
@@ -131,7 +131,7 @@ impl World {
         output(asked, Duration::from_secs(20)).code == Some(0)
     }
 
-    /// Stops the agent on `host` under load, judges what the clients saw, and starts it again.
+    /// Stops the agent on `host` under load, checks what the clients saw, and starts it again.
     fn stops(&mut self, host: &str) {
         let front = self.front();
         let stop = AtomicBool::new(false);
@@ -164,7 +164,7 @@ impl World {
             let stopped = Instant::now();
             let code = agent.stop(DRAIN + GRACE);
             let took = stopped.elapsed();
-            // what it still had open is found ended by those that last
+            // Give the long-lived clients time to notice that their connections were closed.
             sleep(Duration::from_secs(1));
             stop.store(true, Ordering::Relaxed);
             assert_eq!(code, Some(0), "the agent on {host}: {}", agent.output());
@@ -212,7 +212,7 @@ fn judge(host: &str, all: &[(&str, Seen)], stopped: Instant) {
                 let last = begun.iter().map(|one| one.began).max().expect("exchanges");
                 under_way += usize::from(stopped.duration_since(last) < app::TAKES);
             }
-            // the callers' agent is whom they talk to
+            // Only the client-side agent talks to the clients directly.
             if host == "front" && !lasts {
                 let told = seen.told.expect("told that the connection will end");
                 assert!(told >= stopped, "{kind}: told too early");
@@ -225,7 +225,7 @@ fn judge(host: &str, all: &[(&str, Seen)], stopped: Instant) {
 }
 
 #[test]
-fn what_began_before_an_agent_stops_ends_well() {
+fn in_flight_requests_complete_when_agent_stops() {
     let _turn = turn();
     let needs = ["ip", "nsenter", "curl", "python3"].map(Needs::Program);
     if !has(&[&[Needs::Root][..], &needs].concat()) {

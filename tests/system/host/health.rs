@@ -1,5 +1,4 @@
-//! How the instances of a host are, by every kind of check; and taking them out of service so that no
-//! caller notices.
+//! Tests every kind of health check, and taking instances out of service without failing requests.
 
 use std::fs;
 use std::path::Path;
@@ -19,14 +18,14 @@ use crate::traffic::clients::grpc;
 use crate::turn;
 use crate::world::{WEB_ORDERS, World, local, nginx};
 
-/// Runs `mesh service` on `host`, for its agent.
+/// Runs `mesh service` against the agent on `host`.
 fn service(mesh: &Mesh, host: &str, words: &[&str]) -> Ran {
     let socket = mesh.agent(host).dir.join("agent.sock");
     let all = [&["service"], words, &["--socket", path(&socket)]].concat();
     mesh.cli_at(mesh.net.host(host), &all)
 }
 
-/// What the agent on `host` says of `instance`.
+/// Returns the entry for `instance` that the agent on `host` reports.
 fn line(mesh: &Mesh, host: &str, instance: &str) -> Value {
     let listed = service(mesh, host, &["list", "-o", "json"]).good();
     let listed: Value = serde_json::from_str(&listed.stdout).unwrap();
@@ -43,7 +42,7 @@ fn becomes(mesh: &Mesh, host: &str, instance: &str, want: &str) -> Duration {
 }
 
 #[test]
-fn an_instance_is_drained_and_restarted_under_load_and_no_call_fails() {
+fn drained_instance_restarts_under_load_without_failures() {
     let _turn = turn();
     let Some(mut world) = World::start() else { return };
     let (front, back) = (world.front(), world.back());
@@ -72,7 +71,7 @@ fn an_instance_is_drained_and_restarted_under_load_and_no_call_fails() {
     assert!(seen.failed.is_empty(), "{} of {} failed: {shown:?}", seen.failed.len(), seen.ok);
 }
 
-/// Under maintenance, with the reason wherever people look, also after the agent started anew.
+/// Checks that the maintenance reason appears in every status output.
 fn maintenance_outlasts_the_agent(world: &mut World) {
     let mesh = &mut world.mesh;
     service(mesh, "back", &["maintenance", "orders-2", "on", "--reason", "a disk"]).good();
@@ -82,7 +81,7 @@ fn maintenance_outlasts_the_agent(world: &mut World) {
             mesh.cli(&words).stdout.contains(told).then_some(())
         });
     }
-    // It is worth knowing, and no fault.
+    // Maintenance is reported, but does not count as a problem.
     mesh.wait_synced();
     assert_eq!(line(mesh, "back", "orders-2")["out"], "maintenance: a disk");
     let unknown = service(mesh, "back", &["maintenance", "mail", "on"]);
@@ -90,7 +89,7 @@ fn maintenance_outlasts_the_agent(world: &mut World) {
 }
 
 #[test]
-fn who_is_out_of_service_stays_so_when_the_agent_restarts() {
+fn maintenance_and_drain_survive_agent_restart() {
     let _turn = turn();
     if !has(&[Needs::Root]) || !has(&["ip", "nsenter", "curl"].map(Needs::Program)) {
         return;
@@ -140,7 +139,7 @@ check = [{ exec = ["/bin/sh", "-c", "test -e /proc/self"], interval = "200ms" }]
 "#;
 
 #[test]
-fn every_kind_of_check_follows_its_application() {
+fn every_check_kind_tracks_application_health() {
     let _turn = turn();
     let needs = ["ip", "nsenter", "curl", "python3"].map(Needs::Program);
     if !has(&[&[Needs::Root][..], &needs].concat()) {
@@ -183,7 +182,7 @@ fn every_kind_of_check_follows_its_application() {
     a_unit_that_stops_is_out_within_a_second(&mesh);
 }
 
-/// By a real cgroup, as systemd makes one for a unit.
+/// Uses a real cgroup, like the one that systemd creates for a unit.
 fn a_unit_that_stops_is_out_within_a_second(mesh: &Mesh) {
     let Some(units) = Units::make() else { return };
     let text = format!(

@@ -1,4 +1,4 @@
-//! Agents that are reloaded, upgraded, restarted and killed under load, run as systemd runs them.
+//! Reloads, upgrades, restarts and kills agents under load, running them as systemd does.
 
 use std::fs;
 use std::path::PathBuf;
@@ -45,7 +45,8 @@ service = "sockets"
 port = 8083
 "#;
 
-/// Who calls waits for a process that a busy machine is slow to start.
+/// The timeouts are long so that clients wait for a process that is slow to start on a busy
+/// machine.
 const POLICY: &str = r#"[service.orders]
 protocol = "http"
 connect_timeout = "15s"
@@ -60,12 +61,12 @@ from = ["web"]
 from = ["web"]
 "#;
 
-/// Requests a second, and over how many connections.
+/// The requests per second, spread over `CONNECTIONS`.
 const RATE: u32 = 400;
 const CONNECTIONS: u32 = 16;
-/// What lasts, of each kind.
+/// The number of long-lived connections per protocol.
 const LASTING: usize = 4;
-/// An agent's default, `limits.drain`.
+/// The agent's default `limits.drain`.
 const DRAIN: Duration = Duration::from_secs(5);
 
 struct World {
@@ -82,7 +83,7 @@ impl World {
         let back = mesh.net.host("back").clone();
         let nginx = nginx(&back, &mesh.folder("nginx"), "orders-1", 8081);
         let apps = [App::echo(&back, 8082), App::http(&back, 8083)];
-        // a binary of its own, so that an upgrade can replace it
+        // Copy the binary, so that an upgrade can replace it.
         let program = mesh.folder("bin").join("mesh-agent");
         fs::copy(binary("mesh-agent"), &program).unwrap();
         let hosts = [("back", "orders,cache,sockets", BACK), ("front", "web", FRONT)];
@@ -113,7 +114,8 @@ impl World {
         self.mesh.agent(host).local_cli(None, &["agent", "reload"])
     }
 
-    /// Does `what` while calls of every kind are under way; what they saw, and when it was done.
+    /// Runs `what` while traffic of every kind is in flight. Returns what the clients saw and the
+    /// timing of `what`.
     fn under_load(&mut self, what: impl FnOnce(&mut Self)) -> Outcome {
         let front = self.front();
         let stop = AtomicBool::new(false);
@@ -141,7 +143,7 @@ impl World {
 
 type Client = fn(u16, &AtomicBool) -> Seen;
 
-/// What clients saw.
+/// The clients' observations.
 struct Outcome {
     load: Loaded,
     lasting: Vec<Seen>,
@@ -160,7 +162,7 @@ impl Outcome {
             slowest.as_millis()
         );
         assert!(failed.is_empty(), "{what}: {failed:?}");
-        // a busy machine does not manage as many as it should
+        // A busy machine may not reach the full rate.
         assert!(*ok > u64::from(CONNECTIONS), "{what}: only {ok} requests");
     }
 
@@ -174,7 +176,8 @@ impl Outcome {
     }
 }
 
-/// Another process serves `host`, and the old one ends once nothing is open there any more.
+/// Asserts that a new process serves `host`, and that the old one exits once its connections are
+/// closed.
 fn replaced(world: &mut World, host: &str, before: u32) {
     let unit = world.unit(host);
     assert_ne!(unit.main(), before, "{host} has another main process");
@@ -200,7 +203,7 @@ fn an_upgrade_is_not_noticed(world: &mut World) {
     let before = world.unit("front").main();
     let exe = |pid: u32| fs::read_link(format!("/proc/{pid}/exe")).unwrap();
     let seen = world.under_load(|world| {
-        // as a package manager does it
+        // Replace the binary as a package manager would.
         let new = world.program.with_extension("new");
         fs::copy(&world.program, &new).unwrap();
         fs::rename(&new, &world.program).unwrap();
@@ -231,13 +234,14 @@ fn a_reload_that_cannot_be_changes_nothing(world: &mut World) {
     seen.nothing_was_cut_off("two reloads refused");
     let unit = world.unit("front");
     assert_eq!((unit.main(), unit.processes()), (before, 1));
-    // it still takes what the host declares
+    // The agent still accepts new instances.
     let added = ["service", "add", "web", "--name", "web-2", "--port", "8077"];
     world.mesh.agent("front").local_cli(None, &added).good();
     world.mesh.wait_synced();
 }
 
-/// It is not safe to stop a service while the process before a reload still carries a call of it.
+/// A service is not safe to stop while the process from before a reload still has a connection to
+/// it.
 fn calls_of_the_old_process_are_waited_for(world: &mut World) {
     let (front, stop) = (world.front(), AtomicBool::new(false));
     let drain = |world: &World, within: &str| {
@@ -249,7 +253,7 @@ fn calls_of_the_old_process_are_waited_for(world: &mut World) {
         sleep(Duration::from_secs(1));
         let reloaded = world.reload("back");
         let early = drain(world, "4s");
-        // first of all, or a failure would wait for the call
+        // Stop the client before any assertion, or a failure would wait for its thread forever.
         stop.store(true, Ordering::Relaxed);
         call.join().unwrap();
         reloaded.good();
@@ -286,7 +290,7 @@ fn a_kill_costs_what_is_in_flight(world: &mut World) {
     assert!(*slowest < Duration::from_secs(15), "served after {slowest:?}");
 }
 
-/// What is not wanted any more is neither kept nor open.
+/// Checks that a removed listener is closed and dropped from the file descriptor store.
 fn what_nobody_wants_is_closed(world: &mut World) {
     let files = world.mesh.agent("front").dir.join("services.d/host.toml");
     let name = format!("tcp-127.0.0.1_{CACHE}");
@@ -302,7 +306,7 @@ fn what_nobody_wants_is_closed(world: &mut World) {
 }
 
 #[test]
-fn processes_of_an_agent_come_and_go_unnoticed() {
+fn agent_reload_upgrade_and_restart_are_hitless() {
     let _turn = turn();
     let needs = ["ip", "nsenter", "curl", "nginx", "bash"].map(Needs::Program);
     if !has(&[&[Needs::Root][..], &needs].concat()) {
@@ -318,9 +322,9 @@ fn processes_of_an_agent_come_and_go_unnoticed() {
     what_nobody_wants_is_closed(&mut world);
 }
 
-/// Agents and operators wait for a server that restarts.
+/// Connections from agents and operators wait while a server restarts.
 #[test]
-fn a_server_that_restarts_refuses_nobody() {
+fn server_restart_refuses_no_connections() {
     let _turn = turn();
     if !has(&[Needs::Root, Needs::Program("ip"), Needs::Program("curl"), Needs::Program("bash")]) {
         return;
@@ -340,7 +344,7 @@ fn a_server_that_restarts_refuses_nobody() {
             while !stop.load(Ordering::Relaxed) {
                 let mut curl = host.command("curl");
                 curl.args(["-sk", "-o", "/dev/null", "--max-time", "20", &url]);
-                // 7: refused
+                // curl exits with 7 if the connection is refused.
                 codes.push(output(curl, Duration::from_secs(25)).code);
             }
             codes

@@ -1,5 +1,5 @@
-//! Applications with fixed addresses, and who may still call around the mesh: real rules of nftables
-//! on real hosts, beside the rules of others.
+//! Tests transparent interception and plaintext modes with real nftables rules on real hosts,
+//! alongside third-party rules.
 
 use std::fs;
 use std::io::{ErrorKind, Read, Write};
@@ -16,12 +16,13 @@ use mesh_tests::{Needs, eventually, has};
 
 use crate::turn;
 
-/// The user of the application with a fixed address, and one who has nothing to do with it.
+/// The uid of the application that dials a fixed address. `OTHER_UID` is an unrelated user.
 const SHOP_UID: u32 = 4242;
 const OTHER_UID: u32 = 4243;
-/// For what takes a moment, on a machine that has other things to do.
+/// A generous timeout for quick operations on a busy machine.
 const SLOW: Duration = Duration::from_secs(20);
-/// Where the services of the other host listen: one on loopback alone, one on all addresses.
+/// The ports of the other host's services: orders listens only on loopback, and legacy on all
+/// addresses.
 const ORDERS: u16 = 8081;
 const LEGACY: u16 = 8085;
 
@@ -34,7 +35,7 @@ const POLICY: &str = "[service.orders]\nprotocol = \"http\"\n\n[[allow.orders]]\
 const INTERCEPT: &str =
     "users = [\"4242\"]\nto = [\"10.88.0.0/24\", \"fd88::/64\"]\nagent = \"root\"\n";
 
-/// What a container runtime and a careful admin would have there.
+/// Rules like those that a container runtime and a host firewall would install.
 const OF_OTHERS: &str = "\
 table ip nat {
 	chain DOCKER {
@@ -87,7 +88,7 @@ impl World {
         mesh.add_agent("front", "shop", SHOP);
         mesh.apply("orders.toml", POLICY);
         fs::write(mesh.agent("front").dir.join("intercept.toml"), INTERCEPT).unwrap();
-        // as installed: for all to run
+        // Copy the binary to where every user can run it, as an installation would.
         fs::copy(binary("mesh"), mesh.agent("front").dir.join("mesh")).unwrap();
         let world = Self { mesh, _orders: orders };
         eventually("front knows the way to orders", Duration::from_secs(20), || {
@@ -109,7 +110,8 @@ impl World {
         SocketAddr::new(self.host("back").ip, port)
     }
 
-    /// Runs `mesh` on `host`, with a file of its agent's folder as the last argument if given.
+    /// Runs `mesh` on `host`. `file`, if given, is resolved in the agent's directory and appended
+    /// as the last argument.
     fn run(&self, host: &str, args: &[&str], file: Option<&str>) -> Ran {
         let dir = &self.mesh.agent(host).dir;
         let copy = dir.join("mesh");
@@ -126,14 +128,14 @@ impl World {
         self.run(host, &[args, &["--etc", path(dir), "--state", path(&state)]].concat(), None)
     }
 
-    /// The whole packet filter of `host`.
+    /// Returns the complete nftables ruleset of `host`.
     fn ruleset(&self, host: &str) -> String {
         let mut nft = self.host(host).command("nft");
         nft.args(["list", "ruleset"]);
         output(nft, Duration::from_secs(10)).good().stdout
     }
 
-    /// What orders answers to the user `uid` of front who dials its address.
+    /// Sends a request from the user `uid` on front directly to the address of orders.
     fn orders(&self, uid: u32, method: &str) -> Ran {
         self.asked_at(self.at(ORDERS), uid, method)
     }
@@ -146,7 +148,7 @@ impl World {
     }
 }
 
-/// An application of TCP on all addresses of `host`, which says hello and then repeats what it hears.
+/// Starts a TCP application on all addresses of `host`, which sends `hello` and then echoes.
 fn legacy(host: &Host) {
     let listener = host.run(|| TcpListener::bind(("::", LEGACY))).unwrap();
     std::thread::spawn(move || {
@@ -161,11 +163,11 @@ fn legacy(host: &Host) {
     });
 }
 
-/// A connection of the user `uid` on `host` to legacy, which has said hello.
+/// Connects to legacy as the user `uid` on `host`, and reads its `hello`.
 fn call_legacy(host: &Host, uid: u32, address: SocketAddr) -> std::io::Result<TcpStream> {
     host.run(|| {
         let user = rustix::thread::Uid::from_raw(uid);
-        // of this thread alone, which ends here
+        // This changes the uid of this short-lived thread only.
         rustix::thread::set_thread_res_uid(user, user, user).unwrap();
         let mut stream = TcpStream::connect_timeout(&address, SLOW)?;
         stream.set_read_timeout(Some(SLOW))?;
@@ -176,14 +178,14 @@ fn call_legacy(host: &Host, uid: u32, address: SocketAddr) -> std::io::Result<Tc
     })
 }
 
-/// Whether `stream` still carries bytes there and back.
+/// Returns whether `stream` still echoes.
 fn lives(stream: &mut TcpStream) -> bool {
     let mut back = [0; 4];
     stream.write_all(b"ping").and_then(|()| stream.read_exact(&mut back)).is_ok()
 }
 
 #[test]
-fn applications_with_fixed_addresses_are_on_the_mesh() {
+fn applications_with_fixed_addresses_are_intercepted() {
     let _turn = turn();
     let programs = ["ip", "nsenter", "curl", "nginx", "nft", "unshare", "setpriv"];
     if !has(&[Needs::Root]) || !has(&programs.map(Needs::Program)) {
@@ -249,8 +251,8 @@ fn an_address_is_carried_by_the_mesh(world: &World) {
     portless.bad(2, &format!("it has no port, expected one such as {ip}:5432"));
 }
 
-/// From one port an application calls more addresses than the agent has ports for: then the kernel gives
-/// its connections other ports to come from, which may be another user's.
+/// An application connects from one source port to more addresses than the agent has ports. The
+/// kernel would then rewrite the source port, possibly to one that belongs to another user.
 fn callers_are_told_apart_or_refused(world: &World) {
     const ADDRESSES: u8 = 40;
     let (front, back) = (world.host("front"), world.host("back"));
@@ -262,7 +264,7 @@ fn callers_are_told_apart_or_refused(world: &World) {
     }
     let opened: Vec<_> = front.run(|| {
         let user = rustix::thread::Uid::from_raw(SHOP_UID);
-        // of this thread alone, which ends here
+        // This changes the uid of this short-lived thread only.
         rustix::thread::set_thread_res_uid(user, user, user).unwrap();
         let from = SocketAddr::new(front.ip, 39_999);
         addresses.iter().map(|ip: &IpAddr| from_port(from, (*ip, LEGACY).into())).collect()
@@ -278,7 +280,7 @@ fn callers_are_told_apart_or_refused(world: &World) {
     assert_eq!(metrics.lines().find(unknown), None, "somebody is taken for another");
 }
 
-/// A connection from the port of `from`, which others may have too, that has heard hello.
+/// Connects from the shared source address `from`, and reads the `hello`.
 fn from_port(from: SocketAddr, to: SocketAddr) -> std::io::Result<TcpStream> {
     use rustix::net::{AddressFamily, SocketType, bind, connect, socket, sockopt};
     let socket = socket(AddressFamily::INET, SocketType::STREAM, None)?;
@@ -319,7 +321,7 @@ fn exceptions_go_past_the_mesh(world: &World) {
     fs::write(&settings, INTERCEPT).unwrap();
 }
 
-/// What counts is the cgroup, and each start of a unit makes another one.
+/// Interception matches the cgroup, and each start of a unit creates a new one.
 fn units_are_taken_however_often_they_start(world: &World) {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
     let mut mounts = mounts.lines().map(|line| line.split(' ').collect::<Vec<_>>());
@@ -357,7 +359,7 @@ fn units_are_taken_however_often_they_start(world: &World) {
     fs::remove_dir(cgroup.parent().unwrap()).unwrap();
 }
 
-/// By a process that outlives the command, and ends once there is nothing to take back.
+/// The rollback is done by a process that outlives the command and exits once nothing is pending.
 fn what_nobody_confirms_is_taken_back(world: &World, before: &str) {
     world.intercept("front", &["intercept", "apply", "--confirm", "15s"]).good();
     assert_ne!(world.ruleset("front"), before);
@@ -375,7 +377,7 @@ fn what_nobody_confirms_is_taken_back(world: &World, before: &str) {
     world.intercept("front", &["intercept", "undo"]).good();
 }
 
-/// Whether a process waits to take back the rules of front.
+/// Returns whether a process is waiting to roll back the rules of front.
 fn is_guarded(world: &World) -> bool {
     let state = world.mesh.agent("front").dir.join("net");
     let mut lines = fs::read_dir("/proc").unwrap().filter_map(|entry| {
@@ -386,7 +388,8 @@ fn is_guarded(world: &World) -> bool {
     lines.any(|line| line.contains(&guard))
 }
 
-/// The agent refuses what goes to others than services: then the shop loses its old friend.
+/// Makes the agent refuse connections to anything but services, so that shop can no longer reach
+/// legacy.
 fn what_cuts_the_host_off_is_taken_back_at_once(world: &mut World, before: &str) {
     let agent = world.mesh.agent_mut("front");
     agent.kill();
@@ -405,14 +408,14 @@ fn what_cuts_the_host_off_is_taken_back_at_once(world: &mut World, before: &str)
     let places = [world.at(LEGACY), "[fd88::3]:8085".parse().unwrap()];
     let reached = || places.map(|at| call_legacy(&world.host("front"), SHOP_UID, at).is_ok());
     assert_eq!(reached(), [true; 2]);
-    // nobody named it, so nobody minds
+    // Without a probe, the rules are applied even though they cut this connection off.
     world.intercept("front", &["intercept", "apply"]).good();
     assert_eq!(reached(), [false; 2]);
     world.intercept("front", &["intercept", "undo"]).good();
     assert_eq!(reached(), [true; 2]);
 }
 
-/// The row of a table that begins with `word`, with one space between its columns.
+/// Returns the table row that starts with `word`, with single spaces between its columns.
 fn row(ran: &Ran, word: &str) -> Option<String> {
     let mut rows = ran.stdout.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
     rows.find(|row| row.first() == Some(&word)).map(|row| row.join(" "))
@@ -467,7 +470,7 @@ fn strict_services_are_closed_to_other_hosts(world: &World) {
     let local = SocketAddr::from(([127, 0, 0, 1], LEGACY));
     assert!(call_legacy(&back, OTHER_UID, local).is_ok(), "its own agent cannot reach it");
     assert!(call_legacy(&back, OTHER_UID, world.at(LEGACY)).is_ok(), "nor by the host's address");
-    // the port was named as one that can be reached around the agent
+    // The port was reported as exposed, so wait for that to clear.
     world.mesh.wait_synced();
 
     let mut flush = back.command("nft");

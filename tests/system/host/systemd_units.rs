@@ -1,4 +1,5 @@
-//! The units for systemd: understood as they are meant, and with no more rights than they need.
+//! Checks that systemd accepts the unit files, and that they have no more privileges than they
+//! need.
 
 use std::fs;
 use std::path::Path;
@@ -9,13 +10,13 @@ use mesh_tests::cluster::path;
 use mesh_tests::process::run;
 use mesh_tests::{Needs, has};
 
-/// In tenths, as systemd counts: of a unit that may do everything it says 9.6.
+/// The maximum `systemd-analyze security` exposure, in tenths. An unrestricted unit scores 9.6.
 const EXPOSURE_MAX: &str = "20";
-/// The same of a unit that changes the host's network, and ends.
+/// The maximum exposure of a oneshot unit that changes the host's network.
 const NETWORK_EXPOSURE_MAX: &str = "25";
 
 #[test]
-fn units_are_understood_and_have_few_rights() {
+fn units_are_valid_and_least_privileged() {
     if !has(&[Needs::Program("systemd-analyze")]) {
         return;
     }
@@ -49,7 +50,7 @@ fn units_are_understood_and_have_few_rights() {
             assert_eq!(rights.collect::<Vec<_>>(), [may], "{name}");
         }
         if name.ends_with(".service") || name.ends_with(".target") {
-            // it looks for the programs, which are not installed here
+            // `verify` checks that the programs exist, and they are not installed here.
             let text = fs::read_to_string(&file).unwrap();
             let programs = ["/usr/bin/mesh-agent", "/usr/bin/meshd", "/usr/bin/mesh"];
             let there = |text: String, program: &&str| text.replace(program, "/bin/true");

@@ -1,4 +1,4 @@
-//! Who calls is the kernel's word: ports of a service refuse the processes of others.
+//! Tests kernel-attested caller identity: a service's ports reject other services' processes.
 
 use std::fs;
 use std::io::Write;
@@ -13,10 +13,10 @@ use rustix::net::sockopt::set_socket_linger;
 
 use crate::world::{WEB_ORDERS, World, local};
 
-/// The user of the service `job`, and its port to orders.
+/// The uid of the service `job`. `JOB_ORDERS` is its port to orders.
 const JOB_UID: u32 = 4242;
 const JOB_ORDERS: u16 = 9201;
-/// The port to orders of the service `cron`, which is told by its unit.
+/// The port to orders of the service `cron`, which is identified by its systemd unit.
 const CRON_ORDERS: u16 = 9301;
 /// The listener that routes by Host.
 const BY_HOST: u16 = 7380;
@@ -29,7 +29,7 @@ fn curl(mut command: Command, port: u16, path: &str) -> Ran {
     output(command, Duration::from_secs(10))
 }
 
-/// Ports that name a user or a unit, and those who have no business there.
+/// Checks that ports tied to a user or unit reject every other process.
 pub(crate) fn ports_belong_to_their_service(world: &World) {
     may_host_and_call(world);
     by_host_and_gone_at_once(world);
@@ -56,7 +56,7 @@ pub(crate) fn ports_belong_to_their_service(world: &World) {
     assert_eq!(passed, 0, "requests of others reached the backend");
 }
 
-/// The Host-routed listener: who calls decides as whom.
+/// Checks that the Host-routed listener derives the identity from the calling process.
 fn by_host(world: &World) {
     let front = world.front();
     let ran = curl(front.command_as(JOB_UID, "curl"), BY_HOST, "/job-by-host");
@@ -67,13 +67,13 @@ fn by_host(world: &World) {
     }
 }
 
-/// Whether the listener itself refused `uid`, whatever the rules of the callee are.
+/// Returns whether the listener itself rejected `uid`, independently of the destination's rules.
 fn is_nobody_here(ran: &Ran, uid: u32) -> bool {
     let told = ran.stdout.contains(&format!("caller is uid {uid}, which is no service"));
     told && ran.stdout.ends_with(" 403")
 }
 
-/// The same by systemd unit: a process in the unit's cgroup is the service, and no other is.
+/// Checks that only a process in the unit's cgroup gets the service's identity.
 fn by_host_and_unit(world: &World, units: &Units) {
     let front = world.front();
     let inside = units.command_in(&units.inside, &front.command("curl"));
@@ -85,9 +85,10 @@ fn by_host_and_unit(world: &World, units: &Units) {
     }
 }
 
-/// A socket whose maker is gone says that it is root's while what was sent can still be read. So
-/// there is a service that runs as root, and a stranger who is gone at once must not become it. No
-/// service names a unit meanwhile: that alone would make callers without a cgroup unknown.
+/// A socket whose owner has closed it reports uid 0 while its data can still be read. This adds a
+/// service that runs as root and checks that a client that sends and closes does not get its
+/// identity. No service names a unit during the check, because that alone would reject callers
+/// without a cgroup.
 fn by_host_and_gone_at_once(world: &World) {
     let front = world.front();
     let text = "[instance.chief-1]\nservice = \"chief\"\nport = 8103\nuser = \"root\"\n";
@@ -99,7 +100,8 @@ fn by_host_and_gone_at_once(world: &World) {
     });
     front.run(|| {
         let nobody = rustix::thread::Uid::from_raw(NOBODY);
-        // Of this thread alone, which ends here: its sockets are that user's.
+        // This changes the uid of this short-lived thread only, so that its sockets belong to that
+        // user.
         rustix::thread::set_thread_res_uid(nobody, nobody, nobody).unwrap();
         let waited = mesh_tests::http::get(local(BY_HOST), "orders", "/stolen-by-nobody").unwrap();
         assert_eq!(waited.status, 403, "who waits is known: {waited:?}");
@@ -113,7 +115,7 @@ fn by_host_and_gone_at_once(world: &World) {
     });
 }
 
-/// Lets the callers' host have the services of these tests, and those call orders.
+/// Allows the client host to host the test services, and allows them to call orders.
 fn may_host_and_call(world: &World) {
     let mesh = &world.mesh;
     let node = ["node", "policy", "front", "--service", "web,batch,job,cron,chief"];
@@ -134,17 +136,18 @@ fn declare(world: &World, units: Option<&Units>) {
             units.unit
         ));
     }
-    // The agent watches the folder.
+    // The agent watches the directory.
     fs::write(world.mesh.agent("front").dir.join("services.d/callers.toml"), text).unwrap();
 }
 
-/// As root, who is not the job: the agent must not take the socket's word once its maker is gone.
+/// Sends and closes as root, which is not the job's user. The agent must not trust a socket's
+/// credentials once it is closed.
 fn sent_and_closed_at_once(world: &World, port: u16) {
     world.front().run(|| send_and_close(port));
     nothing_came_of_it(world);
 }
 
-/// Sends whole requests to `port` and is gone, in three ways.
+/// Sends complete requests to `port` and closes immediately, in three different ways.
 fn send_and_close(port: u16) {
     for round in 0..150 {
         let path = format!("/stolen-at-once-{round}");
@@ -154,25 +157,25 @@ fn send_and_close(port: u16) {
             continue;
         };
         match round % 3 {
-            // A reset instead of an orderly end, before anything is read.
+            // Close with a reset, before anything is read.
             0 => set_socket_linger(&stream, Some(Duration::ZERO)).unwrap(),
             1 => stream.set_nodelay(true).unwrap(),
             _ => {}
         }
-        // The agent may be faster and have closed already.
+        // The agent may already have closed the connection.
         let _closed = stream.write_all(request.as_bytes());
     }
 }
 
-/// A request that may pass, after those of [`send_and_close`]: what they sent would be in the log
-/// by then.
+/// Checks that no request from `send_and_close` reached the backend, by waiting until a later,
+/// allowed request is in its log.
 fn nothing_came_of_it(world: &World) {
     std::thread::sleep(Duration::from_millis(300));
     let before = world.asked("/after-them");
     let after =
         world.front().run(|| mesh_tests::http::get(local(WEB_ORDERS), "orders", "/after-them"));
     assert_eq!(after.unwrap().status, 200);
-    // nginx writes its line after it has answered.
+    // nginx writes its log line after the response.
     eventually("the request is in the log", Duration::from_secs(5), || {
         (world.asked("/after-them") == before + 1).then_some(())
     });
@@ -194,7 +197,7 @@ fn only_its_unit_is_let_in(world: &World, units: &Units) {
     }
 }
 
-/// Three cgroups as systemd would make them; removed when dropped.
+/// Three cgroups laid out as systemd would create them, removed on drop.
 pub(crate) struct Units {
     root: PathBuf,
     /// The unit's path as a host file names it.
@@ -205,7 +208,7 @@ pub(crate) struct Units {
 }
 
 impl Units {
-    /// `None`, with the reason printed, where cgroup v2 cannot be written.
+    /// Creates the cgroups. If cgroup v2 is not writable, prints why and returns `None`.
     pub(crate) fn make() -> Option<Self> {
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
         let mount = mounts.lines().find(|line| line.split(' ').nth(2) == Some("cgroup2"));
@@ -232,19 +235,19 @@ impl Units {
         }
     }
 
-    /// `command` by processes that are not the unit's, and who those are.
+    /// Returns variants of `command` that run outside the unit, each with a description.
     fn others(&self, command: &Command) -> [(&'static str, Command); 3] {
         let mut nowhere = Command::new(command.get_program());
         nowhere.args(command.get_args());
         [
             ("no unit", nowhere),
             ("another unit", self.command_in(&self.other, command)),
-            // As a user could make it: alike in its last part.
+            // A cgroup that a user could create, with the same last path component.
             ("a unit of the same name", self.command_in(&self.alike, command)),
         ]
     }
 
-    /// `command`, started from within the cgroup at `unit`.
+    /// Returns `command` wrapped to run in the cgroup `unit`.
     pub(crate) fn command_in(&self, unit: &Path, command: &Command) -> Command {
         let mut within = Command::new("sh");
         within.args(["-c", "echo $$ > \"$0\"/cgroup.procs && exec \"$@\""]).arg(unit);
@@ -257,7 +260,7 @@ impl Drop for Units {
     fn drop(&mut self) {
         let parent = self.alike.parent().unwrap_or(&self.root);
         for path in [&self.inside, &self.other, &self.alike, parent, &self.root] {
-            // What is left does no harm, and a test that failed says more.
+            // Leftovers are harmless, and a panic here would hide the test's own failure.
             let _left = fs::remove_dir(path);
         }
     }

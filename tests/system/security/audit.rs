@@ -1,4 +1,5 @@
-//! Who changed what, on servers that die and come back, and what happens to who tampers with it.
+//! Tests that the audit log records who changed what, survives server failures and reveals
+//! tampering.
 
 use std::fs;
 use std::path::Path;
@@ -19,14 +20,14 @@ fn entries(log: &Value) -> &Vec<Value> {
     log["entries"].as_array().unwrap()
 }
 
-/// Where the log ends, as `--expect` takes it; the log must be whole.
+/// Verifies the log and returns its head, in the form that `--expect` takes.
 fn head(mesh: &Mesh, args: &[&str]) -> String {
     let told = mesh.cli(&[&["audit", "verify"], args].concat()).good().stdout;
     told.lines().last().unwrap().to_owned()
 }
 
 #[test]
-fn s_audit_every_change_is_chained_and_tampering_is_found() {
+fn audit_log_chains_every_change_and_detects_tampering() {
     let _turn = turn();
     if !has(&NEEDS) {
         return;
@@ -44,7 +45,7 @@ fn s_audit_every_change_is_chained_and_tampering_is_found() {
     a_restore_undoes_nothing(&mesh, dir.path());
 }
 
-/// Some changes by the admin, and the token of a viewer who reads them.
+/// Makes some changes as the admin, and returns a viewer token.
 fn changes(mesh: &Mesh) -> String {
     let viewer = mesh.token(&["--role", "viewer"]);
     mesh.apply("orders.toml", "[[allow.orders]]\nname = \"all\"\nfrom = [\"*\"]\n").good();
@@ -71,7 +72,7 @@ fn who_and_what(mesh: &Mesh, log: &Value, viewer: &str) {
     assert!(text.contains(token.id.as_str()) && !text.contains(&*token.secret_hex()));
     let shown = mesh.cli(&["audit", "list", "--what", "revoke", "--since", "1h"]).good().stdout;
     assert!(shown.contains("serial 0f0b") && !shown.contains("orders.toml"), "{shown}");
-    // whoever may read reads it; a metrics token may not
+    // A viewer token may read the log, but a metrics token may not.
     let folder = mesh.folder("readers");
     fs::create_dir_all(&folder).unwrap();
     for (role, token, good) in [
@@ -89,7 +90,8 @@ fn who_and_what(mesh: &Mesh, log: &Value, viewer: &str) {
     }
 }
 
-/// A kept copy is verified without a server, and says where it was changed.
+/// Checks that a saved copy is verified without a server, and that the error names the changed
+/// entry.
 fn tampering(mesh: &Mesh, log: &Value, dir: &Path) {
     let file = dir.join("audit.json");
     let verify = |log: &Value| {
@@ -116,7 +118,7 @@ fn tampering(mesh: &Mesh, log: &Value, dir: &Path) {
     mesh.cli(&["audit", "verify", "--expect", &other]).bad(1, "entry 2 is not the one that was");
 }
 
-/// The chain goes on under another leader, and every server has the same.
+/// Checks that the chain continues under a new leader and is the same on every server.
 fn the_leader_dies(mesh: &mut Mesh, before: &str) {
     let leader = mesh.leader();
     mesh.server_mut(&leader).kill();

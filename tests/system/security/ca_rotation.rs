@@ -1,5 +1,6 @@
-//! The CA is rotated while traffic flows: an agent is cut off, one is restarted, one is off all the
-//! while, and the leader dies at each step. And no server is there to renew anything.
+//! Rotates the CA under traffic, with agents that are partitioned, restarted or down throughout,
+//! and with the leader killed at each step. Also tests running with no server to renew
+//! certificates.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -25,7 +26,7 @@ const NEEDS: &[Needs] = &[
 ];
 const SERVERS: [&str; 3] = ["ctl-1", "ctl-2", "ctl-3"];
 const RATE: u32 = 100;
-/// Where a caller's service `orders` and `cache` are.
+/// The client-side port of `orders`. `CACHE` is that of `cache`.
 const ORDERS: u16 = 9001;
 const CACHE: u16 = 9002;
 
@@ -44,7 +45,8 @@ fn hosted(service: &str, port: u16) -> String {
     format!("[instance.{service}-1]\nservice = \"{service}\"\nport = {port}\n")
 }
 
-/// Five agents: `front` and `far` call what `back` hosts, `side` and `off` host something else.
+/// A mesh with five agents. `front` and `far` call the services on `back`; `side` and `off` host
+/// other services.
 struct World {
     mesh: Mesh,
     clock: Clock,
@@ -79,7 +81,7 @@ impl World {
         Some(world)
     }
 
-    /// One call from `host`, if it is answered.
+    /// Sends one request from `host`. Returns `Some` if it succeeds.
     fn call(&self, host: &str, port: u16) -> Option<()> {
         let host = self.mesh.net.host(host);
         let answer = host.run(|| http::get(local(port), "orders", "/"));
@@ -94,7 +96,7 @@ impl World {
         self.mesh.json(&["ca", "status", "--timeout", "5s"])
     }
 
-    /// Waits until `done` of what `mesh ca status` says.
+    /// Waits until the output of `mesh ca status` satisfies `done`.
     fn until(&self, what: &str, done: impl Fn(&Value) -> bool) -> Value {
         let mut last = Value::Null;
         let waited = mesh_tests::within(Duration::from_secs(90), || {
@@ -105,18 +107,19 @@ impl World {
         waited.unwrap_or_else(|| panic!("{what}: {last:#}"))
     }
 
-    /// The phase of the rotation under way.
+    /// Waits until the current rotation reaches `phase`.
     fn reaches(&self, phase: &str) -> Value {
         self.until(phase, |ca| ca["rotation"]["phase"] == *phase)
     }
 
-    /// Lets half a day pass, and every agent that can renew.
+    /// Advances the clock by half a day, so that every connected agent renews.
     fn half_a_day(&mut self) {
         self.clock.advance(Duration::from_secs(13 * 3600));
         sleep(Duration::from_secs(1));
     }
 
-    /// Waits until nobody is waited for but the clock: every live agent has a leaf of the new CA.
+    /// Waits until every live agent has a leaf from the new CA, so that the rotation is waiting
+    /// only for time to pass.
     fn all_renewed(&self) {
         self.until("all have renewed", |ca| {
             ca["rotation"]["phase"] == "active" && ca["rotation"]["waiting_count"] == 0
@@ -157,12 +160,13 @@ fn nothing_failed(what: &str, seen: &Seen) {
 }
 
 #[test]
-fn the_anchor_is_rotated_under_load() {
+fn root_ca_is_rotated_under_load() {
     let _turn = turn();
     let Some(mut world) = World::start() else { return };
     let first = world.ca()["anchor"]["fingerprint"].clone();
     let loads = ["front", "far"].map(|host| world.load(host));
-    // one host is switched off before, and one is cut off from all servers, not from the others
+    // One host is down from the start. Another is partitioned from the servers, but not from the
+    // other agents.
     world.mesh.agent_mut("off").kill();
     world.mesh.net.part(&["far"], &SERVERS);
     let plan = world.mesh.cli(&["ca", "rotate", "--plan"]).good().stdout;
@@ -183,7 +187,7 @@ fn the_anchor_is_rotated_under_load() {
     assert!(says.contains("went on without: far, off"), "{says}");
     world.half_a_day();
     world.all_renewed();
-    // a link that was not there before: the new CA's leaf at an agent that knows the old one only
+    // Use a new link, so that an agent that knows only the old CA sees a leaf from the new one.
     eventually("cache is reached", Duration::from_secs(20), || world.call("far", CACHE));
     world.mesh.net.heal();
     let nobody = |ca: &Value| ca["away"]["count"] == 1 && ca["rotation"]["waiting_count"] == 0;
@@ -191,7 +195,7 @@ fn the_anchor_is_rotated_under_load() {
     world.half_a_day();
     let retired = world.retired();
     assert_eq!(retired["former"][0]["anchor"]["fingerprint"], first);
-    // the one that was off all the while comes back by itself
+    // The host that was down throughout recovers automatically.
     world.mesh.agent_mut("off").start();
     world.until("off is back", |ca| ca["away"]["count"] == 0);
     for (host, load) in ["front", "far"].into_iter().zip(loads) {
@@ -202,11 +206,11 @@ fn the_anchor_is_rotated_under_load() {
 }
 
 #[test]
-fn f_cafail_the_leader_dies_at_each_step_and_the_rotation_goes_on() {
+fn rotation_survives_leader_loss_at_each_step() {
     let _turn = turn();
     let Some(mut world) = World::start() else { return };
     let load = world.load("front");
-    // an agent that lives and does not answer holds the rotation where it is
+    // An agent that is alive but unresponsive blocks the rotation.
     let side = world.mesh.agent("side").process.as_ref().unwrap();
     side.signal(rustix::process::Signal::STOP);
     world.mesh.cli(&["ca", "rotate"]).good();
@@ -224,11 +228,12 @@ fn f_cafail_the_leader_dies_at_each_step_and_the_rotation_goes_on() {
     world.kill_leader("retiring");
     nothing_failed("leaders killed in a rotation", &load.stop());
     world.mesh.wait_synced();
-    // and once more, with the leader killed in the moment in which it begins
+    // Rotate again, and kill the leader just as the rotation begins.
     world.mesh.cli(&["ca", "rotate"]).good();
     world.kill_leader("beginning");
     let active = world.reaches("active");
-    // an operator does not wait for the leaves of before: agents get others at once
+    // With `--force` the rotation does not wait for the old leaves to expire, and agents get new
+    // ones immediately.
     let number = active["rotation"]["number"].to_string();
     world.mesh.cli(&["ca", "rotate", "--force", &number]).good();
     world.retired();
@@ -238,7 +243,7 @@ fn f_cafail_the_leader_dies_at_each_step_and_the_rotation_goes_on() {
 }
 
 #[test]
-fn f_cpdown_calls_go_on_for_eight_hours_and_end_with_the_certificates() {
+fn traffic_continues_without_servers_until_certificates_expire() {
     let _turn = turn();
     let Some(mut world) = World::start() else { return };
     let limit = Duration::from_secs(20);
@@ -251,7 +256,7 @@ fn f_cpdown_calls_go_on_for_eight_hours_and_end_with_the_certificates() {
     }
     let seen = load.stop();
     assert!(seen.failed.is_empty() && seen.ok > 0, "{} good, {:?}", seen.ok, seen.failed.first());
-    // the called one and a caller, with nothing but what their disks hold
+    // Restart the server-side agent and a client-side one, with only their on-disk state.
     for host in ["back", "far"] {
         world.mesh.agent_mut(host).kill();
         world.mesh.agent_mut(host).start();

@@ -1,5 +1,5 @@
-//! Certificates that live for seconds: calls go on while they are renewed, and a host that was off for
-//! three of their lives comes back by itself.
+//! Tests certificates with a lifetime of seconds: traffic continues during renewals, and a host
+//! that was down for three lifetimes recovers automatically.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -22,7 +22,7 @@ const WEB: &str = "[instance.web-1]\nservice = \"web\"\nport = 8080\n\
 const ORDERS: &str = "[instance.orders-1]\nservice = \"orders\"\nport = 8081\n";
 
 #[test]
-fn a_host_that_was_off_for_three_lives_of_its_certificates_comes_back() {
+fn host_recovers_after_three_certificate_lifetimes() {
     let _turn = turn();
     let programs = ["ip", "nsenter", "curl", "nginx"].map(Needs::Program);
     if !has(&[Needs::Root]) || !has(&programs) {
@@ -51,7 +51,7 @@ fn a_host_that_was_off_for_three_lives_of_its_certificates_comes_back() {
     let lives = status["leaves"].as_object().unwrap().values();
     let ms = |life: &Value| life["ends"].as_u64().unwrap() - life["begins"].as_u64().unwrap();
     let lives: Vec<u64> = lives.map(ms).collect();
-    // they begin a little before they are made, for clocks that run behind
+    // Certificates are backdated slightly to allow for slow clocks.
     let most = LIFE.as_millis() as u64 * 5 / 4 + 1_000;
     assert!(lives.len() == 2 && lives.iter().all(|ms| *ms <= most), "{lives:?}");
 
@@ -68,7 +68,7 @@ fn a_host_that_was_off_for_three_lives_of_its_certificates_comes_back() {
     mesh.agent_mut("back").start();
     eventually("web reaches orders again", Duration::from_secs(20), answers);
     println!("measured: it was back after {:?}", began.elapsed());
-    // though each certificate ends within seconds
+    // The status is clean even though every certificate expires within seconds.
     let mut last = None;
     let well = within(Duration::from_secs(20), || {
         (last.insert(mesh.cli(&["status"])).code == Some(0)).then_some(())

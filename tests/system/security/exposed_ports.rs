@@ -1,5 +1,5 @@
-//! A service whose own port can be reached from other hosts is reached past every rule: the agent
-//! finds it, and the status says so until it is mended.
+//! Tests that the agent detects an application port that other hosts can reach directly, bypassing
+//! the mesh, and that the status reports it until it is fixed.
 
 use std::fs;
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -14,7 +14,7 @@ use crate::turn;
 const ORDERS: &str = "[instance.orders-1]\nservice = \"orders\"\nport = 8081\n";
 
 #[test]
-fn a_port_around_the_agent_is_found_and_named_until_it_is_closed() {
+fn exposed_port_is_reported_until_closed() {
     let _turn = turn();
     if !has(&[Needs::Root]) || !has(&["ip", "nsenter", "curl"].map(Needs::Program)) {
         return;
@@ -38,7 +38,8 @@ fn a_port_around_the_agent_is_found_and_named_until_it_is_closed() {
     declared_on_the_hosts_address(&mesh, &back);
 }
 
-/// An instance that declares an address of the host cannot be protected, whether it runs or not.
+/// An instance that declares a non-loopback address of the host cannot be protected, whether or not
+/// it is running.
 fn declared_on_the_hosts_address(mesh: &Mesh, back: &Host) {
     let file = mesh.agent("back").dir.join("services.d/cache.toml");
     let address = SocketAddr::new(back.ip, 6379);
@@ -52,7 +53,7 @@ fn declared_on_the_hosts_address(mesh: &Mesh, back: &Host) {
     mesh.wait_synced();
 }
 
-/// Waits until the status ends with 1 and says `text`.
+/// Waits until `mesh status` exits with 1 and prints `text`.
 fn exposed(mesh: &Mesh, text: &str) {
     eventually(&format!("the status says {text:?}"), Duration::from_secs(15), || {
         let ran = mesh.cli(&["status"]);

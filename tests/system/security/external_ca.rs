@@ -1,4 +1,5 @@
-//! Anchors signed by CAs that were not written here; the key-encryption key sealed by a passphrase.
+//! Tests root CAs signed by third-party CA software, and a key-encryption key sealed with a
+//! passphrase.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -26,7 +27,7 @@ const NEEDS: &[Needs] = &[
 const AGENT: &str = "[instance.spare-1]\nservice = \"spare\"\nport = 8080\n";
 const PASSPHRASE: &str = "correct horse battery staple";
 
-/// A CA in a folder, which signs a request as a CA with path length 1.
+/// An external CA in a directory, which signs a request as a CA with path length 1.
 struct Corporate {
     dir: PathBuf,
     host: Host,
@@ -44,7 +45,7 @@ impl Corporate {
         fs::write(self.dir.join(name), text).unwrap();
     }
 
-    /// By OpenSSL: an RSA root, and below it an issuing CA.
+    /// Signs with OpenSSL, using an RSA root and an issuing CA below it.
     fn openssl(&self) {
         let root = ["req", "-x509", "-newkey", "rsa:2048", "-nodes", "-keyout", "root.key"];
         let of =
@@ -74,7 +75,7 @@ impl Corporate {
         self.run("openssl", &[&from[..], &to].concat());
     }
 
-    /// By GnuTLS: a root on P-521.
+    /// Signs with GnuTLS, using a P-521 root.
     fn gnutls(&self) {
         let key = ["--generate-privkey", "--key-type", "ecdsa", "--curve", "secp521r1"];
         self.run("certtool", &[&key[..], &["--outfile", "root.key"]].concat());
@@ -98,7 +99,7 @@ impl Corporate {
 }
 
 #[test]
-fn an_anchor_signed_by_openssl_is_taken() {
+fn root_signed_by_openssl_is_imported() {
     let _turn = turn();
     if has(NEEDS) {
         imported("OpenSSL", "Issuing CA", Corporate::openssl);
@@ -106,7 +107,7 @@ fn an_anchor_signed_by_openssl_is_taken() {
 }
 
 #[test]
-fn an_anchor_signed_by_gnutls_is_taken() {
+fn root_signed_by_gnutls_is_imported() {
     let _turn = turn();
     if has(NEEDS) && has(&[Needs::Program("certtool")]) {
         imported("GnuTLS", "GnuTLS Root", Corporate::gnutls);
@@ -118,7 +119,7 @@ fn imported(what: &str, issuer: &str, sign: impl Fn(&Corporate)) {
     let words = secrets.path().join("words");
     fs::write(&words, PASSPHRASE).unwrap();
     fs::set_permissions(&words, fs::Permissions::from_mode(0o600)).unwrap();
-    // the first server makes its key-encryption key, the second gets it from the first
+    // The first server creates the key-encryption key, and the second receives it from the first.
     let mut mesh = Mesh::new(Net::new(&["ctl-1", "ctl-2", "app"]));
     mesh.passphrase = Some(words.clone());
     mesh.add_server("ctl-1");
@@ -145,7 +146,7 @@ fn imported(what: &str, issuer: &str, sign: impl Fn(&Corporate)) {
     corporate_is_no_anchor(&mesh, &corporate);
     let shown = openssl_verifies(&mesh, &corporate);
     println!("measured: {what}: an anchor signed by {issuer}; OpenSSL verifies {shown}");
-    // a server whose passphrase is another one does not start
+    // A server with the wrong passphrase does not start.
     fs::write(&words, "another passphrase altogether").unwrap();
     mesh.server_mut("ctl-2").kill();
     mesh.server_mut("ctl-2").start();
@@ -156,7 +157,7 @@ fn imported(what: &str, issuer: &str, sign: impl Fn(&Corporate)) {
 }
 
 #[test]
-fn a_server_leaves_no_core_dump() {
+fn server_leaves_no_core_dump() {
     let _turn = turn();
     if !has(&[NEEDS, &[Needs::Program("prlimit")]].concat()) {
         return;
@@ -183,7 +184,7 @@ fn a_server_leaves_no_core_dump() {
     assert!(!dumped(path(&meshd), &["--config", path(&server.config())]));
 }
 
-/// The bundle holds our two anchors, and not those above ours.
+/// Checks that the bundle contains the mesh's two roots, and not the corporate CAs above them.
 fn corporate_is_no_anchor(mesh: &Mesh, corporate: &Corporate) {
     let url = format!("https://{}/v1/bundle", mesh.server("ctl-1").api());
     let mut curl = mesh.net.host("app").command("curl");
@@ -198,7 +199,8 @@ fn corporate_is_no_anchor(mesh: &Mesh, corporate: &Corporate) {
     assert!(!body(roots).contains(&body(&root)), "the corporate root became an anchor");
 }
 
-/// What a server shows verifies, by OpenSSL, below the mesh's anchors and nothing else.
+/// Checks that OpenSSL verifies a server's chain against the mesh's roots, and not against an
+/// unrelated root.
 fn openssl_verifies(mesh: &Mesh, corporate: &Corporate) -> String {
     let api = mesh.server("ctl-1").api();
     let look = |anchors: &str| {
@@ -218,7 +220,7 @@ fn openssl_verifies(mesh: &Mesh, corporate: &Corporate) -> String {
     text.lines().find(|line| line.contains("Protocol version")).unwrap_or_default().to_owned()
 }
 
-/// The root of a CA that has nothing to do with it.
+/// Writes the root certificate of an unrelated CA.
 fn stranger(dir: &Path) {
     let key = rcgen::KeyPair::generate().unwrap();
     let mut params = rcgen::CertificateParams::default();

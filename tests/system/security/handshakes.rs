@@ -1,7 +1,7 @@
-//! Real handshakes with every port that speaks TLS, by certificates that must not pass.
+//! Real handshakes against every TLS port with certificates that must be rejected.
 //!
-//! Each port is also asked with a certificate that must, made in the same way: what is refused is
-//! refused for its fault.
+//! Each port is also tested with a valid certificate made in the same way, which shows that the
+//! others are rejected for their defect.
 
 use std::fs;
 use std::path::Path;
@@ -19,10 +19,11 @@ use rcgen::{
 use crate::world::World;
 
 const DAY: (i64, i64) = (-300, 86_400);
-/// Ended, but begun after the CA was made: what is judged is the leaf.
+/// A validity period that has ended but starts after the CA was created, so that only the leaf is
+/// invalid.
 const EXPIRED: (i64, i64) = (-120, -5);
 
-/// The names that leaves are made of.
+/// The SPIFFE ids used in the test certificates.
 struct Names {
     web: SpiffeId,
     front: SpiffeId,
@@ -58,7 +59,7 @@ fn open(dial: Dial<'_>, what: &str, shown: Option<&Shown>) {
     assert_eq!(dial.handshake(shown), Outcome::Open, "{what} at {dial:?}");
 }
 
-/// Faults that no port may overlook, in a leaf that else would be let in as `id`.
+/// Returns leaves that would be accepted as `id` but for one defect, which every port must detect.
 fn faults(ca: &RealCa, id: &SpiffeId) -> Vec<(String, Shown)> {
     let role = id.issuer_role().unwrap();
     let (uri, own) = (id.to_string(), vec![id.to_string()]);
@@ -94,7 +95,7 @@ fn faults(ca: &RealCa, id: &SpiffeId) -> Vec<(String, Shown)> {
 
 type Change = fn(&mut CertificateParams);
 
-/// What a leaf must not say, or must say, besides its name.
+/// Violations of the leaf certificate profile, other than in the name.
 const PROFILE: [(&str, Change); 6] = [
     ("a CA", |leaf| leaf.is_ca = IsCa::Ca(BasicConstraints::Unconstrained)),
     ("no key usage", |leaf| leaf.key_usages.clear()),
@@ -174,7 +175,7 @@ fn at_the_raft_port(world: &World, ca: &RealCa, names: &Names) {
     }
 }
 
-/// The key and certificate that an agent lives by, as it keeps them.
+/// Reads an agent's node key and certificate from its data directory.
 fn of_the_agent(dir: &Path) -> (Vec<u8>, Shown) {
     let key = read_checked(&dir.join("data/keys/node.key"), 1 << 20).unwrap();
     let kept = read_checked(&dir.join("data/identity/node"), 1 << 20).unwrap();

@@ -1,4 +1,5 @@
-//! Floods of HTTP/2 frames at a real agent: it ends them, stays small, and serves everybody else.
+//! Floods a real agent with HTTP/2 frames. It must close those connections, use little memory and
+//! keep serving other clients.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -12,7 +13,7 @@ use crate::alone;
 use crate::traffic::websocket::resident_kib;
 use crate::world::{WEB_ORDERS, World, local};
 
-/// Frames, or streams, of one flood.
+/// The number of frames or streams in one flood.
 const MANY: u32 = 10_000;
 const GROWTH_KIB_MAX: i64 = 32 << 10;
 const SOON: Duration = Duration::from_secs(30);
@@ -23,14 +24,14 @@ const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 const CONTINUATION: u8 = 9;
-/// The flags that end a stream and its fields.
+/// The END_STREAM and END_HEADERS flags.
 const WHOLE: u8 = 5;
 const CANCEL: [u8; 4] = [0, 0, 0, 8];
 /// `GET http://orders/` (RFC 7541 appendix A).
 const GET: &[u8] = b"\x82\x86\x84\x01\x06orders";
 
 #[test]
-fn floods_of_frames_take_little_memory_and_fail_no_other_call() {
+fn http2_floods_use_little_memory_and_fail_no_other_requests() {
     let _turn = alone();
     let Some(world) = World::start() else { return };
     let front = world.front();
@@ -68,7 +69,8 @@ fn floods() -> [(&'static str, Vec<u8>); 3] {
     let more = frame(CONTINUATION, 0, 1, &[0x90; 4096]).repeat(MANY as usize);
     let reset = |id| [frame(HEADERS, WHOLE, id, GET), frame(RST_STREAM, 0, id, &CANCEL)].concat();
     let mut resets: Vec<u8> = (0..MANY).flat_map(|at| reset(2 * at + 1)).collect();
-    // a slow agent takes resets no faster than they are allowed: then this ends the connection
+    // A slow agent may process resets below the rate limit. This invalid frame then closes the
+    // connection.
     resets.extend(frame(CONTINUATION, 0, 0, &[]));
     [
         ("rapid resets", resets),
@@ -77,7 +79,7 @@ fn floods() -> [(&'static str, Vec<u8>); 3] {
     ]
 }
 
-/// By how many KiB one of `agents` is larger than `before`, at most, until `work` is done.
+/// Returns the peak memory growth in KiB of either agent over `before` while `work` runs.
 fn most_growth((agents, before): ([i32; 2], [i64; 2]), work: impl FnOnce() + Send) -> i64 {
     let now = || (resident_kib(agents[0]) - before[0]).max(resident_kib(agents[1]) - before[1]);
     thread::scope(|scope| {
@@ -90,7 +92,7 @@ fn most_growth((agents, before): ([i32; 2], [i64; 2]), work: impl FnOnce() + Sen
     })
 }
 
-/// Sends `frames` on a connection of their own, which the agent must end.
+/// Sends `frames` on a new connection, which the agent must close.
 fn send(name: &str, frames: &[u8]) {
     let mut stream = TcpStream::connect(local(WEB_ORDERS)).unwrap();
     stream.set_read_timeout(Some(SOON)).unwrap();
@@ -103,7 +105,7 @@ fn send(name: &str, frames: &[u8]) {
     stream.write_all(&frame(SETTINGS, 1, 0, &[])).unwrap();
     let mut writing = stream.try_clone().unwrap();
     thread::scope(|scope| {
-        // it fails once the agent has had enough
+        // The write fails once the agent closes the connection.
         scope.spawn(move || writing.write_all(frames));
         if let Err(error) = io::copy(&mut stream, &mut io::sink()) {
             assert_ne!(error.kind(), ErrorKind::WouldBlock, "{name}: the connection stays open");

@@ -1,5 +1,5 @@
-//! What an eavesdropper reads between hosts: nothing. The same capture on the plain legs, between
-//! an application and its agent, reads all of it.
+//! Checks that a packet capture between hosts reveals nothing. As a control, the same capture
+//! between an application and its agent reveals everything.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -13,13 +13,13 @@ use mesh_tests::process::Process;
 
 use crate::world::{WEB_CACHE, WEB_ORDERS, World, local};
 
-/// What goes from one host to the other and back.
+/// Markers that are sent between the hosts.
 const HTTP: [&str; 4] = ["marker-7f3a91-header", "marker-c05d42-body", "/marked", "x-marker"];
 const REDIS: [&str; 2] = ["marker-51be08-key", "marker-d9e417-value"];
-/// In the clear on the same wire.
+/// A marker sent in plaintext over the same link, as a control.
 const CLEAR: &str = "marker-000000-clear";
 
-/// A tcpdump that runs, and what it has written.
+/// A running tcpdump and its capture file.
 struct Capture {
     process: Process,
     file: PathBuf,
@@ -47,7 +47,7 @@ impl Capture {
         eventually(&what, Duration::from_secs(10), || self.holds(text).then_some(()));
     }
 
-    /// Ends it with all that it saw written; how many bytes that is.
+    /// Stops tcpdump, which flushes the capture, and returns the file's size.
     fn stop(&mut self) -> u64 {
         let code = self.process.stop(Duration::from_secs(10));
         assert_eq!(code, Some(0), "{}", self.process.output());
@@ -55,7 +55,7 @@ impl Capture {
     }
 }
 
-/// Neither HTTP nor TCP, neither heads nor bodies, one way or the other.
+/// Checks that no HTTP or TCP data, headers or bodies, is readable in either direction.
 pub(crate) fn nothing_is_readable_between_hosts(world: &World) {
     let (front, back) = (world.front(), world.back());
     let switch = world.mesh.net.on_switch("tcpdump");
@@ -91,7 +91,7 @@ fn marked_http() {
     }
 }
 
-/// Fails while the agent does not know the way to redis yet.
+/// Sends the markers to redis. Fails until the agent has an endpoint for it.
 fn marked_redis() -> io::Result<()> {
     let [key, value] = REDIS;
     let mut stream = TcpStream::connect(local(WEB_CACHE))?;

@@ -1,5 +1,5 @@
-//! The private keys of hosts and services: each is in one file of its own host, and nowhere else
-//! that anything is written to.
+//! Checks that each private key of a node or service is in exactly one file on its own host, and in
+//! nothing else that is written.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +14,7 @@ use serde::Deserialize;
 
 use crate::world::World;
 
-/// A service's key as the agent keeps it.
+/// A service's key in the agent's file format.
 #[derive(Deserialize)]
 struct Kept {
     #[expect(dead_code, reason = "the file has it")]
@@ -29,7 +29,7 @@ struct Key {
     der: Vec<u8>,
 }
 
-/// Looks through all that servers and agents have written, a backup and every log.
+/// Searches every file and log that the servers and agents have written, and a backup.
 pub(crate) fn no_key_leaves_its_host(world: &World) {
     let mesh = &world.mesh;
     let backup = mesh.folder("keys").join("mesh.backup");
@@ -48,7 +48,7 @@ pub(crate) fn no_key_leaves_its_host(world: &World) {
         assert_eq!(found, [&key.file], "the key in {} is elsewhere", key.file.display());
     }
     every_form_is_found(&keys[0], &mesh.folder("forms"));
-    // Of what the servers do keep of a node: so the search sees what is in their files.
+    // As a control, search for the node's public key hash, which the servers do store.
     let node = keys.iter().find(|key| key.file.ends_with("node.key")).unwrap();
     let public = KeyPair::try_from(node.der.as_slice()).unwrap().subject_public_key_info();
     let public = vec![hex(&hash::sha256(&public)), latin(&hash::sha256(&public))];
@@ -60,7 +60,7 @@ pub(crate) fn no_key_leaves_its_host(world: &World) {
     println!("measured: {} keys, each in one of {} files", keys.len(), contents.len());
 }
 
-/// No key of a host is in `file`, in whatever form.
+/// Asserts that `file` contains no host's key in any encoding.
 pub(crate) fn none_is_in(world: &World, file: &Path) {
     let content = Content::read(file);
     let keys: Vec<Key> =
@@ -71,7 +71,7 @@ pub(crate) fn none_is_in(world: &World, file: &Path) {
     }
 }
 
-/// The keys of the agent in `dir`: its node's and one for each service.
+/// Returns the keys of the agent in `dir`: the node's and one per service.
 fn keys_of(dir: &Path) -> Vec<Key> {
     let all = files(&dir.join("data/keys"));
     assert!(all.len() >= 3, "only {all:?}");
@@ -87,7 +87,7 @@ fn keys_of(dir: &Path) -> Vec<Key> {
     all.into_iter().map(key).collect()
 }
 
-/// The search finds a key in whatever form it would be written.
+/// Checks that the search finds a key in every encoding.
 fn every_form_is_found(key: &Key, dir: &Path) {
     let pem = KeyPair::try_from(key.der.as_slice()).unwrap().serialize_pem();
     let scalar = scalar(&key.der);
@@ -108,25 +108,26 @@ fn every_form_is_found(key: &Key, dir: &Path) {
     }
 }
 
-/// The secret number of a P-256 key in PKCS#8 (RFC 5915: version 1, then an octet string).
+/// Extracts the private scalar of a PKCS#8 P-256 key (RFC 5915: version 1, then an octet string).
 fn scalar(der: &[u8]) -> Vec<u8> {
     let before = [0x02, 0x01, 0x01, 0x04, 0x20];
     let at = der.windows(5).position(|five| five == before).expect("a P-256 key") + 5;
     der[at..at + 32].to_vec()
 }
 
-/// `secret` in the forms in which bytes are written.
+/// Returns `secret` in every common encoding.
 fn forms(secret: &[u8]) -> Vec<String> {
     let numbers: Vec<String> = secret.iter().map(u8::to_string).collect();
     let packed = msgpack::to_vec(secret).unwrap();
     let mut forms = vec![latin(secret), hex(secret), hex(secret).to_uppercase(), numbers.join(",")];
-    // Past the length, which other bytes around it would change.
+    // Skip the length prefix, which depends on the surrounding bytes.
     forms.push(latin(&packed[3..]));
     forms.extend((0..3).map(|before| base64_within(secret, before)));
     forms
 }
 
-/// What stands in base64 of any bytes that hold `secret` behind `3n + before` others.
+/// Returns the substring that appears in the base64 of any data that has `secret` at offset `3n +
+/// before`.
 fn base64_within(secret: &[u8], before: usize) -> String {
     const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let whole = &secret[(3 - before) % 3..];
@@ -141,12 +142,12 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Bytes as text, one character each: text is searched fast.
+/// Decodes bytes as Latin-1, because string search is fast.
 fn latin(bytes: &[u8]) -> String {
     bytes.iter().copied().map(char::from).collect()
 }
 
-/// What is in a file, as it is and without line ends and blanks.
+/// A file's contents, both unchanged and with line breaks and spaces removed.
 struct Content {
     whole: String,
     joined: String,
@@ -165,7 +166,7 @@ impl Content {
     }
 }
 
-/// Every file below `place`.
+/// Returns every file under `place`.
 pub(crate) fn files(place: &Path) -> Vec<PathBuf> {
     match fs::read_dir(place) {
         Ok(entries) => entries.flat_map(|entry| files(&entry.unwrap().path())).collect(),

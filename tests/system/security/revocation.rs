@@ -1,4 +1,4 @@
-//! What is revoked is refused everywhere within moments, and its open connections end.
+//! Tests that a revocation takes effect everywhere within seconds and closes open connections.
 
 use std::fs;
 use std::io::{ErrorKind, Read, Write};
@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::turn;
 use crate::world::{BATCH_CACHE, WEB_CACHE, World, local};
 
-/// What is promised, and three times that: where the test fails.
+/// The documented limit. The test fails at three times this value.
 const WITHIN: Duration = Duration::from_secs(2);
 
 const POLICY: &str = "[[allow.cache]]\nfrom = [\"web\", \"batch\"]\n";
@@ -22,7 +22,8 @@ fn revocation_by_serial_identity_and_node_ends_open_connections() {
     let Some(world) = World::start() else { return };
     world.mesh.apply("mesh.toml", POLICY);
     let (web, batch) = (open(&world, WEB_CACHE), open(&world, BATCH_CACHE));
-    // one certificate: its holder gets another by itself, for its key may be known to somebody
+    // Revoke one certificate. Its holder automatically gets a new one, because the key may be
+    // compromised.
     let before = serial_of(&world, "web");
     revoked(&world, "serial", &["--serial", &before], web);
     let batch = still_open("another service's connection", batch);
@@ -30,12 +31,12 @@ fn revocation_by_serial_identity_and_node_ends_open_connections() {
     let now = serial_of(&world, "web");
     assert_ne!(now, before);
     assert_eq!(now[..16], before[..16], "both are of one node");
-    // an identity: whoever holds a certificate of it, and however new that is
+    // Revoke an identity, which covers all of its certificates, however new.
     let id = identity(&world, "web");
     revoked(&world, "identity", &[&id], web);
     let batch = still_open("another identity's connection", batch);
     assert!(ping(&connect(&world, WEB_CACHE)).is_err(), "web is refused from now on");
-    // a node: by whatever certificate its services come
+    // Revoke a node, which covers the certificates of all its services.
     revoked(&world, "node", &["--node", "front"], batch);
     assert!(ping(&connect(&world, BATCH_CACHE)).is_err(), "all of the node is refused");
     eventually("the servers end its stream", Duration::from_secs(10), || {
@@ -47,7 +48,7 @@ fn revocation_by_serial_identity_and_node_ends_open_connections() {
     });
 }
 
-/// Revokes, and waits for the connection to end.
+/// Revokes, and waits for the connection to close.
 fn revoked(world: &World, what: &str, args: &[&str], open: TcpStream) {
     let began = Instant::now();
     world.mesh.cli(&[&["revoke"], args, &["--reason", "test"]].concat()).good();
@@ -72,7 +73,7 @@ fn still_open(what: &str, open: TcpStream) -> TcpStream {
     open
 }
 
-/// A connection to redis on which one answer came.
+/// Opens a connection to redis and verifies it with a PING.
 fn open(world: &World, port: u16) -> TcpStream {
     eventually("redis answers", Duration::from_secs(30), || {
         let open = connect(world, port);
@@ -104,7 +105,7 @@ fn serial_of(world: &World, service: &str) -> String {
         let lines = text.lines().filter(|line| line.contains("issued a certificate"));
         issued.extend(lines.filter(|line| line.contains(&of)).map(str::to_owned));
     }
-    // each line begins with its time
+    // Each line starts with its timestamp.
     issued.sort();
     let last = issued.last().expect("a certificate was issued");
     let (_, rest) = last.split_once("serial=").expect("its serial is logged");

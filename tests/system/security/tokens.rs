@@ -1,4 +1,4 @@
-//! The admin's token is renewed before it ends, and had again by root when it is lost.
+//! Tests renewing the admin token before it expires, and recovering access as root when it is lost.
 
 use std::fs;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::turn;
 const NEEDS: [Needs; 3] = [Needs::Root, Needs::Program("ip"), Needs::Program("nsenter")];
 
 #[test]
-fn an_admin_is_never_locked_out() {
+fn admin_token_can_be_renewed_and_rescued() {
     let _turn = turn();
     if !has(&NEEDS) {
         return;

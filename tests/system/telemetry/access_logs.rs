@@ -1,5 +1,5 @@
-//! The access log as somebody has it who sends it everywhere: to places that take it, and to places that
-//! are full, dead or slow.
+//! Tests the access log with many sinks at once: working ones, and ones that are full, dead or
+//! slow.
 
 use std::fs::{self, OpenOptions};
 use std::net::TcpListener;
@@ -22,7 +22,7 @@ const SOON: Duration = Duration::from_secs(30);
 const JOURNALD: &str = "/usr/lib/systemd/systemd-journald";
 
 #[test]
-fn calls_pass_whatever_becomes_of_their_lines() {
+fn stuck_access_log_sinks_do_not_affect_requests() {
     let _turn = turn();
     if !has(&[Needs::Program("journalctl"), Needs::Program("setpriv")]) {
         return;
@@ -38,7 +38,7 @@ fn calls_pass_whatever_becomes_of_their_lines() {
     let _reads_nothing = OpenOptions::new().read(true).write(true).open(&pipe).unwrap();
     let _neither = UnixDatagram::bind(&socket).unwrap();
     let stalled = world.back().run(|| TcpListener::bind(local(6514))).unwrap();
-    // or each new connection would take some megabytes more
+    // Use no backlog, or each new connection would absorb several more megabytes.
     rustix::net::listen(&stalled, 0).unwrap();
     let full = home.join("disk/access.log");
     let socket = format!("unix:{}", path(&socket));
@@ -87,7 +87,7 @@ fn calls_pass_whatever_becomes_of_their_lines() {
     drop(stalled);
 }
 
-/// Restarts the callees' agent with these sinks, and with a journal of its own.
+/// Restarts the server-side agent with these sinks and a private journald.
 fn restart_with(world: &mut World, sinks: &[(&str, &str, &str)]) {
     let agent = world.mesh.agent_mut("back");
     let settings = agent.dir.join("agent.toml");
@@ -114,7 +114,7 @@ fn restart_with(world: &mut World, sinks: &[(&str, &str, &str)]) {
     });
 }
 
-/// What the agent counts of a sink.
+/// Returns the agent's count of lines with this outcome for a sink.
 fn lines_of(world: &World, sink: &str, outcome: &str) -> u64 {
     let metrics = world.mesh.agent("back").admin("/metrics");
     let name = format!("mesh_access_log_lines_total{{sink=\"{sink}\",outcome=\"{outcome}\"}} ");
@@ -122,7 +122,7 @@ fn lines_of(world: &World, sink: &str, outcome: &str) -> u64 {
     line.unwrap_or_else(|| panic!("{name} is not in {metrics}")).parse().unwrap()
 }
 
-/// The lines of a file that are about `wanted`. All but the last are whole.
+/// Returns the lines of `file` whose path is `wanted`. Only the last line may be incomplete.
 fn of_path(file: &Path, wanted: &str) -> Vec<Value> {
     let text = fs::read_to_string(file).unwrap_or_default();
     let whole = text.rfind('\n').map_or("", |end| &text[..end]);

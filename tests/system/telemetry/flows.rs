@@ -1,4 +1,5 @@
-//! What servers tell of calls is what callers saw, whatever ends meanwhile.
+//! Tests that the servers' traffic statistics match what clients saw, despite restarts and
+//! partitions.
 
 use std::fs;
 use std::ops::RangeInclusive;
@@ -13,20 +14,23 @@ use crate::turn;
 use crate::world::{BATCH_ORDERS, WEB_ORDERS, World, local};
 
 const RATE: u32 = 100;
-/// An agent reports every five seconds, and servers pass it on within some more.
+/// How long reports may take to appear. An agent reports every five seconds, and the servers need a
+/// few more to replicate them.
 const TOLD_WITHIN: Duration = Duration::from_secs(120);
-/// Five seconds between two reports, and as much until an agent that was killed is back.
+/// The maximum gap: five seconds between reports, plus five for a killed agent to come back.
 const LOST_MS: u64 = 10_000;
-/// Between two reports, and one more for a machine that has more to do.
+/// The seconds of traffic that may be lost: one report interval, plus one second for a busy
+/// machine.
 const LOST_SECS: u64 = 6;
-/// Bytes of an answer that failed.
+/// The maximum body size of an error response.
 const REFUSAL_MAX: u64 = 1024;
 
 fn load(world: &World, path: &str) -> Load {
     Load::start(&world.front(), local(WEB_ORDERS), path, RATE, 10)
 }
 
-/// How many calls there were: as many as answers of any kind, and perhaps some whose answer never came.
+/// Returns the possible number of requests: all that got a response, and perhaps those that did
+/// not.
 fn calls(seen: &Seen) -> RangeInclusive<u64> {
     let is_answer = |what: &str| what.starts_with(|first: char| first.is_ascii_digit());
     let other = seen.failed.iter().filter(|(_, what)| !is_answer(what)).count() as u64;
@@ -34,13 +38,13 @@ fn calls(seen: &Seen) -> RangeInclusive<u64> {
     all - other..=all
 }
 
-/// What `mesh` says, if a server answers it in time.
+/// Returns the JSON output of `mesh`, if a server responds in time.
 fn asked(world: &World, args: &[&str]) -> Option<Value> {
     let ran = world.mesh.cli(&[args, &["-o", "json"]].concat());
     serde_json::from_str(&ran.stdout).ok()
 }
 
-/// How many calls of `path` the server on `name` knows of.
+/// Returns the number of requests for `path` that the server on `name` reports.
 fn told(world: &World, name: &str, path: &str) -> Option<u64> {
     let api = world.mesh.server(name).api();
     let answer = asked(world, &["top", "--since", "1h", "--addr", &api])?;
@@ -63,7 +67,7 @@ fn every_server_tells(
 }
 
 #[test]
-fn every_server_tells_of_each_call_once_whatever_ends() {
+fn every_server_counts_each_request_once_despite_failures() {
     let _turn = turn();
     let Some(mut world) = World::start() else { return };
     let servers = ["ctl-1", "ctl-2", "ctl-3"];
@@ -103,12 +107,13 @@ fn every_server_tells_of_each_call_once_whatever_ends() {
     });
     let lasted = gap["gap"]["to"].as_u64().unwrap() - gap["gap"]["from"].as_u64().unwrap();
     assert!(lasted <= LOST_MS, "{lasted} ms are lost, expected what is not reported yet: {gap}");
-    // what came since the last report; while nobody is there the callers' agent counts
+    // Only requests since the last report are lost. While this agent is down, the client-side agent
+    // counts them.
     let lost = u64::from(RATE) * LOST_SECS;
     let want = sent.start().saturating_sub(lost)..=*sent.end();
     every_server_tells(&world, &servers, "/killed", &want, "after a kill");
     println!("measured: of {sent:?} calls {want:?} are known after a kill, with the gap {gap}");
-    // a report that comes twice would have come by now
+    // Wait long enough for any duplicate report to arrive.
     sleep(Duration::from_secs(10));
     for name in servers {
         let calls = eventually("an answer", TOLD_WITHIN, || told(&world, name, "/killed"));
@@ -122,7 +127,7 @@ fn every_server_tells_of_each_call_once_whatever_ends() {
     a_store_that_is_lost_is_made_anew(&mut world);
 }
 
-/// The calls of all steps are those of all paths.
+/// Checks that the total over all time steps equals the total over all paths.
 fn the_series_add_up(world: &World) {
     let (mut steps, mut paths) = (0, 0);
     let equal = within(TOLD_WITHIN, || {
@@ -140,12 +145,12 @@ fn the_series_add_up(world: &World) {
     assert!(equal.is_some(), "{steps} calls by steps, {paths} by paths");
 }
 
-/// Six hours are kept apart from the last one, and by who calls whom alone. What they tell of `web` is what
-/// its `loads` saw, and what the mesh was tried with before them.
+/// Checks the six-hour history, which is stored separately from the last hour and only per pair of
+/// services. Its totals for `web` must equal what `loads` saw plus the setup requests before them.
 fn six_hours_are_what_callers_saw(world: &World, loads: &[(&str, &Seen)]) {
     let (mut good, mut bytes, mut refused, mut failed) = (0, 0, 0, 0);
     for (path, seen) in loads {
-        // one more call, which tells how long an answer is
+        // Send one more request to learn the response size.
         let answer = world.front().run(|| http::get(local(WEB_ORDERS), "orders", path)).unwrap();
         assert_eq!(answer.status, 200, "{answer:?}");
         good += seen.ok + 1;
@@ -153,7 +158,7 @@ fn six_hours_are_what_callers_saw(world: &World, loads: &[(&str, &Seen)]) {
         refused += seen.failed.iter().filter(|(_, what)| what.starts_with("503")).count() as u64;
         failed += seen.failed.len() as u64;
     }
-    // of a call that broke off nobody knows how far it got
+    // It is unknown how far an aborted request got.
     let want =
         [good + refused..=good + failed, refused..=failed, bytes..=bytes + failed * REFUSAL_MAX];
     let mut last = None;
@@ -164,7 +169,7 @@ fn six_hours_are_what_callers_saw(world: &World, loads: &[(&str, &Seen)]) {
         let web = answer["edges"].as_array()?.iter().find(|edge| edge["src"] == "web")?;
         let of_web = |what: &str| web["traffic"][what].as_u64();
         let all = [of_web("calls")?, of_web("failed")?, of_web("received")?];
-        // one that is too low gets too high, and is wrong as well
+        // A total that is too low wraps around, and so fails too.
         let found = all.iter().zip(before).map(|(all, before)| all.wrapping_sub(before));
         let found = last.insert(found.collect::<Vec<u64>>());
         found.iter().zip(&want).all(|(found, want)| want.contains(found)).then_some(())
@@ -173,7 +178,8 @@ fn six_hours_are_what_callers_saw(world: &World, loads: &[(&str, &Seen)]) {
     println!("measured: calls, failures and bytes of six hours are {last:?}, as callers saw");
 }
 
-/// Calls, failures and bytes of answers to `web` before anybody counted: those of `/`.
+/// Returns the requests, failures and response bytes of the setup requests from `web`, which use
+/// the path `/`.
 fn tried_before(world: &World) -> Option<[u64; 3]> {
     let answer = asked(world, &["top", "orders", "--since", "1h"])?;
     let mut sums = [0; 3];
@@ -194,7 +200,7 @@ fn tried_before(world: &World) -> Option<[u64; 3]> {
     Some(sums)
 }
 
-/// The callees' agent ends, by its own will or not, and comes back.
+/// Stops or kills the server-side agent and starts it again.
 fn restart_agent(world: &mut World, gently: bool) {
     let agent = world.mesh.agent_mut("back");
     let process = agent.process.as_mut().unwrap();

@@ -51,7 +51,8 @@ from = ["web"]
 "#;
 const SOON: Duration = Duration::from_secs(40);
 
-/// With [`MORE_FILES`] and [`CALLS`] it makes the series of panels, but for those of [`troubled`].
+/// With `MORE_FILES` and `CALLS`, this produces the series for all panels except those of
+/// `troubled`.
 const MORE_POLICY: &str = r#"
 [service.orders.balance]
 by = "round_robin"
@@ -67,8 +68,8 @@ http = [{ path = "/limited" }]
 [[allow.prometheus]]
 from = ["web"]
 "#;
-/// An instance that nobody listens for, so that its calls are tried again, and which calls its own service,
-/// as it may not; and a way of TCP to Prometheus.
+/// Extra instances: one with no listener, so that requests to it are retried, and which is denied
+/// when it calls its own service; and one with a TCP upstream to Prometheus.
 const MORE_FILES: [(&str, &str); 2] = [
     (
         "back",
@@ -89,7 +90,8 @@ upstreams = [{ service = "prometheus", listen = "127.0.0.1:9002" }]
 "#,
     ),
 ];
-/// From where, to which port and path, and the answer. The port 7380 asks who calls, which is no service.
+/// The host, port, path and expected status of each request. Port 7380 identifies its caller, which
+/// here is not a service.
 const CALLS: [(&str, u16, &str, u16); 5] = [
     ("front", 9001, "/aborted", 403),
     ("front", 9001, "/limited", 429),
@@ -99,7 +101,7 @@ const CALLS: [(&str, u16, &str, u16); 5] = [
 ];
 
 #[test]
-fn prometheus_finds_the_mesh_shows_it_and_tells_of_faults() {
+fn prometheus_discovers_mesh_fills_dashboards_and_alerts() {
     let _turn = alone();
     let Some(mut world) = Watched::start() else { return };
     world.finds_everything();
@@ -126,7 +128,7 @@ impl Watched {
             return None;
         }
         let mut net = Net::new(&["ctl-1", "ctl-2", "ctl-3", "front", "back", "late"]);
-        // without a place for them no traces are recorded; nobody need be there
+        // Traces are recorded only if a collector URL is set. Nothing needs to listen there.
         net.set_env("MESH_AGENT_OTLP_URL", "http://127.0.0.1:4318");
         let mut mesh = Mesh::start(net, &SERVERS);
         let orders = App::start(mesh.net.host("back"), 8081, Does::Answer(200));
@@ -147,13 +149,13 @@ impl Watched {
         Some(Self { load: Some(load), orders: Some(orders), prometheus, rules, mesh })
     }
 
-    /// What `query` gives: the labels of each series, and its value.
+    /// Runs `query` and returns the labels and value of each series.
     fn ask(&self, query: &str) -> Vec<Value> {
         let path = format!("/api/v1/query?query={}", escaped(query));
         self.get(9090, &path)["result"].as_array().unwrap().clone()
     }
 
-    /// What the Prometheus at `port` answers.
+    /// Fetches `path` from the Prometheus at `port` and returns its `data`.
     fn get(&self, port: u16, path: &str) -> Value {
         let front = self.mesh.net.host("front");
         let answer = front.run(|| http::get(local(port), "localhost", path)).unwrap();
@@ -162,7 +164,8 @@ impl Watched {
         answer["data"].clone()
     }
 
-    /// What docs/metrics.md says of exemplars, and of native histograms, which another Prometheus takes.
+    /// Checks exemplars and native histograms as documented in docs/reference/metrics.md. The latter use a
+    /// second Prometheus.
     fn traces_and_fine_histograms_are_there(&self) {
         let end = mesh_net::clock::now().0 / 1000 + 3600;
         let leads_to_a_trace = |port, metric: &str| {
@@ -176,7 +179,7 @@ impl Watched {
         leads_to_a_trace(9090, "mesh_request_duration_seconds_bucket");
         let (front, dir) = (self.mesh.net.host("front"), self.mesh.folder("prometheus"));
         let _fine = prometheus(front, &dir, 9091, "native-histograms,exemplar-storage");
-        // of none but native ones
+        // This query works only on native histograms.
         let query = "histogram_count(sum(mesh_request_duration_seconds{dst=\"orders\"}))";
         let path = format!("/api/v1/query?query={}", escaped(query));
         eventually("native histograms are scraped", SOON, || {
@@ -186,7 +189,7 @@ impl Watched {
         leads_to_a_trace(9091, "mesh_request_duration_seconds");
     }
 
-    /// Prometheus is an application of this mesh as well, and has metrics.
+    /// Checks application metrics, using Prometheus itself as the application.
     fn applications_are_there(&self) {
         let file = self.mesh.agent("front").dir.join("services.d/host.toml");
         fs::write(&file, format!("{WEB}metrics = {{}}\n")).unwrap();
@@ -201,7 +204,7 @@ impl Watched {
             let found = metadata[name].as_array().unwrap();
             assert!(found.iter().all(|one| one["type"] == kind), "{name}: {found:?}");
         }
-        // Exit code 3 stands for remarks on the style of names, which are the application's.
+        // Exit code 3 means lint warnings about metric names, which are the application's own.
         let mut check = self.mesh.net.host("front").command("sh");
         let script = "curl -s 127.0.0.1:7302/metrics | promtool check metrics || test $? = 3";
         check.args(["-c", script]);
@@ -222,7 +225,7 @@ impl Watched {
         });
     }
 
-    /// Makes calls that panels have nothing of otherwise: refused in every way, tried again, and of TCP.
+    /// Generates the traffic that some panels need: every kind of rejection, retries and TCP.
     fn calls_of_every_kind(&self) {
         self.mesh.apply("mesh.toml", &format!("{POLICY}{MORE_POLICY}"));
         for (host, file) in MORE_FILES {
@@ -240,7 +243,7 @@ impl Watched {
         assert!(answer.is_err(), "whoever has no certificate is let in: {answer:?}");
     }
 
-    /// The mesh as it was before [`Self::calls_of_every_kind`].
+    /// Undoes `generate_varied_traffic`.
     fn usual_calls(&self) {
         for (host, _) in MORE_FILES {
             fs::remove_file(self.mesh.agent(host).dir.join("services.d/more.toml")).unwrap();
@@ -251,14 +254,14 @@ impl Watched {
     fn every_panel_shows_something(&self) {
         self.calls_of_every_kind();
         self.panels_have_series(|query| !failure_panels::is_needed_by(query));
-        // shares of errors have series once there are some: alerts show those
+        // Error ratios have series only once there are errors. The alert checks cover those.
         for name in ["mesh:requests:rate5m", "mesh:request_duration_seconds:p99"] {
             eventually(name, SOON, || (!self.ask(name).is_empty()).then_some(()));
         }
         self.usual_calls();
     }
 
-    /// Each query of dashboards that `is_due` gives a series.
+    /// Checks that each dashboard query selected by `is_due` returns a series.
     fn panels_have_series(&self, is_due: fn(&str) -> bool) {
         let boards =
             Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/prometheus/dashboards");
@@ -274,7 +277,7 @@ impl Watched {
                     let query = query.replace("$__rate_interval", "15s");
                     assert!(!query.contains('$'), "a variable is left in {query}");
                     documented::is_known(&query);
-                    // a zero that is always there would hide that nothing else is
+                    // A constant zero would hide that the query has no data.
                     let query = query.strip_suffix(" or vector(0)").unwrap_or(&query);
                     if !is_due(query) {
                         continue;
@@ -288,7 +291,7 @@ impl Watched {
         println!("measured: {panels} queries of dashboards, each with a series");
     }
 
-    /// What a person may choose from at the top of `board` has what panels are tried with here.
+    /// Checks that the dashboard's variables offer the values used for its panels here.
     fn variables_have_values(&self, board: &Value) {
         for variable in board["templating"]["list"].as_array().unwrap() {
             let Some(query) = variable["query"]["query"].as_str() else { continue };
@@ -301,13 +304,13 @@ impl Watched {
         }
     }
 
-    /// Alerts that fire now.
+    /// Returns the alerts that are firing.
     fn firing(&self) -> BTreeSet<String> {
         let all = self.ask("ALERTS{alertstate=\"firing\"}");
         all.iter().map(|one| one["metric"]["alertname"].as_str().unwrap().to_owned()).collect()
     }
 
-    /// Waits until all of `alerts` fire, which `since` should cause.
+    /// Waits until all of `alerts` fire as a result of the fault `what`.
     fn fires(&self, what: &str, alerts: &[&str]) {
         let (began, mut took) = (Instant::now(), BTreeMap::new());
         let patience = if in_full() { 10 * SOON } else { SOON };
@@ -324,13 +327,13 @@ impl Watched {
         println!("measured: {what}: {took:?}");
         for (alert, took) in took.into_iter().filter(|_| in_full()) {
             let stated = stated(alert);
-            // scraped and looked at once a second here; an agent that hangs is let go after ten
+            // Scrapes and evaluations run every second here, and a hung agent times out after ten.
             let most = stated + Duration::from_secs(30);
             assert!(took < most, "{alert} took {took:?}, and is said to take {stated:?}");
         }
     }
 
-    /// Has all servers issue certificates from now on that last for `life`.
+    /// Restarts all servers so that they issue certificates with the lifetime `life`.
     fn issues_for(&mut self, life: Duration) {
         for name in SERVERS {
             let config = self.mesh.server(name).config();
@@ -353,7 +356,8 @@ impl Watched {
         back.signal(Signal::STOP);
         self.fires("an agent hangs", &["MeshAgentDown"]);
         back.signal(Signal::CONT);
-        // Its last quarter is to outlast the alert's wait: once it has ended, nobody can scrape the agent.
+        // The last quarter of the lifetime must exceed the alert's `for` duration, because the
+        // agent cannot be scraped once its certificate has expired.
         let life = Duration::from_secs(if in_full() { 22 * 60 } else { 30 });
         self.issues_for(life);
         self.mesh.add_agent("late", "late", "[instance.late]\nservice = \"late\"\nport = 8080\n");
@@ -363,11 +367,12 @@ impl Watched {
             let late = "0 < mesh_agent_certificate_late_timestamp_seconds{node=\"late\"} < time()";
             self.ask(late).pop()
         });
-        // both: at first others may have been stale too, for the servers had restarted
+        // Wait for both, because other agents may have been stale at first while the servers
+        // restarted.
         let late = ["MeshAgentCertificateEnds", "MeshAgentStale"];
         self.fires("it cannot renew its certificate", &late);
         self.mesh.net.heal();
-        // those of servers last for a day, whatever they issue
+        // Server certificates last a day regardless of `leaf_ttl`, so raise the alert's threshold.
         let text = fs::read_to_string(&self.rules).unwrap();
         fs::write(&self.rules, text.replace("6 * 3600", "48 * 3600")).unwrap();
         self.prometheus.signal(Signal::HUP);
@@ -380,7 +385,7 @@ impl Watched {
     }
 }
 
-/// Has the identity of Prometheus written as its timer does.
+/// Exports the certificate for Prometheus, as its systemd timer would.
 fn certificate(mesh: &Mesh, dir: &Path) {
     eventually("the agent has the certificate of prometheus", SOON, || {
         let ran = mesh
@@ -409,7 +414,7 @@ fn settings(mesh: &Mesh, dir: &Path) -> String {
     })
 }
 
-/// How long the rule of `alert` waits.
+/// Returns the `for` duration of the rule `alert`.
 fn stated(alert: &str) -> Duration {
     let text = shipped("rules.yml");
     let rule = text.split(&format!("- alert: {alert}\n")).nth(1).unwrap();
@@ -417,7 +422,7 @@ fn stated(alert: &str) -> Duration {
     mesh_net::settings::duration(wait, Duration::ZERO..=Duration::MAX).unwrap()
 }
 
-/// Whether alerts are to wait for as long as they are shipped to.
+/// Returns whether alerts should use their shipped `for` durations.
 fn in_full() -> bool {
     std::env::var("MESH_TESTS_ALERTS").is_ok_and(|how| how == "full")
 }
@@ -436,13 +441,13 @@ fn prometheus(host: &Host, dir: &Path, port: u16, feature: &str) -> Process {
     process
 }
 
-/// A file of packaging/prometheus.
+/// Reads a file from packaging/prometheus.
 fn shipped(name: &str) -> String {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/prometheus");
     fs::read_to_string(folder.join(name)).unwrap()
 }
 
-/// The rules, with alerts that wait for a second only.
+/// Returns the rules with every `for` duration set to one second.
 fn hasty(rules: &str) -> String {
     let lines = rules.lines().map(|line| match line.trim_start().strip_prefix("for: ") {
         Some(_) => "        for: 1s",

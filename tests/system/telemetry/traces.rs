@@ -1,4 +1,5 @@
-//! Traces over real agents, as a collector gets them, and what `mesh slow` makes of the same calls.
+//! Tests traces through real agents as a collector receives them, and the output of `mesh slow` for
+//! the same requests.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -22,7 +23,7 @@ const NEEDS: &[Needs] = &[Needs::Root, Needs::Program("ip"), Needs::Program("nse
 const TO_SHOP: u16 = 9001;
 const TO_STOCK: u16 = 9002;
 
-/// `web` calls `shop`, which calls `stock`: each on another host than its caller.
+/// `web` calls `shop`, which calls `stock`. Each runs on a different host from its caller.
 const FRONT: &str = r#"
 [instance.web-1]
 service = "web"
@@ -60,7 +61,7 @@ from = ["shop"]
 "#;
 
 struct Scene {
-    /// Ends before its host.
+    /// Declared first, so that it is dropped before its host.
     collector: Collector,
     mesh: Mesh,
     front: Host,
@@ -85,7 +86,8 @@ fn start() -> Option<Scene> {
     Some(Scene { collector, mesh, front, back })
 }
 
-/// `shop`: asks `stock` for each request, and hands its trace on, as instrumented applications do.
+/// Implements `shop`: calls `stock` for each request and propagates the trace context, as an
+/// instrumented application does.
 fn serve_shop(host: &Host, requests: usize) {
     let listener = host.run(|| TcpListener::bind(local(8081))).unwrap();
     for _ in 0..requests {
@@ -109,13 +111,13 @@ fn trace_of(stream: &TcpStream) -> String {
 }
 
 #[test]
-fn one_trace_leads_through_two_services() {
+fn one_trace_spans_two_services() {
     let _turn = turn();
     let Some(scene) = start() else { return };
     let mut scene = scene;
     logs_go_to_the_collector(&mut scene.mesh);
     let Scene { mesh, front, back, collector } = &scene;
-    // in turn, so that one of two calls at the latest is made again
+    // With round robin, at least one of two requests is retried.
     let _fails = App::start(front, 8082, Does::Answer(503));
     let takes = Duration::from_millis(300);
     let _slow = App::start(front, 8083, Does::Work { takes, at_once: 8 });
@@ -148,7 +150,7 @@ fn one_trace_leads_through_two_services() {
     });
 }
 
-/// Has the host of `shop` tell the collector of its calls, too.
+/// Makes the host of `shop` also send its access log to the collector.
 fn logs_go_to_the_collector(mesh: &mut Mesh) {
     let file = mesh.agent("back").dir.join("agent.toml");
     let settings = fs::read_to_string(&file).unwrap();
@@ -160,7 +162,8 @@ fn logs_go_to_the_collector(mesh: &mut Mesh) {
     mesh.wait_synced();
 }
 
-/// web's agent, shop's, shop's again as a caller, and stock's for each of two tries.
+/// Checks the span tree: web's agent, shop's, shop's again as a client, and stock's for each of two
+/// attempts.
 fn the_parents_are_right(all: &[&Told], again: &Told) {
     let below = |parent: &[u8]| -> Vec<&&Told> {
         all.iter().filter(|one| one.span.parent_span_id == parent).collect()
@@ -206,7 +209,7 @@ fn slow_calls_say_where_their_time_went(mesh: &Mesh, trace: &[u8]) {
 }
 
 #[test]
-fn a_collector_that_stalls_delays_no_call() {
+fn stalled_collector_delays_no_request() {
     let _turn = turn();
     let Some(scene) = start() else { return };
     let Scene { mesh, front, back, collector } = &scene;

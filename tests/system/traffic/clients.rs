@@ -1,4 +1,4 @@
-//! Clients and servers that were not written here, between two hosts: gRPC, HTTP/2, redis, PostgreSQL.
+//! Tests third-party clients and servers across two hosts: gRPC, HTTP/2, redis and PostgreSQL.
 
 pub(crate) mod grpc;
 mod http;
@@ -11,10 +11,11 @@ use mesh_tests::net::{Host, Net};
 use mesh_tests::process::Ran;
 use mesh_tests::within;
 
-/// The port to the service under test on the callers' host, and that of batch, which may not call.
+/// The client host's port to the service under test. `BATCH` is the port of `batch`, which is
+/// denied.
 const CALLED: u16 = 9001;
 const BATCH: u16 = 9101;
-/// What the application listens on.
+/// The application's port.
 pub(crate) const APP: u16 = 8081;
 
 const FRONT: &str = r#"
@@ -38,7 +39,7 @@ struct Pair {
 }
 
 impl Pair {
-    /// With `app` speaking `protocol`, and `rules` besides.
+    /// Starts the mesh, with `protocol` for `app` and the additional policy `rules`.
     fn start(protocol: &str, rules: &str) -> Self {
         let mut mesh = Mesh::new(Net::new(&["ctl-1", "front", "back"]));
         mesh.add_server("ctl-1");
@@ -54,7 +55,7 @@ impl Pair {
     }
 }
 
-/// Waits until what `ask` does is done well.
+/// Retries `ask` until its command succeeds.
 fn gets_there(what: &str, ask: impl Fn() -> Ran) -> Ran {
     let mut last = None;
     let good = within(Duration::from_secs(30), || {

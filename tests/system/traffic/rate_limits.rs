@@ -1,5 +1,5 @@
-//! A limit over the mesh holds for all hosts of a service together, and does what it says once no
-//! server is there to divide it.
+//! Tests that a global rate limit applies across all hosts of a service, and follows `on_loss` when
+//! no server is available.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -44,11 +44,11 @@ scope = "mesh"
 on_loss = "closed"
 http = [{ path_prefix = "/closed" }]
 "#;
-/// How long a share lasts without servers.
+/// How long a quota lasts without servers.
 const LEASE: Duration = Duration::from_secs(10);
 
 #[test]
-fn a_limit_over_the_mesh_holds_with_and_without_servers() {
+fn global_rate_limit_works_with_and_without_servers() {
     let _turn = alone();
     let programs = ["ip", "nsenter", "curl", "nginx"].map(Needs::Program);
     if !has(&[Needs::Root]) || !has(&programs) {
@@ -69,7 +69,7 @@ fn a_limit_over_the_mesh_holds_with_and_without_servers() {
     eventually("calls that no limit counts pass", LEASE, || {
         (passing(&front, "/") == 20).then_some(())
     });
-    // the limits are new: nobody waits for shares
+    // The limits are new, so quotas are granted without waiting for old ones to expire.
     eventually("with a server \"closed\" refuses none of these", LEASE / 2, || {
         (passing(&front, "/closed") == 20).then_some(())
     });
@@ -86,7 +86,7 @@ fn a_limit_over_the_mesh_holds_with_and_without_servers() {
     hundred_a_second(&front, "without servers");
 }
 
-/// How many of 20 calls pass, one after another.
+/// Sends 20 sequential requests and returns how many are not rate limited.
 fn passing(front: &Host, path: &str) -> usize {
     let get = || http::get(local(WEB_ORDERS), "orders", path);
     front.run(|| (0..20).filter(|_| get().is_ok_and(|answer| answer.status != 429)).count())
@@ -96,7 +96,7 @@ fn load(front: &Host) -> Load {
     Load::start(front, local(WEB_ORDERS), "/share", 300, 30)
 }
 
-/// Three times as many calls as may pass: what passes once shares have settled.
+/// Sends three times the limit, and checks the allowed rate once the quotas have settled.
 fn hundred_a_second(front: &Host, when: &str) {
     let load = load(front);
     sleep(Duration::from_secs(6));
@@ -111,7 +111,7 @@ fn hundred_a_second(front: &Host, when: &str) {
     assert!((97.0..=105.0).contains(&rate), "{when}, {rate:.1} calls a second pass");
 }
 
-/// All together the hosts have the whole.
+/// Checks that the hosts' quotas add up to the whole limit.
 fn shares_are_shown(mesh: &Mesh) {
     let share = |name: &&str| {
         let ran = mesh.agent(name).local_cli(None, &["proxy", "status", "-o", "json"]).good();

@@ -1,4 +1,4 @@
-//! Instances that die, fail, hang and are overloaded, and what callers notice of it.
+//! Tests what clients see when instances die, fail, hang or are overloaded.
 
 mod external;
 mod outliers;
@@ -18,7 +18,7 @@ use crate::world::{WEB_ORDERS, local};
 const WEB: &str = "[instance.web-1]\nservice = \"web\"\nport = 8080\n\
     upstreams = [{ service = \"orders\", listen = \"127.0.0.1:9001\" }]\n";
 
-/// `web` on one host calls `orders` on another.
+/// A mesh in which `web` on one host calls `orders` on another.
 struct Scene {
     mesh: Mesh,
     front: Host,
@@ -26,8 +26,8 @@ struct Scene {
 }
 
 impl Scene {
-    /// A mesh where `orders` has so many instances, each with a port of [`port`] for an application
-    /// that is still to be started; or says why the test is skipped.
+    /// Starts a mesh with `instances` instances of `orders`, whose applications are not started
+    /// yet. If the test is skipped, prints why and returns `None`.
     fn start(instances: u16) -> Option<Self> {
         let programs = ["ip", "nsenter", "curl", "nginx"].map(Needs::Program);
         if !has(&[Needs::Root]) || !has(&programs) {
@@ -49,7 +49,7 @@ impl Scene {
         Some(Self { mesh, front, back })
     }
 
-    /// Puts `orders` in force as `keys` have it, and waits until it answers.
+    /// Applies `keys` as the policy of `orders`, and waits until it responds.
     fn apply(&self, keys: &str) {
         let text = format!(
             "[service.orders]\nprotocol = \"http\"\n{keys}\n[[allow.orders]]\nfrom = [\"web\"]\n"
@@ -62,18 +62,18 @@ impl Scene {
         });
     }
 
-    /// So many calls a second of `web`, over so many connections.
+    /// Starts sending `rate` requests per second from `web` over `connections` connections.
     fn load(&self, rate: u32, connections: u32) -> Load {
         Load::start(&self.front, local(WEB_ORDERS), "/load", rate, connections)
     }
 }
 
-/// The instance of this number, from 1.
+/// Returns the name of instance `number`, counted from 1.
 fn name(number: u16) -> String {
     format!("orders-{number}")
 }
 
-/// Where its application listens.
+/// Returns the application port of instance `number`.
 fn port(number: u16) -> u16 {
     8080 + number
 }

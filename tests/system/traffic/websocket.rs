@@ -1,4 +1,4 @@
-//! WebSockets of a client and a server that were not written here, between hosts and within one.
+//! Tests a third-party WebSocket client and server, across hosts and on the same host.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,16 +12,16 @@ use mesh_tests::{Needs, eventually, has, python, within};
 
 use crate::turn;
 
-/// The port to orders on each host of a caller, and that of batch, which may not call.
+/// The port to orders on each client host. `BATCH_ORDERS` is the port of `batch`, which is denied.
 const ORDERS: u16 = 9001;
 const BATCH_ORDERS: u16 = 9101;
 /// The listener that routes by Host.
 const BY_HOST: u16 = 7380;
-/// What the backend listens on.
+/// The backend's port.
 const APP: u16 = 8081;
-/// How long a connection is silent if `MESH_TESTS_IDLE_SECONDS` does not say.
+/// How long a connection stays idle, unless `MESH_TESTS_IDLE_SECONDS` overrides it.
 const IDLE_SECONDS: u64 = 4;
-/// What is installed from PyPI.
+/// The PyPI package to install.
 const LIBRARY: &str = "websockets==15.0.1";
 
 const FRONT: &str = r#"
@@ -49,7 +49,7 @@ port = 8082
 upstreams = [{ service = "orders", listen = "127.0.0.1:9001" }]
 "#;
 
-/// With less time for a request than connections here are silent.
+/// The request timeout is shorter than the time for which connections stay idle.
 const POLICY: &str = r#"[service.orders]
 protocol = "http"
 timeout = "3s"
@@ -59,14 +59,14 @@ name = "callers"
 from = ["web", "job", "shop"]
 "#;
 
-/// The programs, and a Python that has [`LIBRARY`].
+/// The test programs and a virtual environment with `LIBRARY`.
 struct Python {
     venv: PathBuf,
     folder: PathBuf,
 }
 
 impl Python {
-    /// Puts the programs into `folder`; nothing if the library cannot be had.
+    /// Writes the programs into `folder`. Returns `None` if the library cannot be installed.
     fn new(folder: PathBuf) -> Option<Self> {
         let venv = python::venv(Path::new(env!("CARGO_TARGET_TMPDIR")), LIBRARY)?;
         fs::write(folder.join("server.py"), include_str!("websocket/server.py")).unwrap();
@@ -74,7 +74,7 @@ impl Python {
         Some(Self { venv, folder })
     }
 
-    /// One of the programs on `host`.
+    /// Returns the command that runs one of the programs on `host`.
     fn command(&self, host: &Host, program: &str, what: &str, port: u16) -> Command {
         let mut command = host.command(path(&self.venv.join("bin/python")));
         command.arg(self.folder.join(program)).arg(what).arg(port.to_string());
@@ -82,7 +82,7 @@ impl Python {
         command
     }
 
-    /// Has the client do `what` through `port` of `host`.
+    /// Runs the client scenario `what` through `port` of `host`.
     fn client(&self, host: &Host, what: &str, port: u16) -> Ran {
         let idle = if what == "all" { idle_seconds() } else { 0 };
         output(self.command(host, "client.py", what, port), Duration::from_secs(120 + idle))
@@ -90,7 +90,7 @@ impl Python {
 }
 
 #[test]
-fn websockets_of_others_pass_by_every_way() {
+fn third_party_websockets_work_on_every_path() {
     let _turn = turn();
     let needs = ["ip", "nsenter", "curl", "python3"].map(Needs::Program);
     if !has(&[&[Needs::Root][..], &needs].concat()) {
@@ -119,7 +119,7 @@ fn websockets_of_others_pass_by_every_way() {
     what_is_denied_ends(&mesh, &python, &front);
 }
 
-/// Waits until `ask` finds itself called by `name` at the other end of a WebSocket.
+/// Retries `ask` until the WebSocket server identifies the caller as `name`.
 fn is_had(name: &str, ask: impl Fn() -> Ran) {
     let mut last = None;
     let had = within(Duration::from_secs(30), || {
@@ -129,7 +129,8 @@ fn is_had(name: &str, ask: impl Fn() -> Ran) {
     assert!(had.is_some(), "{name} has no WebSocket: {last:?}");
 }
 
-/// Many at rest: what they take, and that nothing of them stays when their client is killed.
+/// Measures the memory of many idle WebSockets, and checks that none stays open after the client is
+/// killed.
 fn many_rest(mesh: &Mesh, python: &Python, front: &Host) {
     let agents = ["front", "back"].map(|host| mesh.agent(host).process.as_ref().unwrap().pid());
     let before = agents.map(resident_kib);
@@ -151,7 +152,7 @@ fn many_rest(mesh: &Mesh, python: &Python, front: &Host) {
     eventually("none is open", Duration::from_secs(20), || (open(mesh) == [0, 0]).then_some(()));
 }
 
-/// How many WebSockets of `web` are open at the callers' agent and at the callee's.
+/// Returns the number of open WebSockets of `web` at the client-side and the server-side agent.
 fn open(mesh: &Mesh) -> [i64; 2] {
     [("front", "outbound"), ("back", "inbound")].map(|(host, side)| {
         let text = mesh.agent(host).admin("/metrics");
@@ -172,7 +173,7 @@ pub(crate) fn resident_kib(pid: i32) -> i64 {
     line.trim().trim_end_matches(" kB").parse().unwrap()
 }
 
-/// One that is open ends when its rule is taken away, and was counted while it was open.
+/// Checks that an open WebSocket is counted, and is closed when its rule is removed.
 fn what_is_denied_ends(mesh: &Mesh, python: &Python, front: &Host) {
     let client = python.command(front, "client.py", "kept", ORDERS);
     let mut client = Process::start(client, &mesh.folder("python").join("kept.log"));

@@ -1,4 +1,5 @@
-//! Calls stay in their zone, by what the settings of each agent say, for as long as they can.
+//! Tests that requests stay in their zone, as set in each agent's configuration, for as long as
+//! possible.
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -22,7 +23,7 @@ const POLICY: &str = "[service.orders]\nprotocol = \"http\"\n\
     [[allow.orders]]\nfrom = [\"web\"]\n";
 
 #[test]
-fn calls_leave_their_zone_only_when_they_must() {
+fn requests_leave_their_zone_only_when_necessary() {
     let _turn = turn();
     let programs = ["ip", "nsenter", "nginx"].map(Needs::Program);
     if !has(&[Needs::Root]) || !has(&programs) {

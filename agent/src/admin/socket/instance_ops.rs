@@ -1,4 +1,4 @@
-//! What is asked about how instances are: a word on them, and taking them out of service.
+//! Socket requests that change or query instance state: TTL updates, maintenance and drain.
 
 use std::time::Duration;
 
@@ -11,22 +11,22 @@ use super::Service;
 use crate::health::{Try, Word};
 use crate::registry::{Change, HostCommand};
 
-/// How long one question whether callers know of a drain waits for its answer.
+/// The timeout for one drain confirmation request.
 const DRAINED_WAIT: Duration = Duration::from_secs(4);
 
-/// The answer to [`Request::ServiceDrained`](super::Request::ServiceDrained).
+/// The response to `ServiceDrained`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 struct Drained {
-    /// Whether a server is there to tell the callers.
+    /// Whether the agent is connected to a server that can notify the callers.
     connected: bool,
-    /// Whether all callers know that they are to go elsewhere.
+    /// Whether all callers know about the drain.
     known: bool,
-    /// Calls that are still under way.
+    /// The number of requests still in flight.
     open: u64,
 }
 
 impl Service {
-    /// Tells health what somebody said of `name`.
+    /// Passes a TTL update for `name` to the health checker.
     pub(super) async fn word(
         &self, name: &InstanceId, good: bool, output: String,
     ) -> Result<serde_json::Value, String> {
@@ -39,7 +39,7 @@ impl Service {
         json(&instances)
     }
 
-    /// Takes `name` out of service, or back into it.
+    /// Takes `name` out of service, or returns it to service.
     pub(super) async fn change(
         &self, name: InstanceId, change: Change,
     ) -> Result<serde_json::Value, String> {
@@ -47,7 +47,7 @@ impl Service {
         json(&self.ask(HostCommand::Change { name, change, reply }, answer).await?)
     }
 
-    /// How far `name` is on its way out of service.
+    /// Reports the progress of draining `name`.
     pub(super) async fn drained(&self, name: &InstanceId) -> Result<serde_json::Value, String> {
         let host = self.host.borrow().clone();
         let meant = host.meant(name)?;

@@ -1,22 +1,23 @@
-//! Who may use the agent's socket: root, the agent's own user, and members of the socket's group.
+//! Authorizes users of the agent's socket: root, the agent's own user, and members of the socket's
+//! group.
 
-/// The peer of a connection, by the kernel's word.
+/// The kernel-attested credentials of a connection's peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Peer {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
 }
 
-/// Whose socket it is.
+/// The socket's owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Owner {
     pub(crate) uid: u32,
-    /// The group that may use it besides.
+    /// The group that may also use the socket.
     pub(crate) gid: Option<u32>,
 }
 
-/// Whether `peer` may ask. `is_member` says whether a user is a member of a group; it is asked
-/// only if nothing else decides.
+/// Checks whether `peer` may use the socket. `is_member` tests group membership, and is only called
+/// if nothing else decides.
 pub(crate) fn may_ask(
     peer: Peer, owner: Owner, is_member: impl FnOnce(u32, u32) -> bool,
 ) -> Result<(), String> {
@@ -35,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_root_the_agent_and_the_group_may_ask() {
+    fn only_root_agent_user_and_group_are_authorized() {
         let owner = Owner { uid: 900, gid: Some(990) };
         let ask =
             |uid, gid| may_ask(Peer { uid, gid }, owner, |uid, gid| uid == 1000 && gid == 990);

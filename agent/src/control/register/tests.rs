@@ -41,13 +41,13 @@ fn specs() -> impl Strategy<Value = Specs> {
 
 proptest! {
     #[test]
-    fn differences_lead_to_what_is_desired(desired in specs(), acked in specs()) {
+    fn applying_diff_yields_desired_state(desired in specs(), acked in specs()) {
         let request = diff(&desired, &acked);
         let after = apply(acked.clone(), request.clone());
         prop_assert_eq!(registrations(&after), registrations(&desired));
         let again = diff(&desired, &after);
         prop_assert!(again.upsert.is_empty() && again.remove.is_empty(), "not settled");
-        // Least: nothing is sent twice, or without need.
+        // The diff is minimal: nothing is sent unnecessarily.
         for spec in &request.upsert {
             prop_assert!(acked.get(&spec.id).is_none_or(|k| !same_registration(k, spec)));
         }
@@ -65,7 +65,7 @@ proptest! {
 }
 
 #[test]
-fn health_alone_is_no_difference() {
+fn health_change_alone_gives_empty_diff() {
     let good = Specs::from([("a".parse().unwrap(), spec("a", "x", 1, Health::Passing))]);
     let bad = Specs::from([("a".parse().unwrap(), spec("a", "x", 1, Health::Critical))]);
     assert!(diff(&good, &bad).upsert.is_empty());
@@ -74,7 +74,7 @@ fn health_alone_is_no_difference() {
 }
 
 #[test]
-fn specs_carry_the_health_known() {
+fn specs_include_known_health() {
     let host = crate::registry::tests::host(
         "[instance.web-1]\nservice = \"web\"\nport = 80\nupstreams = [\"db\"]\nmeta = { v = \"1\" }\n\
          [instance.web-2]\nservice = \"web\"\nport = 81\n",
@@ -94,13 +94,13 @@ fn specs_carry_the_health_known() {
 }
 
 #[test]
-fn a_service_is_barred_if_the_policy_allows_none_of_its_instances() {
+fn service_is_forbidden_only_if_policy_rejects_all_instances() {
     let host = crate::registry::tests::host(
         "[instance.web-1]\nservice = \"web\"\nport = 80\n\
          [instance.web-2]\nservice = \"web\"\nport = 81\n\
          [instance.db-1]\nservice = \"db\"\nport = 82\n",
     );
-    // what is refused, as which service, and whether the policy is why
+    // Each rejected instance, its service, and whether the policy was the reason.
     type Refused = &'static [(&'static str, &'static str, bool)];
     let cases: [(&str, Refused, &[&str]); 5] = [
         ("nothing is refused", &[], &[]),

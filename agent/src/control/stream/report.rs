@@ -1,4 +1,4 @@
-//! What the agent reports on the stream: health as it changes, and heartbeats.
+//! Builds the health reports and heartbeats that the agent sends on the stream.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,15 +11,16 @@ use tokio::sync::watch;
 use crate::health::Report;
 use crate::registry::HostState;
 
-/// 128 instances of 16 checks of 256 bytes are half a megabyte.
+/// Maximum instances per health report. 128 instances with 16 checks of 256 bytes take half a
+/// megabyte.
 const INSTANCES_PER_MESSAGE: usize = 128;
 const REPORT_WARNINGS_MAX: usize = 20;
 const WARNING_CHARS_MAX: usize = 300;
 
-/// Where reports come from, and what the server of this stream has been told.
+/// The sources of reports, and the health already sent on the current stream.
 pub(crate) struct Reports {
     health: watch::Receiver<Arc<Report>>,
-    /// Counts registrations: a server ignores the health of what it does not know yet.
+    /// Counts registrations. A server ignores the health of instances that are not registered yet.
     registered: watch::Receiver<u64>,
     exposed: watch::Receiver<Vec<ExposedPort>>,
     host: watch::Receiver<Arc<HostState>>,
@@ -34,7 +35,7 @@ impl Reports {
         Self { health, registered, exposed, host, told: Report::new() }
     }
 
-    /// Begins anew, for a server that knows nothing.
+    /// Resets the state for a new stream, so that everything is reported again.
     pub(super) fn start(&mut self) {
         self.told.clear();
         self.health.mark_changed();
@@ -42,7 +43,7 @@ impl Reports {
 
     /// Waits until there may be health to report. Cancel safe.
     pub(super) async fn changed(&mut self) {
-        // A closed channel means that the agent stops; the stream is stopped from elsewhere.
+        // A closed channel means that the agent is stopping. Another task stops the stream.
         let closed = tokio::select! {
             changed = self.health.changed() => changed.is_err(),
             changed = self.registered.changed() => {
@@ -55,7 +56,7 @@ impl Reports {
         }
     }
 
-    /// The health that the server has not been told, in messages of bounded size.
+    /// Returns the unreported health changes, in messages of limited size.
     pub(super) fn health(&mut self) -> Vec<HealthReport1> {
         let now = self.health.borrow_and_update().clone();
         let messages = changes(&self.told, &now);
@@ -77,7 +78,7 @@ impl Reports {
     }
 }
 
-/// What of `now` differs from `told`. Pure.
+/// Returns the entries of `now` that differ from `told`. Pure.
 fn changes(told: &Report, now: &Report) -> Vec<HealthReport1> {
     let changed: Vec<_> = now.iter().filter(|(id, change)| told.get(*id) != Some(change)).collect();
     let message = |part: &[(&_, &_)]| {
@@ -107,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn only_changes_are_told() {
+    fn only_changes_are_reported() {
         use Health::{Critical, Passing};
         let told = report(&[(1, Passing), (2, Passing), (3, Passing)]);
         let now = report(&[(1, Passing), (2, Critical), (4, Critical)]);
@@ -127,7 +128,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_registration_and_a_new_stream_tell_all_again() {
+    async fn registration_or_new_stream_resends_all_health() {
         let (_health, health) = watch::channel(Arc::new(report(&[(1, Health::Passing)])));
         let (registrations, registered) = watch::channel(0);
         let (_exposed, exposed) = watch::channel(vec![]);

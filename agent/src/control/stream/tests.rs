@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn what_was_refused_comes_on_another_stream() {
+fn rejected_batch_forces_reconnect_unless_stale() {
     let (older, newer) = (Revision::new(1, 7), Revision::new(1, 8));
     let other = Refused::OtherBase { service: "db".parse().unwrap(), found: newer, held: older };
     let cases = [
@@ -18,7 +18,7 @@ fn what_was_refused_comes_on_another_stream() {
 }
 
 #[test]
-fn tries_are_further_apart_until_a_stream_is_well() {
+fn backoff_grows_until_stream_is_healthy() {
     let refused = Ended::Refused(NotApplied::Trust(String::new()));
     let cases = [(&Ended::Closed, true, 1), (&Ended::Closed, false, 6), (&refused, true, 6)];
     for (ended, greeted, want) in cases {
@@ -27,7 +27,7 @@ fn tries_are_further_apart_until_a_stream_is_well() {
 }
 
 #[test]
-fn a_restore_shows_in_the_epoch() {
+fn higher_epoch_indicates_restore() {
     let at = Revision::new;
     let cases = [
         ("the first config", Revision::ZERO, at(3, 9), false),

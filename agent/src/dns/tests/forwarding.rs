@@ -90,7 +90,7 @@ async fn recursion_is_offered_only_with_upstreams() {
 }
 
 #[tokio::test]
-async fn the_next_server_is_asked_after_silence_or_an_error_but_not_after_nxdomain() {
+async fn next_server_is_tried_after_timeout_or_error_but_not_nxdomain() {
     let good = upstream(|query| vec![response(query, 0)]).await;
     let failing = upstream(|query| vec![response(query, 2)]).await;
     let refusing = upstream(|query| vec![response(query, 5)]).await;
@@ -155,7 +155,7 @@ async fn tcp_queries_are_forwarded_over_tcp_and_failures_name_the_server() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_upstream_holds_a_bounded_number_of_queries_for_a_bounded_time() {
+async fn unresponsive_upstream_is_limited_in_queries_and_time() {
     // Each waiting query holds a socket.
     let _limit = mesh_net::open_files::raise();
     let silent = UdpSocket::bind((LOCAL, 0)).await.unwrap();

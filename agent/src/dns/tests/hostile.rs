@@ -1,4 +1,4 @@
-//! What anybody on this host may send.
+//! Tests with malformed and hostile input, which any local process can send.
 
 use std::time::Instant;
 
@@ -9,7 +9,7 @@ use crate::config::Config;
 use crate::dns::limits::{PLAIN_BYTES_MAX, QUERY_BYTES_MAX, TCP_BYTES_MAX, UDP_BYTES_MAX};
 use crate::dns::message::{Unread, read};
 
-/// The code that `bytes` are answered with; none if they are not.
+/// Returns the response code for `bytes`, or `None` if there is no response.
 async fn code(bytes: &[u8]) -> Option<u16> {
     let answer = sample::desk().answer(&sample::zone(), bytes, Transport::Udp).await?;
     let message = reader::read(&answer);
@@ -31,7 +31,7 @@ fn with(mut bytes: Vec<u8>, at: usize, value: u8) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn b_dns_truncated_queries_are_malformed_or_none() {
+async fn dns_truncated_queries_are_malformed_or_ignored() {
     let whole = question("orders.mesh", kind::A, Some(1232));
     for len in 0..whole.len() {
         let expected = if len < 12 { None } else { MALFORMED };
@@ -42,7 +42,7 @@ async fn b_dns_truncated_queries_are_malformed_or_none() {
 }
 
 #[tokio::test]
-async fn b_dns_compressed_names_in_questions_are_malformed() {
+async fn dns_compressed_names_in_questions_are_malformed() {
     let head = orders()[..12].to_vec();
     for name in [&[0xc0, 12][..], &[0xc0, 0], &[0xff, 0xff], &[1, b'a', 0xc0, 12], &[0x40], &[0x80]]
     {
@@ -52,7 +52,7 @@ async fn b_dns_compressed_names_in_questions_are_malformed() {
 }
 
 #[tokio::test]
-async fn b_dns_long_names_are_malformed() {
+async fn dns_long_names_are_malformed() {
     let named = |labels: &[usize]| {
         let labels: Vec<String> = labels.iter().map(|len| "a".repeat(*len)).collect();
         question(&labels.join("."), kind::A, None)
@@ -66,7 +66,7 @@ async fn b_dns_long_names_are_malformed() {
 }
 
 #[tokio::test]
-async fn b_dns_a_query_has_one_question_and_nothing_else() {
+async fn dns_query_must_have_exactly_one_question() {
     let none = orders()[..12].to_vec();
     let twice = [&orders()[..], &orders()[12..]].concat();
     let cases = [
@@ -84,7 +84,7 @@ async fn b_dns_a_query_has_one_question_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn b_dns_edns_is_read_strictly() {
+async fn dns_edns_is_parsed_strictly() {
     let good = question("orders.mesh", kind::A, Some(1232));
     let (opt, len) = (good.len() - 11, good.len());
     let option = |bytes: &[u8]| {
@@ -111,7 +111,7 @@ async fn b_dns_edns_is_read_strictly() {
 }
 
 #[tokio::test]
-async fn b_dns_zone_transfers_and_other_classes_are_refused() {
+async fn dns_zone_transfers_and_other_classes_are_refused() {
     let (desk, zone) = (sample::desk(), sample::zone());
     for kind in [41, 249, 250, 251, 252, 253, 254] {
         assert_eq!(
@@ -129,16 +129,16 @@ async fn b_dns_zone_transfers_and_other_classes_are_refused() {
 }
 
 #[tokio::test]
-async fn b_dns_answers_are_not_answered() {
+async fn dns_responses_get_no_response() {
     assert_eq!(code(&with(orders(), 2, 0x81)).await, None);
     let answer = sample::desk().answer(&sample::zone(), &orders(), Transport::Udp).await.unwrap();
     assert_eq!(read(&answer), Err(Unread::Silence));
 }
 
-/// Answers are longer than questions, so that others could be flooded by who forges their address. Over
-/// loopback nobody can.
+/// Responses are larger than queries, so spoofed source addresses would allow amplification
+/// attacks. That is impossible over loopback.
 #[test]
-fn b_dns_only_this_host_can_ask() {
+fn dns_listener_must_be_loopback() {
     let read = |line: &str| {
         let text = format!("servers = [\"ctl-1:7300\"]\n{line}");
         Config::resolve(&Config::settings("agent.toml", &text).unwrap(), "web-7")
@@ -152,7 +152,7 @@ fn b_dns_only_this_host_can_ask() {
 }
 
 #[tokio::test]
-async fn b_dns_the_longest_query_takes_no_time() {
+async fn dns_largest_query_is_fast() {
     let good = question("orders.mesh", kind::A, Some(1232));
     let options = vec![0; (QUERY_BYTES_MAX - good.len()) / 4 * 4];
     let len = (options.len() as u16).to_be_bytes();
@@ -162,7 +162,7 @@ async fn b_dns_the_longest_query_takes_no_time() {
     for _ in 0..100 {
         let began = Instant::now();
         let message = ask(&desk, &zone, &longest, Transport::Udp).await.unwrap();
-        // of a busy machine this one says the most
+        // The minimum is the most meaningful value on a busy machine.
         least = least.min(began.elapsed());
         assert_eq!(message.code(), 0);
     }
@@ -170,7 +170,7 @@ async fn b_dns_the_longest_query_takes_no_time() {
     assert!(least < Duration::from_millis(1), "{least:?}");
 }
 
-/// A service with more instances than a datagram has room for.
+/// Returns a handler with a service whose instances do not fit in a datagram.
 fn crowded() -> Desk {
     let desk = sample::desk();
     let mut next = (*desk.live.load()).clone();
@@ -189,7 +189,7 @@ fn crowded() -> Desk {
 }
 
 #[tokio::test]
-async fn b_dns_long_answers_are_cut_to_the_room_there_is() {
+async fn dns_long_responses_are_trimmed_to_fit() {
     let desk = crowded();
     for (size, transport, room) in [
         (None, Transport::Udp, PLAIN_BYTES_MAX),
@@ -209,9 +209,9 @@ async fn b_dns_long_answers_are_cut_to_the_room_there_is() {
     }
 }
 
-/// Of the mesh's own names all answers matter, so a client comes back by TCP.
+/// For mesh names every record matters, so the client must retry over TCP.
 #[tokio::test]
-async fn b_dns_what_has_no_room_is_asked_for_again_by_tcp() {
+async fn dns_truncated_mesh_response_is_complete_over_tcp() {
     let ports: Vec<u16> = (1..=16).collect();
     let name = "a".repeat(63);
     let service: ServiceName = name.parse().unwrap();
@@ -233,9 +233,9 @@ async fn b_dns_what_has_no_room_is_asked_for_again_by_tcp() {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Whatever is changed of a query: there is no panic, and what is said can be read.
+    /// No mutation of a query causes a panic or an unparsable response.
     #[test]
-    fn b_dns_any_bytes_are_answered_well_or_not_at_all(
+    fn dns_mutated_query_gets_valid_response_or_none(
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..6),
         is_consul: bool, size: Option<u16>,
     ) {

@@ -1,40 +1,40 @@
-//! A second reading of DNS messages: of answers, whose names may point to others. It panics at what
-//! is none. Used by `tests/fuzz` too, by its path.
+//! An independent parser for DNS responses, including compressed names. It panics on invalid input.
+//! `tests/fuzz` also includes it by path.
 #![allow(clippy::unwrap_used, unreachable_pub, reason = "two crates read by it, and fail by it")]
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-/// An answer.
+/// A parsed response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// The query's.
+    /// The query's ID.
     pub id: u16,
-    /// The second and third byte of the head, in one.
+    /// The two flag bytes of the header.
     pub flags: u16,
     /// The question, as `Orders.mesh 1`.
     pub question: Option<String>,
-    /// Answers, authorities and what is beside, as `orders.mesh 30 A 127.64.0.1`.
+    /// The answer, authority and additional sections, formatted as `orders.mesh 30 A 127.64.0.1`.
     pub records: [Vec<String>; 3],
 }
 
 impl Message {
-    /// The code of the outcome, with the upper bits of EDNS.
+    /// Returns the response code, including the upper bits from EDNS.
     pub fn code(&self) -> u16 {
         let upper = self.records[2].iter().filter_map(|text| text.strip_prefix("OPT code "));
         let upper = upper.filter_map(|text| text.split(' ').next()?.parse::<u16>().ok()).next();
         upper.unwrap_or(0) << 4 | self.flags & 0x0f
     }
 
-    /// Whether not everything had room.
+    /// Returns whether the TC (truncated) bit is set.
     pub fn is_cut(&self) -> bool {
         self.flags & 0x0200 != 0
     }
 }
 
-/// Reads an answer.
+/// Parses a response.
 ///
 /// # Panics
-/// If `bytes` are none, to the last of them.
+/// Panics unless `bytes` is exactly one valid response.
 pub fn read(bytes: &[u8]) -> Message {
     let mut at = 12;
     let word = |at: usize| u16::from_be_bytes([bytes[at], bytes[at + 1]]);
@@ -43,7 +43,7 @@ pub fn read(bytes: &[u8]) -> Message {
     let question = (word(4) == 1).then(|| {
         let name = name(bytes, &mut at);
         at += 4;
-        // its class is whatever was asked for
+        // The class echoes the query and is not checked.
         format!("{name} {}", word(at - 4))
     });
     let counts = [6, 8, 10].map(word);
@@ -62,7 +62,7 @@ fn record(bytes: &[u8], at: &mut usize) -> String {
     *at = end;
     if kind == 41 {
         assert_eq!(owner, "", "OPT belongs to the root");
-        // behind the code and length of its one option, and the number of the error
+        // Skip the code and length of the single option, and the error's info code.
         let why = String::from_utf8(bytes[end.min(data + 6)..end].to_vec()).unwrap();
         return format!("OPT code {} size {class} {why}", ttl >> 24);
     }
@@ -89,7 +89,7 @@ fn record(bytes: &[u8], at: &mut usize) -> String {
     format!("{owner} {ttl} {text}")
 }
 
-/// A name, one character a byte; what it points to stands before it.
+/// Parses a name, with one character per byte. Compression pointers must point backwards.
 fn name(bytes: &[u8], at: &mut usize) -> String {
     let (mut labels, mut here, mut end) = (Vec::new(), *at, None);
     loop {

@@ -1,4 +1,4 @@
-//! The server at real sockets.
+//! Tests of the DNS server on real sockets.
 
 use std::net::SocketAddr;
 
@@ -14,7 +14,7 @@ use crate::dns::server::serve;
 
 const SOON: Duration = Duration::from_secs(10);
 
-/// A server at an address of its own; it ends with the test.
+/// Starts a server on its own address. It stops when the test ends.
 async fn server(ip: [u8; 4]) -> (SocketAddr, tokio::task::JoinHandle<()>) {
     server_of(sample::desk(), ip).await
 }
@@ -34,12 +34,12 @@ async fn server_of(desk: Desk, ip: [u8; 4]) -> (SocketAddr, tokio::task::JoinHan
 }
 
 #[tokio::test]
-async fn datagrams_and_streams_are_answered() {
+async fn udp_and_tcp_queries_are_served() {
     let (address, _serving) = server([127, 78, 0, 1]).await;
     let query = question("orders.mesh", kind::A, None);
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     socket.connect(address).await.unwrap();
-    // what is no query is left alone, and the next is served
+    // A message that is not a query is ignored, and the next one is served.
     for bytes in [&[0; 3][..], &query] {
         socket.send(bytes).await.unwrap();
     }
@@ -49,7 +49,7 @@ async fn datagrams_and_streams_are_answered() {
 
     let mut stream = TcpStream::connect(address).await.unwrap();
     let framed = [&(query.len() as u16).to_be_bytes(), &query[..]].concat();
-    // several at once, cut anywhere
+    // Several pipelined queries, split at an arbitrary point.
     let all = framed.repeat(3);
     stream.write_all(&all[..7]).await.unwrap();
     stream.write_all(&all[7..]).await.unwrap();
@@ -60,9 +60,9 @@ async fn datagrams_and_streams_are_answered() {
     }
 }
 
-/// Who asks for what nobody knows waits for servers, and there may be none.
+/// A query for an unknown name waits for the servers, which may be unreachable.
 #[tokio::test]
-async fn unknown_names_keep_nobody_from_known_ones() {
+async fn unknown_names_do_not_starve_known_ones() {
     let desk = Desk { first_use: Duration::from_secs(60), ..sample::desk() };
     let (address, _serving) = server_of(desk, [127, 78, 0, 4]).await;
     let unknown = UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -83,7 +83,7 @@ async fn unknown_names_keep_nobody_from_known_ones() {
 }
 
 #[tokio::test]
-async fn b_dns_a_length_that_lies_ends_its_connection_alone() {
+async fn dns_wrong_length_prefix_closes_only_that_connection() {
     let (address, _serving) = server([127, 78, 0, 2]).await;
     let query = question("orders.mesh", kind::A, None);
     let mut long = TcpStream::connect(address).await.unwrap();
@@ -104,7 +104,7 @@ async fn b_dns_a_length_that_lies_ends_its_connection_alone() {
 }
 
 #[tokio::test]
-async fn an_address_that_is_taken_is_told_and_not_the_end() {
+async fn bind_failure_is_reported_and_not_fatal() {
     let taken = UdpSocket::bind("127.78.0.3:5354").await.unwrap();
     let (told, mut tells) = mpsc::unbounded_channel();
     let address = taken.local_addr().unwrap();

@@ -29,7 +29,7 @@ fn calls(calls: u64) -> Vec<(FlowKey, Sums)> {
     vec![(flow("/a"), Sums { calls, ..Sums::default() })]
 }
 
-/// What is to be sent now.
+/// Takes all reports that are ready to send.
 fn sent(outbox: &Outbox) -> Vec<FlowReport1> {
     std::iter::from_fn(|| outbox.next().now_or_never()).collect()
 }
@@ -44,7 +44,7 @@ fn taken(outbox: &Outbox, process: u64, number: u64) {
 }
 
 #[test]
-fn a_report_is_sent_on_each_stream_until_servers_have_it() {
+fn report_is_resent_on_each_stream_until_acknowledged() {
     let dir = tempfile::tempdir().unwrap();
     let outbox = Outbox::open(dir.path(), 3, UnixMillis(START));
     outbox.add(vec![], UnixMillis(START));
@@ -61,7 +61,7 @@ fn a_report_is_sent_on_each_stream_until_servers_have_it() {
 }
 
 #[test]
-fn without_servers_there_is_one_report_a_minute_and_the_oldest_go() {
+fn offline_reports_merge_per_minute_and_oldest_are_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let outbox = Outbox::open(dir.path(), 3, UnixMillis(START));
     for tick in 0..24 {
@@ -82,7 +82,7 @@ fn without_servers_there_is_one_report_a_minute_and_the_oldest_go() {
 }
 
 #[test]
-fn the_next_process_sends_what_the_last_one_could_not_and_tells_of_gaps() {
+fn next_process_sends_leftover_reports_and_gaps() {
     let dir = tempfile::tempdir().unwrap();
     let first = Outbox::open(dir.path(), 3, UnixMillis(START));
     first.add(calls(5), UnixMillis(START));
@@ -90,7 +90,7 @@ fn the_next_process_sends_what_the_last_one_could_not_and_tells_of_gaps() {
     first.add(calls(6), UnixMillis(START + 5_000));
     drop(first);
     fs::write(dir.path().join("3-9.report"), "cut off").unwrap();
-    // it was killed
+    // The first process was killed.
     let second = Outbox::open(dir.path(), 4, UnixMillis(START + 9_000));
     second.add(vec![], UnixMillis(START + 10_000));
     let reports = sent(&second);
@@ -102,7 +102,7 @@ fn the_next_process_sends_what_the_last_one_could_not_and_tells_of_gaps() {
     }
     second.add(calls(1), UnixMillis(START + 15_000));
     second.end();
-    // it ended well
+    // The second process exited cleanly.
     let third = Outbox::open(dir.path(), 5, UnixMillis(START + 60_000));
     let reports = sent(&third);
     assert_eq!(of(&reports), [(4, 2, 1)]);
@@ -110,7 +110,7 @@ fn the_next_process_sends_what_the_last_one_could_not_and_tells_of_gaps() {
 }
 
 #[test]
-fn while_two_processes_count_each_has_its_own_reports() {
+fn concurrent_processes_send_their_own_reports() {
     let dir = tempfile::tempdir().unwrap();
     let old = Outbox::open(dir.path(), 3, UnixMillis(START));
     old.add(calls(5), UnixMillis(START));
@@ -120,7 +120,7 @@ fn while_two_processes_count_each_has_its_own_reports() {
     assert_eq!(of(&sent(&new)), [(4, 1, 1)]);
     assert_eq!(of(&sent(&old)), [(3, 1, 11)]);
     taken(&old, 3, 1);
-    // its last ones, with no time to send them
+    // The old process has no time to send its last report.
     old.add(calls(7), UnixMillis(START + 10_000));
     old.end();
     drop(old);
@@ -129,7 +129,7 @@ fn while_two_processes_count_each_has_its_own_reports() {
     assert_eq!(of(&reports), [(3, 2, 7)]);
     assert_eq!(reports[0].gaps, []);
 
-    // one that is killed meanwhile leaves a gap
+    // A process that is killed during the overlap leaves a gap.
     let next = Outbox::open(dir.path(), 5, UnixMillis(START + 11_000));
     drop(new);
     next.add(vec![], UnixMillis(START + 15_000));
@@ -139,10 +139,10 @@ fn while_two_processes_count_each_has_its_own_reports() {
 }
 
 proptest! {
-    /// Whatever is lost on the way, and however often the process is killed: what servers count once
-    /// by name is what was counted and came into a report.
+    /// Despite lost messages and killed processes, the total that servers count after deduplication
+    /// equals the total added to reports.
     #[test]
-    fn what_is_uploaded_is_what_was_counted(
+    fn uploaded_total_equals_counted_total(
         steps in prop::collection::vec((0..8u8, 0..9u64), 1..120)
     ) {
         let dir = tempfile::tempdir().unwrap();
@@ -153,7 +153,7 @@ proptest! {
         let mut arrive = |outbox: &Outbox, report: FlowReport1, answers: bool| {
             let name = (report.process, report.number);
             let sums: u64 = report.flows.iter().map(|(_, sums)| sums.calls).sum();
-            // counted once, and the same whenever it comes
+            // A report counts once and is identical on every delivery.
             let known = *server.entry(name).or_insert(sums);
             assert_eq!(known, sums, "{name:?} changed on the way");
             if answers {
@@ -184,7 +184,7 @@ proptest! {
             }
             prop_assert!(arrived <= counted);
         }
-        // a program that another test starts just then holds a process's mark for a moment, too
+        // A child process that another test is spawning can briefly inherit a watermark's lock.
         for _ in 0..1_000 {
             outbox.add(vec![], UnixMillis(now));
             if outbox.lock().others.is_empty() {

@@ -1,6 +1,6 @@
-//! [`Mark`]: a file that says up to when a process has reported what it counted. Its process holds it
-//! locked, and removes it at a good end: so others know whether it still counts, ended well, or was
-//! killed.
+//! A watermark file records up to when a process has reported its counts. The process keeps the
+//! file locked and removes it on a clean exit, so others can tell whether it is running, exited
+//! cleanly or was killed.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -9,24 +9,24 @@ use std::path::{Path, PathBuf};
 
 use mesh_core::time::UnixMillis;
 
-/// See the module.
+/// This process's locked watermark file.
 #[derive(Debug)]
 pub(super) struct Mark {
     file: File,
     path: PathBuf,
 }
 
-/// What became of another process.
+/// The state of another agent process.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Fate {
     Counts,
     Ended,
-    /// What it counted after that is lost.
+    /// The process was killed, and its counts after this time are lost.
     Killed(UnixMillis),
 }
 
 impl Mark {
-    /// `process` counts from `now` on.
+    /// Creates and locks the watermark of `process`, starting at `now`.
     pub(super) fn set(dir: &Path, process: u64, now: UnixMillis) -> io::Result<Self> {
         let path = path(dir, process);
         let mark = Self { file: File::create(&path)?, path };
@@ -35,31 +35,31 @@ impl Mark {
         Ok(mark)
     }
 
-    /// All that was counted up to `now` is in reports.
+    /// Records that everything counted up to `now` is in reports.
     pub(super) fn told(&self, now: UnixMillis) -> io::Result<()> {
-        // always as long, so that it replaces all that was there
+        // The fixed width ensures that the previous value is fully overwritten.
         self.file.write_all_at(format!("{:020}", now.0).as_bytes(), 0)
     }
 
-    /// The process counts no more.
+    /// Removes the file on a clean exit.
     pub(super) fn remove(&self) {
         let _ = fs::remove_file(&self.path);
     }
 }
 
-/// What became of `process`.
+/// Returns the state of `process`.
 pub(super) fn fate(dir: &Path, process: u64) -> Fate {
     let path = path(dir, process);
     let Ok(file) = File::open(&path) else { return Fate::Ended };
     if matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
         return Fate::Counts;
     }
-    // read by its name: it may have been removed since it was opened
+    // Read by path, because the file may have been removed since it was opened.
     let told = fs::read_to_string(&path).ok().and_then(|text| text.parse().ok());
     told.map_or(Fate::Ended, |told| Fate::Killed(UnixMillis(told)))
 }
 
-/// Forgets a process that was killed.
+/// Removes the watermark of a process that was killed.
 pub(super) fn forget(dir: &Path, process: u64) {
     let _ = fs::remove_file(path(dir, process));
 }

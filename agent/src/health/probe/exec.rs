@@ -1,4 +1,4 @@
-//! The `exec` check: a command in a process group of its own, killed whole at its deadline.
+//! The `exec` check. The command runs in its own process group, which is killed at the deadline.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -17,11 +17,11 @@ use crate::accounts::primary_group;
 const OUTPUT_BYTES_MAX: usize = 4096;
 const EXEC_REAP: Duration = Duration::from_secs(1);
 
-/// How long the rest of what a command said is read once it has ended.
+/// How long a command's remaining output is read after it has exited.
 const EXEC_REST: Duration = Duration::from_millis(250);
 
-/// Runs `words` (command and arguments) for at most `limit`, as `user` if there is one; exit code 0 is
-/// good.
+/// Runs `words` (the command and its arguments) for at most `limit`, as `user` if given. Exit code
+/// 0 passes.
 pub(super) async fn run(
     words: &[String], limit: Duration, user: Option<&str>,
 ) -> Result<String, String> {
@@ -29,7 +29,7 @@ pub(super) async fn run(
         return Err("no command".to_owned());
     };
     let real = roots_alone(Path::new(command));
-    // What was looked at is what runs, wherever a link leads by then.
+    // Run the resolved path that was checked, even if a symlink changes meanwhile.
     let mut prepared = Command::new(real.map_err(|why| format!("cannot run {command}: {why}"))?);
     prepared
         .arg0(command)
@@ -47,31 +47,30 @@ pub(super) async fn run(
             .await
             .map_err(|_| format!("nobody said within {limit:?} who {user} is"))??
     {
-        // The agent's other groups go too.
+        // This also drops the agent's supplementary groups.
         prepared.uid(uid).gid(gid);
     }
     let child = prepared.spawn().map_err(|why| format!("cannot run {command}: {why}"))?;
     let mut group = Group::of(child);
     let ended = timeout(limit, group.finish()).await;
-    // What the command left running in its group must not outlive the try.
+    // Processes that the command left in its group must not outlive the probe.
     group.kill();
     match ended {
         Ok(Ok(status)) => {
-            // What left the group may hold the output open for as long as it likes.
+            // A process that left the group can keep the output open indefinitely.
             let _late = timeout(EXEC_REST, group.output.read()).await;
             judge(status, &group.output.start)
         }
         Ok(Err(why)) => Err(format!("cannot wait for {command}: {why}")),
         Err(_) => {
-            // Reaps the process that was just killed; SIGKILL leaves nothing to wait for long.
+            // Reap the killed process, which is quick after SIGKILL.
             let _ = timeout(EXEC_REAP, group.child.wait()).await;
             Err(format!("{command} did not end within {limit:?}"))
         }
     }
 }
 
-/// The file that `command` means, if nobody but root can change it: neither it nor any directory on the
-/// way to it.
+/// Resolves `command` and checks that only root can modify the file and every directory above it.
 fn roots_alone(command: &Path) -> Result<PathBuf, String> {
     let real = std::fs::canonicalize(command).map_err(|why| why.to_string())?;
     for part in real.ancestors() {
@@ -84,7 +83,7 @@ fn roots_alone(command: &Path) -> Result<PathBuf, String> {
     Ok(real)
 }
 
-/// The user and group to run as; `None` if the agent is that user.
+/// Returns the uid and gid to run as, or `None` if the agent already is that user.
 async fn change_to(user: &str) -> Result<Option<(u32, u32)>, String> {
     let uid = uid_of(user).await.map_err(|why| Chain(&why).to_string())?;
     let own = geteuid();
@@ -110,7 +109,7 @@ fn judge(status: ExitStatus, said: &[u8]) -> Result<String, String> {
     Err(format!("{status}: {said}").trim_end_matches([':', ' ']).to_owned())
 }
 
-/// A command and everything it started.
+/// A command and all processes that it started.
 struct Group {
     child: Child,
     id: Option<Pid>,
@@ -124,19 +123,19 @@ impl Group {
         Self { child, id, output }
     }
 
-    /// Waits for the command alone: what it started may go on, with the output in hand.
+    /// Waits for the command only. Its children may keep running and hold the output open.
     async fn finish(&mut self) -> std::io::Result<ExitStatus> {
-        // Cancel safe: both go on where they were.
+        // Cancel safe: both futures keep their progress.
         tokio::select! {
             status = self.child.wait() => status,
             () = self.output.read() => self.child.wait().await,
         }
     }
 
-    /// Once only: its number may be another group's afterwards.
+    /// Kills the group, at most once, because its id may be reused afterwards.
     fn kill(&mut self) {
         if let Some(id) = self.id.take() {
-            // Fails if the group is already empty, which is what is wanted.
+            // This fails if the group is already empty, which is fine.
             let _ = kill_process_group(id, Signal::KILL);
         }
     }
@@ -148,11 +147,11 @@ impl Drop for Group {
     }
 }
 
-/// What a command says.
+/// A command's captured standard output.
 struct Output {
-    /// Until its end.
+    /// `None` after EOF.
     stdout: Option<ChildStdout>,
-    /// The first bytes; the rest is read and dropped, so that the command can go on.
+    /// The first bytes. The rest is read and discarded, so that the command does not block.
     start: Vec<u8>,
 }
 

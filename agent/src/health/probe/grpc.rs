@@ -1,4 +1,4 @@
-//! The `grpc` check: `grpc.health.v1.Health/Check`, as the makers of gRPC define it.
+//! The `grpc` check, which calls the standard `grpc.health.v1.Health/Check` method.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -15,12 +15,12 @@ use tokio::task::JoinSet;
 
 use crate::health::probe::BODY_BYTES_MAX;
 
-/// Asks the application at `address` how `service` is; empty means the whole. The caller bounds the
-/// time.
+/// Queries the health of `service` from the application at `address`. An empty name means the whole
+/// server. The caller applies the timeout.
 ///
 /// Cancel safe: the connection closes when the future is dropped.
 pub(super) async fn check(address: SocketAddr, service: &str) -> Result<String, String> {
-    // Whatever the client runs ends with this try.
+    // The client's tasks end with this probe.
     let tasks = Arc::new(Mutex::new(JoinSet::new()));
     let owner = Arc::clone(&tasks);
     let client = Client::new(move |driver| {
@@ -37,15 +37,15 @@ pub(super) async fn check(address: SocketAddr, service: &str) -> Result<String, 
         return Err(format!("HTTP {}, expected an answer of gRPC", response.status));
     }
     let (answer, trailers) = collect(response.body).await?;
-    // An answer without a body has its status in its header.
+    // A trailers-only response has its status in the headers.
     judge(&answer, trailers.as_ref().unwrap_or(&response.fields), service)
 }
 
-/// A message with its prefix; `service` has under 16,384 bytes.
+/// Encodes a length-prefixed `HealthCheckRequest`. `service` must be shorter than 16,384 bytes.
 fn question(service: &str) -> Bytes {
     let mut message = BytesMut::new();
     if !service.is_empty() {
-        // field 1, a string
+        // Field 1, a string.
         message.put_u8(0x0a);
         let len = service.len();
         if len >= 0x80 {
@@ -75,7 +75,7 @@ async fn collect(mut body: RecvBody) -> Result<(Vec<u8>, Option<Fields>), String
     Ok((data, None))
 }
 
-/// What an answer means. Pure.
+/// Interprets a response. Pure.
 fn judge(answer: &[u8], status: &Fields, service: &str) -> Result<String, String> {
     let what = if service.is_empty() { "the application" } else { service };
     match status.get("grpc-status") {
@@ -91,7 +91,7 @@ fn judge(answer: &[u8], status: &Fields, service: &str) -> Result<String, String
         }
         None => return Err("answer has no grpc-status".to_owned()),
     }
-    // An uncompressed message: its prefix, then field 1 as a number, which is left out if it is 0.
+    // An uncompressed message: the prefix, then field 1 as a varint, which is omitted if it is 0.
     match answer {
         [0, _, _, _, _, 0x08, 1, ..] => Ok(format!("{what} is serving")),
         [0, _, _, _, _, 0x08, 2, ..] => Err(format!("{what} is not serving")),
@@ -100,7 +100,7 @@ fn judge(answer: &[u8], status: &Fields, service: &str) -> Result<String, String
     }
 }
 
-/// A body of one part.
+/// A body with a single part.
 struct Message(Option<Bytes>);
 
 impl Body for Message {
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn questions_are_written_as_protobuf() {
+    fn request_is_encoded_as_protobuf() {
         assert_eq!(question("")[..], [0, 0, 0, 0, 0]);
         assert_eq!(question("a.B")[..], [0, 0, 0, 0, 5, 0x0a, 3, b'a', b'.', b'B']);
         let long = question(&"x".repeat(200));

@@ -1,4 +1,4 @@
-//! The `http` check: a GET on the instance's own address. Redirects are answers, not orders.
+//! The `http` check: a GET on the instance's own address. Redirects are not followed.
 
 use std::net::SocketAddr;
 
@@ -14,7 +14,7 @@ use crate::health::probe::BODY_BYTES_MAX;
 
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
-/// Gets `path` at `address`; 2xx is good. The caller bounds the time.
+/// Requests `path` from `address`. A 2xx status passes. The caller applies the timeout.
 ///
 /// Cancel safe: the connection closes when the future is dropped.
 pub(super) async fn get(address: SocketAddr, path: &str) -> Result<String, String> {
@@ -38,8 +38,8 @@ pub(super) async fn get(address: SocketAddr, path: &str) -> Result<String, Strin
         judge(response).await
     };
     tokio::pin!(exchange);
-    // The connection ends by itself once the answer is read; both are polled here, so that
-    // neither outlives the try.
+    // The connection closes once the response is read. Both futures are polled here, so that
+    // neither outlives the probe.
     tokio::select! {
         outcome = &mut exchange => outcome,
         ended = connection => match ended {
@@ -51,7 +51,7 @@ pub(super) async fn get(address: SocketAddr, path: &str) -> Result<String, Strin
 
 async fn judge(response: http::Response<Incoming>) -> Result<String, String> {
     let status = response.status();
-    // The body is read for what it says; a longer or broken one does not undo the status.
+    // The body is only used as output. An oversized or truncated one does not change the result.
     let body = Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await;
     let text = body.map(|body| String::from_utf8_lossy(&body.to_bytes()).into_owned());
     let text = text.unwrap_or_default();

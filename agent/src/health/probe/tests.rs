@@ -7,7 +7,7 @@ use tokio::net::TcpListener;
 
 use super::*;
 
-/// An instance at `address`, whose file has `more`.
+/// Builds an instance at `address`, with `more` appended to its file.
 fn target(address: SocketAddr, exec: Exec, more: &str) -> Target {
     let (ip, port) = (address.ip(), address.port());
     let text = format!("[instance.a]\nservice = \"a\"\naddress = \"{ip}\"\nport = {port}\n{more}");
@@ -20,7 +20,8 @@ fn check(kind: CheckKind, timeout_ms: u64) -> CheckFile {
     CheckFile { kind, interval_ms: 5_000, timeout_ms, rise: 1, fall: 1 }
 }
 
-/// Answers every connection with `answer`, after reading what came; holds it open if empty.
+/// Starts a server that reads once from each connection and sends `answer`. If that is empty, the
+/// connection is held open.
 async fn server(answer: &'static str) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -103,8 +104,8 @@ async fn exec_kills_the_whole_group_at_its_deadline() {
 }
 
 #[tokio::test]
-async fn exec_goes_by_the_command_and_not_by_what_it_leaves_behind() {
-    // the second one is not killed with the group, and holds the output open
+async fn exec_result_ignores_leftover_processes() {
+    // The second process escapes the group kill and holds the output open.
     for left in ["sleep 9 &", "setsid sleep 9 & sleep 0.1;"] {
         let script = format!("{left} echo fine");
         let started = Instant::now();
@@ -121,7 +122,7 @@ async fn exec_output_is_bounded() {
 }
 
 #[tokio::test]
-async fn exec_runs_what_is_roots_alone() {
+async fn exec_requires_root_owned_command() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir().unwrap();
     let script = dir.path().join("check");

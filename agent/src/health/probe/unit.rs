@@ -1,4 +1,4 @@
-//! The `unit` check: whether a systemd unit has processes, by its cgroup.
+//! The `unit` check, which tests whether a systemd unit's cgroup has processes.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -7,9 +7,9 @@ use std::path::Path;
 use mesh_core::unit::UnitPath;
 use mesh_net::telemetry::Chain;
 
-/// Whether `unit` runs, by the cgroup v2 tree at `root`.
+/// Checks whether `unit` is running, using the cgroup v2 tree at `root`.
 ///
-/// Not async on purpose: it reads one line that the kernel makes up, in microseconds.
+/// This is deliberately synchronous, because reading one line from cgroupfs takes microseconds.
 pub(super) fn runs_inline(root: Option<&Path>, unit: Option<&str>) -> Result<String, String> {
     let root = root.ok_or("no cgroup v2 tree is mounted, so nobody can tell whether it runs")?;
     let unit = unit.ok_or("the instance names no unit")?;
@@ -18,7 +18,7 @@ pub(super) fn runs_inline(root: Option<&Path>, unit: Option<&str>) -> Result<Str
     match std::fs::read_to_string(&events) {
         Ok(said) if said.lines().any(|line| line == "populated 1") => Ok(format!("{unit} runs")),
         Ok(_) => Err(format!("{unit} does not run")),
-        // A unit that was stopped has no cgroup; one that ends just now has none to read.
+        // A stopped unit has no cgroup, and that of a unit that is stopping cannot be read.
         Err(why) if why.kind() == io::ErrorKind::NotFound || why.raw_os_error() == Some(ENODEV) => {
             Err(format!("{unit} does not run"))
         }
@@ -26,8 +26,8 @@ pub(super) fn runs_inline(root: Option<&Path>, unit: Option<&str>) -> Result<Str
     }
 }
 
-/// Which run of `unit` this is, while it runs: the number of its cgroup, which is another one each time
-/// that it starts.
+/// Returns the id of the current invocation of `unit`, if it is running. This is its cgroup id,
+/// which changes on every start.
 pub(super) fn run_inline(root: Option<&Path>, unit: Option<&str>) -> Option<u64> {
     runs_inline(root, unit).ok()?;
     let path: UnitPath = unit?.parse().ok()?;
@@ -35,7 +35,7 @@ pub(super) fn run_inline(root: Option<&Path>, unit: Option<&str>) -> Option<u64>
     std::fs::metadata(cgroup).ok().map(|found| found.ino())
 }
 
-/// errno(3): what reading a file of a cgroup gives that was removed meanwhile.
+/// The errno(3) for reading a file of a cgroup that has been removed.
 const ENODEV: i32 = 19;
 
 #[cfg(test)]

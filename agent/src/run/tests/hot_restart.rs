@@ -1,4 +1,4 @@
-//! One process of an agent takes over from another: here both are tasks.
+//! Hot restart, where one agent process takes over from another. In these tests, both are tasks.
 
 use std::os::fd::OwnedFd;
 use std::sync::Mutex;
@@ -12,7 +12,7 @@ use crate::hot_restart::{Handover, Predecessor};
 
 type Ended = tokio::task::JoinHandle<Result<(), RunError>>;
 
-/// What a test knows of the successors.
+/// The successor processes that a test has started.
 #[derive(Clone, Default)]
 struct Successors {
     ended: Arc<Mutex<Vec<Ended>>>,
@@ -24,7 +24,7 @@ fn deps(handover: Handover, predecessor: Option<Predecessor>, stop: &Cancellatio
     Deps { clock, registry, shutdown: stop.clone(), handover, predecessor }
 }
 
-/// An agent whose successors go by `next`.
+/// Starts an agent whose successors use the config `next`.
 fn replaceable(config: Config, next: Config) -> (Agent, Successors) {
     let successors = Successors::default();
     let listeners = Listeners::of_successor();
@@ -55,7 +55,7 @@ async fn reload(agent: &Agent) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_process_goes_on_where_the_first_ends() {
+async fn successor_continues_where_the_first_process_stops() {
     let server = Server::start(ca()).await;
     let host = Host::new(&server.ca);
     host.declare("web-1", "web");
@@ -79,7 +79,7 @@ async fn another_process_goes_on_where_the_first_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_process_that_cannot_take_over_leaves_the_first_as_it_was() {
+async fn failed_takeover_leaves_first_process_serving() {
     let server = Server::start(ca()).await;
     let host = Host::new(&server.ca);
     host.declare("web-1", "web");
@@ -88,7 +88,7 @@ async fn a_process_that_cannot_take_over_leaves_the_first_as_it_was() {
     elsewhere.data_dir = host.path("other");
     let mut renamed = config.clone();
     renamed.node = "web-8".parse().unwrap();
-    // the first fails before the data directory is handed over, the second afterwards
+    // The first case fails before the data directory is handed over, and the second afterwards.
     for (next, why) in [(elsewhere, "does not use the data directory"), (renamed, "node web-7")] {
         let (agent, successors) = replaceable(config.clone(), next);
         let serves = |status: &Status| status.server.is_some() && status.ready().is_ok();
@@ -108,9 +108,9 @@ async fn a_process_that_cannot_take_over_leaves_the_first_as_it_was() {
     }
 }
 
-/// Whoever reads them is cut off then, for the other process is to write.
+/// On a slow disk, the task that reads the host files is aborted so that the new process can write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hand_over_that_fails_while_the_disk_is_slow_leaves_host_files_read() {
+async fn host_files_are_still_read_after_failed_handover_on_slow_disk() {
     let server = Server::start(ca()).await;
     let host = Host::new(&server.ca);
     host.declare("web-1", "web");
@@ -119,7 +119,7 @@ async fn a_hand_over_that_fails_while_the_disk_is_slow_leaves_host_files_read() 
     renamed.node = "web-8".parse().unwrap();
     let (agent, _successors) = replaceable(config, renamed);
     agent.until("live stream", |status| status.server.is_some() && status.ready().is_ok()).await;
-    // to open it takes until somebody writes to it
+    // Opening a FIFO blocks until there is a writer.
     let slow = host.path("services.d/slow.toml");
     mknodat(CWD, &slow, FileType::Fifo, Mode::from_raw_mode(0o600), 0).unwrap();
     sleep(Duration::from_millis(500)).await;
@@ -135,7 +135,7 @@ async fn a_hand_over_that_fails_while_the_disk_is_slow_leaves_host_files_read() 
 }
 
 #[tokio::test]
-async fn without_a_service_manager_there_is_no_other_process() {
+async fn reload_without_systemd_is_rejected() {
     let server = Server::start(ca()).await;
     let host = Host::new(&server.ca);
     let agent = host.boot(&server.address.to_string());

@@ -1,4 +1,4 @@
-//! People ask the agent of a host through a server.
+//! Remote queries from operators to an agent, through a server.
 
 use mesh_core::api::{ProxyView, Report};
 use mesh_core::query::{Ask1, Part, Question, TapFilter, Told1, Unask1};
@@ -10,7 +10,7 @@ fn ask(id: u64, question: Question) -> ToAgent {
     ToAgent::Ask(Ask1 { id, question, time_ms: 60_000 })
 }
 
-/// The whole answer to `id`, once it has an end.
+/// Returns the whole response to query `id`, once it is complete.
 fn answer(seen: &Seen, id: u64) -> Option<Vec<u8>> {
     let parts = seen.told.iter().filter(|told| told.id == id).map(|told| &told.part);
     let mut bytes = Vec::new();
@@ -25,7 +25,7 @@ fn answer(seen: &Seen, id: u64) -> Option<Vec<u8>> {
 }
 
 #[tokio::test]
-async fn an_agent_tells_what_it_is_asked_and_no_secret() {
+async fn agent_responds_to_queries_without_leaking_secrets() {
     let server = Server::start(ca()).await;
     let host = Host::new(&server.ca);
     host.declare("web-1", "web");

@@ -1,4 +1,4 @@
-//! A control server that knows only what these tests need.
+//! A fake control server that implements only what these tests need.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -32,13 +32,13 @@ use mesh_net::tls::{ClientAuth, Resolver, peer_identity, server_config};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
-/// The service that no node may host here.
+/// The service that no node may host.
 pub(super) const FORBIDDEN: &str = "secret";
 
-/// What the server was told, and how it answers.
+/// What the server has received, and settings for how it responds.
 #[derive(Default)]
 pub(super) struct Seen {
-    /// Where agents are told that it is, if not where it listens.
+    /// The address advertised to agents, if it differs from the listen address.
     pub(super) advertised: Option<String>,
     pub(super) token_error: Option<String>,
     pub(super) keys: BTreeSet<String>,
@@ -48,14 +48,15 @@ pub(super) struct Seen {
     pub(super) subscribed: BTreeSet<ResourceKey>,
     pub(super) acked: Option<Revision>,
     pub(super) health: BTreeMap<InstanceId, mesh_core::command::HealthChange>,
-    /// Whose health it was told once they were registered: servers ignore that of others.
+    /// The instances whose health was reported after they were registered. Real servers ignore the
+    /// health of others.
     pub(super) heeded: BTreeSet<InstanceId>,
-    /// Registrations that are carried out late, and whose answer is lost.
+    /// The number of registrations to apply late, and whose response is lost.
     pub(super) unanswered: u32,
     pub(super) beat: Option<Heartbeat1>,
     pub(super) issued: u32,
     pub(super) left: bool,
-    /// What the agent is asked next.
+    /// The queries to send to the agent next.
     pub(super) questions: Vec<ToAgent>,
     pub(super) told: Vec<Told1>,
 }
@@ -90,7 +91,7 @@ impl Server {
         let seen: Arc<Mutex<Seen>> = Arc::default();
         let world = World { ca: ca.clone(), seen: seen.clone(), address: address.to_string() };
         let task = tokio::spawn(async move {
-            // Dropped with the server: its connections end with it.
+            // This is dropped with the server, which closes its connections.
             let mut connections = tokio::task::JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
                 let (acceptor, world) = (acceptor.clone(), world.clone());
@@ -215,7 +216,8 @@ impl World {
         loses
     }
 
-    /// Registers what is asked for after it was told how that is.
+    /// Applies a registration only after the instances' health has been reported, and then returns
+    /// an error.
     async fn sync_unanswered(&self, asked: SyncRequest) -> Response<Body> {
         let told = || {
             let seen = self.seen.lock().unwrap();

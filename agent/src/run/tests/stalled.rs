@@ -1,4 +1,4 @@
-//! A control server whose stream carries nothing any more, though nobody says that it ended.
+//! A config stream that stops carrying data without being closed.
 
 use std::net::SocketAddr;
 
@@ -8,8 +8,8 @@ use tokio::task::JoinSet;
 
 use super::*;
 
-/// Carries connections to `to`, until told to stall: those that are open then stay so and carry
-/// nothing; later ones work.
+/// Relays connections to `to`. When signalled, the open connections stay open but carry nothing,
+/// while later ones work.
 async fn relay(to: SocketAddr, tasks: &mut JoinSet<()>) -> (SocketAddr, watch::Sender<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -32,9 +32,9 @@ async fn relay(to: SocketAddr, tasks: &mut JoinSet<()>) -> (SocketAddr, watch::S
     (address, stall)
 }
 
-/// Linkerd (edge-23.10.3): a stream of discovery stalled, and what came last was gone by for good.
+/// Linkerd (edge-23.10.3): a discovery stream stalled, and its last update was used forever.
 #[tokio::test]
-async fn linkerd_edge_23_10_3_a_stalled_stream_is_given_up() {
+async fn linkerd_edge_23_10_3_stalled_stream_is_replaced() {
     let server = Server::start(ca()).await;
     let mut tasks = JoinSet::new();
     let (address, stall) = relay(server.address, &mut tasks).await;

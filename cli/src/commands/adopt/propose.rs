@@ -1,4 +1,4 @@
-//! From what was seen of a host's sockets to the files by which its services would be of the mesh. Pure.
+//! Generates a host file and a policy file from a host's observed sockets. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -8,24 +8,24 @@ use mesh_core::intercept::Net;
 
 use crate::commands::service::adopt::templates::name_of;
 
-/// Listeners, calls or callers that are kept.
+/// Maximum number of listeners, outbound connections and callers recorded, each.
 const SEEN_MAX: usize = 10_000;
 
-/// What was seen of a host's services, each once however often.
+/// The deduplicated observations of a host's sockets.
 #[derive(Debug, Default)]
 pub(super) struct Seen {
-    /// Ports that somebody listens on.
+    /// Ports that have a listener.
     taken: BTreeSet<u16>,
-    /// Units, and the ports that they listen on.
+    /// Units and the ports they listen on.
     listeners: BTreeSet<(String, u16)>,
-    /// Units, and where they connect to.
+    /// Units and the addresses they connect to.
     calls: BTreeSet<(String, SocketAddr)>,
-    /// Ports of this host, and who connects to them from others.
+    /// Local ports and the remote addresses that connect to them.
     callers: BTreeSet<(u16, IpAddr)>,
 }
 
 impl Seen {
-    /// Takes in the listeners and the connections of one look.
+    /// Adds the listeners and connections from one poll.
     pub(super) fn add(&mut self, listening: &[OwnedSocket], connected: &[OwnedSocket]) {
         let ports: BTreeSet<u16> = listening.iter().map(|one| one.local.port()).collect();
         self.taken.extend(&ports);
@@ -38,7 +38,7 @@ impl Seen {
             }
         }
         for one in connected {
-            // A connection between two of this host is seen from both ends.
+            // A connection between two local processes appears once for each end.
             if ports.contains(&one.local.port()) {
                 if one.local.ip() != one.remote.ip() && self.callers.len() < SEEN_MAX {
                     self.callers.insert((one.local.port(), one.remote.ip()));
@@ -55,7 +55,8 @@ impl Seen {
     }
 }
 
-/// Units of systemd's own, of the mesh, and of people's sessions are no services of the mesh.
+/// Returns whether `unit` is an application, rather than part of systemd, SSH, the mesh or a login
+/// session.
 fn is_application(unit: &str) -> bool {
     let name = unit.rsplit('/').next().unwrap_or_default();
     let others = ["ssh.service", "sshd.service", "meshd.service", "mesh-agent.service"];
@@ -65,31 +66,32 @@ fn is_application(unit: &str) -> bool {
         && !others.contains(&name)
 }
 
-/// Two files: what the host would declare, and what policy would allow.
+/// The contents of the proposed host file and policy file.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Proposal {
     pub(super) host: String,
     pub(super) policy: String,
 }
 
-/// A service of this host.
+/// A service on this host.
 struct Service<'a> {
     unit: &'a str,
-    /// It is of the mesh already: nothing is to be declared but what else it calls.
+    /// Whether the service is already in the mesh, so that only its additional upstreams are
+    /// proposed.
     is_known: bool,
     port: Option<u16>,
-    /// What it calls, by name.
+    /// The names of the services it connects to.
     calls: BTreeSet<String>,
 }
 
-/// Proposes files for what was seen and is not of the mesh yet. `own` are this host's addresses; `known`
-/// says which service of the mesh is where, as far as servers tell.
+/// Proposes files for the observed services that are not in the mesh yet. `own` holds this host's
+/// addresses, and `known` maps addresses to the mesh services that the servers know.
 pub(super) fn propose(
     seen: &Seen, own: &BTreeSet<IpAddr>, known: &BTreeMap<SocketAddr, String>,
 ) -> Proposal {
     let mut services: BTreeMap<String, Service<'_>> = BTreeMap::new();
     let mut by_port: BTreeMap<u16, String> = BTreeMap::new();
-    // By what name units call that are of the mesh.
+    // The service names of units that are already in the mesh.
     let mut members: BTreeMap<&str, String> = BTreeMap::new();
     for (unit, port) in &seen.listeners {
         let here = own.iter().find_map(|ip| known.get(&SocketAddr::new(*ip, *port)));
@@ -99,23 +101,23 @@ pub(super) fn propose(
             continue;
         }
         let first = name(unit);
-        // One that listens on several ports is several services.
+        // A unit that listens on several ports becomes several services.
         let name = if services.contains_key(&first) { format!("{first}-{port}") } else { first };
         by_port.insert(*port, name.clone());
         let service = Service { unit, is_known: false, port: Some(*port), calls: BTreeSet::new() };
         services.insert(name, service);
     }
-    // One that listens nowhere is known by its name alone.
+    // A unit without a listener can only be recognized by its name.
     let others = known.iter().filter(|(at, _)| own.contains(&at.ip()));
     let others: BTreeSet<&String> = others.map(|(_, service)| service).collect();
     let mut outside: BTreeMap<String, SocketAddr> = BTreeMap::new();
     for (unit, to) in &seen.calls {
         let here = to.ip().is_loopback() || own.contains(&to.ip());
         let callee = match (here, by_port.get(&to.port()), known.get(to)) {
-            // By a name of the mesh: it is on it.
+            // The connection goes to a virtual IP, so it already uses the mesh.
             _ if Net::NAMES.contains(to.ip()) => continue,
             (true, Some(name), _) | (false, _, Some(name)) => name.clone(),
-            // A port that nobody of interest listens on, such as the agent's.
+            // The port does not belong to an application. It may be the agent's, for example.
             (true, None, _) => continue,
             (false, _, None) => {
                 let name = format!("at-{}-{}", to.ip(), to.port()).replace(['.', ':'], "-");
@@ -204,9 +206,9 @@ fn policy(
     out
 }
 
-/// SSH and DNS: nobody wants to lose them.
+/// SSH and DNS, which must keep working without the mesh.
 const NOT_OURS: [u16; 2] = [22, 53];
-/// The first port on which callers would find others.
+/// The first local port proposed for upstream listeners.
 const FIRST_PORT: u16 = 9001;
 
 #[cfg(test)]
@@ -240,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_seen_becomes_files_that_are_good() {
+    fn observations_produce_valid_files() {
         let listening = [
             listens("nginx.service", "0.0.0.0:80"),
             listens("nginx.service", "0.0.0.0:443"),
@@ -311,7 +313,7 @@ from = [\"orders\"]
     }
 
     #[test]
-    fn what_is_of_the_mesh_is_not_declared_again() {
+    fn known_services_are_not_declared_again() {
         let mut seen = Seen::default();
         let listening =
             [listens("nginx.service", "0.0.0.0:80"), listens("new.service", "0.0.0.0:90")];
@@ -348,13 +350,13 @@ upstreams = [
     }
 
     #[test]
-    fn nothing_seen_is_still_two_files() {
+    fn no_observations_still_produce_both_files() {
         let proposal = proposed(&[], &[]);
         assert_eq!((proposal.host.lines().count(), proposal.policy.lines().count()), (1, 1));
     }
 
     #[test]
-    fn ipv6_and_odd_units_have_names_too() {
+    fn ipv6_addresses_and_odd_units_get_valid_names() {
         let connected = [
             owned("-.service", "[::1]:40000", "[2001:db8::1]:443"),
             owned("a@b.service", "[::1]:40001", "[2001:db8::1]:443"),

@@ -18,12 +18,12 @@ use crate::error::CliError;
 use crate::output::note;
 use crate::util::files::begins;
 
-/// How often the sockets are looked at.
+/// How often the sockets are polled.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Nodes whose services are asked for.
+/// Maximum number of nodes whose services are fetched.
 const NODES_MAX: usize = 1_000;
 
-/// Watches, then proposes.
+/// Observes the host's sockets, then writes or prints the proposal.
 pub(crate) async fn run(context: &Context, args: AdoptArgs) -> Result<(), CliError> {
     let known = known(context).await;
     let mut looking = match &args.host {
@@ -42,7 +42,7 @@ pub(crate) async fn run(context: &Context, args: AdoptArgs) -> Result<(), CliErr
                 seen.add(&listening, &connected);
                 missed = false;
             }
-            // an agent, or its server, may be replaced meanwhile: what was seen is kept
+            // The agent or its server may restart meanwhile. Keep what has been observed so far.
             Err(why) if !own.is_empty() => {
                 if !std::mem::replace(&mut missed, true) {
                     note(&format!("nothing is seen for now: {why}"));
@@ -78,10 +78,10 @@ pub(crate) async fn run(context: &Context, args: AdoptArgs) -> Result<(), CliErr
         .show(&value, || format!("{}\n{host}\n{}\n{policy}", begins(HOST), begins(POLICY)))
 }
 
-/// Whose sockets are looked at.
+/// Where the socket list comes from.
 enum Looking<'a> {
     Here(Sockets),
-    /// Those of a host whose agent tells them to the servers.
+    /// A remote host, whose agent is queried through the servers.
     Afar(&'a NodeName),
 }
 
@@ -105,7 +105,7 @@ fn write(path: &Path, text: &str) -> Result<(), CliError> {
     std::fs::write(path, text).map_err(|why| CliError::file("write", path, why))
 }
 
-/// Where the services of the mesh are, if there is a server, and a token for it.
+/// Returns the mesh's services by address. The map is empty if no server or token is available.
 async fn known(context: &Context) -> BTreeMap<SocketAddr, String> {
     let mut known = BTreeMap::new();
     let Ok(client) = context.client() else { return known };

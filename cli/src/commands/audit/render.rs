@@ -1,11 +1,11 @@
-//! The audit log.
+//! Formats the audit log.
 
 use mesh_core::api::AuditAnswer;
 use mesh_core::audit::AuditEntry;
 
 use crate::output::table;
 
-/// The entries, one a row.
+/// Formats the entries, one per row.
 pub(super) fn audit(log: &AuditAnswer) -> String {
     if log.head.number == 0 {
         return "nothing is in this log yet; it begins with feature level 2, when every server speaks it".to_owned();
@@ -24,7 +24,7 @@ pub(super) fn audit(log: &AuditAnswer) -> String {
     table(&["NO", "WHEN", "BY", "REQUEST", "WHAT", "TARGET", "CHANGE"], rows)
 }
 
-/// What became of it: `before -> after`, or the one there is.
+/// Formats an entry's change as `before -> after`, or whichever of the two it has.
 fn change(entry: &AuditEntry) -> String {
     match (entry.before.as_str(), entry.after.as_str()) {
         ("", after) => after.to_owned(),
@@ -33,7 +33,7 @@ fn change(entry: &AuditEntry) -> String {
     }
 }
 
-/// That a log is whole, and from where to where.
+/// Reports that a log is intact, with the range of entries verified.
 pub(super) fn audit_verified(log: &AuditAnswer) -> String {
     let AuditAnswer { dropped, head, .. } = log;
     let older = match dropped.number {
@@ -50,7 +50,7 @@ mod tests {
     use crate::commands::samples;
 
     #[test]
-    fn entries_show_who_did_what_and_what_changed() {
+    fn entries_show_actor_action_and_change() {
         let want = "\
 NO  WHEN                  BY            REQUEST           WHAT             TARGET  CHANGE
 8   2026-11-22T16:01:01Z  token:k3v9    00aa11bb22cc33dd  set_node_policy  web-7   may host web -> may host *
@@ -59,7 +59,7 @@ NO  WHEN                  BY            REQUEST           WHAT             TARGE
     }
 
     #[test]
-    fn a_whole_log_says_how_far_and_what_to_keep() {
+    fn verified_log_shows_range_and_head_hash() {
         let log = samples::audit();
         let want = "entries 8 to 9 are as they were written; entries 1 to 7 were dropped, as the oldest are\n9:";
         let text = audit_verified(&log);

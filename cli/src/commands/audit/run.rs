@@ -13,7 +13,7 @@ use crate::context::Context;
 use crate::error::CliError;
 use crate::util::input::read_text;
 
-/// `mesh audit`.
+/// Runs `mesh audit`.
 pub(crate) async fn run(context: &Context, command: AuditCommand) -> Result<(), CliError> {
     match command {
         AuditCommand::List(args) => list(context, &args).await,
@@ -50,7 +50,7 @@ async fn check(context: &Context, args: &AuditVerifyArgs) -> Result<(), CliError
     context.output.show(&value, || render::audit_verified(&log))
 }
 
-/// Whether `log` is whole, and has `expect` where it was.
+/// Verifies the hash chain of `log`, and that it still contains `expect` at the same position.
 fn judge(log: &AuditAnswer, expect: Option<Mark>) -> Result<(), String> {
     verify(log.dropped, &log.entries, log.head).map_err(|why: Broken| why.to_string())?;
     let Some(expect) = expect else { return Ok(()) };
@@ -74,7 +74,7 @@ fn exported(path: &Path) -> Result<AuditAnswer, CliError> {
     serde_json::from_str(&text).map_err(|why| CliError::file("read", path, why))
 }
 
-/// The whole log, page by page. One that grows meanwhile is read up to where it ended first.
+/// Fetches the whole log page by page. Entries appended after the first page was read are ignored.
 async fn read(context: &Context, of: AuditOf) -> Result<AuditAnswer, CliError> {
     let client = context.client()?;
     let mut log = client.audit(0, of, context.read()).await?.value;
@@ -102,7 +102,7 @@ mod tests {
     use crate::commands::samples::{NOW, audit};
 
     #[test]
-    fn entries_are_found_by_who_what_and_when() {
+    fn entries_are_filtered_by_actor_action_and_time() {
         let log = audit();
         let found = |since: Option<u64>, by: Option<&str>, what: Option<&str>| {
             let args = AuditListArgs {
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_noted_must_still_be_there() {
+    fn expected_entry_must_still_be_in_the_log() {
         let log = audit();
         let mark = |number, of: Mark| Mark { number, ..of };
         let eight = log.entries[0].mark();

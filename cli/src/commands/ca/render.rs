@@ -1,4 +1,4 @@
-//! The CA: its certificates, a rotation, and what one would do.
+//! Formats the CA's certificates, the progress of a rotation, and rotation plans.
 
 use mesh_core::api::{CaStatus, CertInfo, RotationInfo};
 use mesh_core::rotation::{Missing, Scope};
@@ -8,7 +8,7 @@ use crate::error::count;
 use crate::output::{bad, plain, table};
 use crate::util::time::{coarse, relative};
 
-/// How the CA stands.
+/// Formats the CA's status.
 pub(super) fn ca(status: &CaStatus, now: UnixMillis) -> String {
     let mut parts = vec![certificates(status, now)];
     parts.extend(status.rotation.as_ref().map(|rotation| of_rotation(status, rotation, now)));
@@ -110,7 +110,7 @@ fn of_rotation(status: &CaStatus, rotation: &RotationInfo, now: UnixMillis) -> S
     lines.join("\n")
 }
 
-/// What a rotation of `scope` would do, begun now.
+/// Describes what a rotation of `scope` would do if it started now.
 pub(super) fn plan(status: &CaStatus, scope: Scope, now: UnixMillis) -> String {
     if let Some(rotation) = &status.rotation {
         return of_rotation(status, rotation, now);
@@ -144,7 +144,7 @@ pub(super) fn plan(status: &CaStatus, scope: Scope, now: UnixMillis) -> String {
     steps.join("\n")
 }
 
-/// What replacing a compromised CA would do, and to whom.
+/// Describes what replacing a compromised CA would do, and who is affected.
 pub(super) fn replacement(status: &CaStatus) -> String {
     let live = count(usize::try_from(status.live).unwrap_or(usize::MAX), "live node");
     let away = match status.away.count {
@@ -189,7 +189,7 @@ mod tests {
     use crate::commands::samples::{self, NOW};
 
     #[test]
-    fn a_rotation_says_whom_it_waits_for_and_what_can_be_done() {
+    fn rotation_status_lists_waiting_nodes_and_options() {
         let want = "\
 CERTIFICATE  ENDS                           SIGNED BY   SHA-256
 anchor       2027-11-22T17:01:01Z  in 365d  itself      a0a0
@@ -218,7 +218,7 @@ to undo it: `mesh ca rotate --abort 3`
     }
 
     #[test]
-    fn a_replacement_says_whom_it_hits() {
+    fn replacement_lists_affected_nodes() {
         let mut status = samples::ca();
         let text = replacement(&status);
         for part in
@@ -231,7 +231,7 @@ to undo it: `mesh ca rotate --abort 3`
     }
 
     #[test]
-    fn a_plan_says_what_would_happen_and_to_whom() {
+    fn plan_lists_phases_and_affected_nodes() {
         let mut status = samples::ca();
         assert!(plan(&status, Scope::Root, NOW).starts_with("rotation 3 of the anchor"));
         status.rotation = None;

@@ -16,7 +16,7 @@ use crate::output::{line, note};
 use crate::util::input::read_text;
 use crate::util::prompt::confirm;
 
-/// `mesh ca`.
+/// Runs `mesh ca`.
 pub(crate) async fn run(context: &Context, command: CaCommand) -> Result<(), CliError> {
     match command {
         CaCommand::Status => status(context).await,

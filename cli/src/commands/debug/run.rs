@@ -23,17 +23,17 @@ use crate::error::{CliError, count};
 use crate::output::note;
 use crate::util::input::is_stdin;
 
-/// Hosts that are asked for a report at once: fewer than the questions that one may ask.
+/// Hosts queried for a report concurrently. This is below the servers' limit on concurrent queries.
 const DEBUG_AT_ONCE: usize = 4;
 
-/// The archive, and what is not in it.
+/// The archive being written, and a list of the items that could not be collected.
 struct Case<W> {
     archive: Archive<W>,
     files: usize,
     missing: Vec<String>,
 }
 
-/// Collects what can be had, and says what cannot.
+/// Collects everything that is available and reports what is missing.
 pub(crate) async fn run(context: &Context, args: DebugArgs) -> Result<(), CliError> {
     let at = now();
     let stamp: String = at.to_string().chars().filter(char::is_ascii_alphanumeric).collect();
@@ -47,7 +47,7 @@ pub(crate) async fn run(context: &Context, args: DebugArgs) -> Result<(), CliErr
     let path = args.out.clone().unwrap_or_else(|| PathBuf::from(format!("{folder}.tar")));
     let archive = Archive::new(BufWriter::new(create(&path)?), folder, at);
     let (files, missing) = collect(context, &args, archive).await.inspect_err(|_| {
-        // What counts is the first error.
+        // Ignore a cleanup failure, so that the original error is reported.
         let _ = std::fs::remove_file(&path);
     })?;
     let value = serde_json::json!({ "file": path, "files": files, "missing": missing });
@@ -63,14 +63,14 @@ fn create(path: &Path) -> Result<File, CliError> {
     opened.map_err(|why| CliError::file("write", path, why))
 }
 
-/// How many files there are, and what could not be had.
+/// Fills the archive. Returns the number of files and the items that could not be collected.
 async fn collect(
     context: &Context, args: &DebugArgs, archive: Archive<impl Write>,
 ) -> Result<(usize, Vec<String>), CliError> {
     let with = context.credentials()?;
     let client = with.client(context.addresses())?;
     let mut case = Case { archive, files: 0, missing: Vec::new() };
-    // Without a leader only stale reads are answered, and that is when this matters.
+    // Use stale reads, because they work without a leader, which is when this command matters most.
     let servers = client.servers(ReadOptions::stale()).await?.value;
     case.json("mesh/servers.json", Ok(&servers))?;
     of_the_mesh(&mut case, &client).await?;
@@ -92,7 +92,7 @@ async fn collect(
     Ok((files, missing))
 }
 
-/// What any server knows of the whole.
+/// Adds the cluster-wide state, which any server can provide.
 async fn of_the_mesh(case: &mut Case<impl Write>, client: &Client) -> Result<(), CliError> {
     let stale = ReadOptions::stale;
     let status = client.status().await.map(|answer| answer.value);
@@ -119,7 +119,7 @@ async fn of_the_mesh(case: &mut Case<impl Write>, client: &Client) -> Result<(),
     }
 }
 
-/// What each server says of itself.
+/// Adds each server's own report.
 async fn of_servers(
     case: &mut Case<impl Write>, with: &Credentials, servers: &[ServerInfo],
 ) -> Result<(), CliError> {
@@ -133,7 +133,7 @@ async fn of_servers(
 }
 
 impl<W: Write> Case<W> {
-    /// Adds an answer as JSON, or notes that it is missing.
+    /// Adds a response as JSON, or records it as missing.
     fn json<T: Serialize>(
         &mut self, name: &str, answer: Result<T, ClientError>,
     ) -> Result<(), CliError> {
@@ -166,14 +166,15 @@ impl<W: Write> Case<W> {
             .try_for_each(|(name, text)| self.text(&format!("{folder}/{name}"), text))
     }
 
-    /// Adds a text. The daemons took their secrets out; a second look costs little.
+    /// Adds a text file. The daemons redact their own secrets, but redacting keys again is cheap.
     fn text(&mut self, name: &str, text: &str) -> Result<(), CliError> {
         self.files += 1;
         self.archive.file(name, redact_keys(text).as_bytes()).map_err(CliError::Output)
     }
 }
 
-/// Whether a name that a host gave is a file's in its own folder, wherever this is unpacked.
+/// Returns whether a file name supplied by a host is safe, so that it cannot escape its directory
+/// on extraction.
 fn is_plain(name: &str) -> bool {
     let known = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"._-".contains(&b);
     !name.is_empty() && !name.starts_with('.') && name.len() <= 32 && name.bytes().all(known)
@@ -184,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_host_names_a_file_elsewhere() {
+    fn unsafe_file_names_are_rejected() {
         for good in ["log.txt", "status.json", "a-b_1"] {
             assert!(is_plain(good), "{good}");
         }

@@ -1,10 +1,11 @@
-//! [`Archive`]: files in one, as `tar` reads them (POSIX ustar, IEEE 1003.1 `pax`).
+//! A minimal tar writer (POSIX ustar, IEEE 1003.1 `pax`).
 
 use std::io::{self, Write};
 
 use mesh_core::time::UnixMillis;
 
-/// Writes files into an archive, one after another, all of one time and below one folder.
+/// Writes a tar archive. All files get the same modification time and are placed under one
+/// directory.
 pub(crate) struct Archive<W> {
     to: W,
     folder: String,
@@ -12,15 +13,15 @@ pub(crate) struct Archive<W> {
 }
 
 impl<W: Write> Archive<W> {
-    /// An empty one; `folder` is what it unpacks to.
+    /// Creates an empty archive that unpacks to the directory `folder`.
     pub(crate) fn new(to: W, folder: String, at: UnixMillis) -> Self {
         Self { to, folder, at }
     }
 
-    /// Adds a file, readable by its owner only.
+    /// Adds a file that only its owner can read.
     ///
     /// # Errors
-    /// Those of the writer, and of a name that is too long.
+    /// Fails if the write fails or the name is too long.
     pub(crate) fn file(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
         let path = format!("{}/{name}", self.folder);
         self.to.write_all(&header(&path, bytes.len() as u64, self.at)?)?;
@@ -29,10 +30,10 @@ impl<W: Write> Archive<W> {
         self.to.write_all(&[0; BLOCK][..rest])
     }
 
-    /// Ends the archive.
+    /// Writes the end-of-archive marker and returns the writer.
     ///
     /// # Errors
-    /// Those of the writer.
+    /// Fails if the write fails.
     pub(crate) fn finish(mut self) -> io::Result<W> {
         self.to.write_all(&[0; 2 * BLOCK])?;
         self.to.flush()?;
@@ -49,7 +50,7 @@ fn header(path: &str, size: u64, at: UnixMillis) -> io::Result<[u8; BLOCK]> {
         (116, 8, "0000000".to_owned()),
         (124, 12, format!("{size:011o}")),
         (136, 12, format!("{:011o}", at.0 / 1000)),
-        // the sum is made with spaces in its own place
+        // The checksum is computed with its own field filled with spaces.
         (148, 8, " ".repeat(8)),
         (156, 1, "0".to_owned()),
         (257, 8, "ustar\u{0}00".to_owned()),
@@ -77,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tar_reads_what_is_written() {
+    fn system_tar_extracts_archive() {
         let mut archive = Archive::new(Vec::new(), "fault".to_owned(), UnixMillis(1_000_000));
         let long = vec![b'x'; BLOCK + 1];
         archive.file("empty.txt", b"").unwrap();
@@ -90,7 +91,7 @@ mod tests {
         std::fs::write(&path, &bytes).unwrap();
         let mut tar = std::process::Command::new("tar");
         let status = tar.arg("-xf").arg(&path).arg("-C").arg(dir.path()).status();
-        // where there is no tar its lengths are all that is looked at
+        // If `tar` is not installed, only the archive's length is checked.
         let Ok(status) = status else { return };
         assert!(status.success());
         let read = |name: &str| std::fs::read(dir.path().join("fault").join(name)).unwrap();

@@ -1,5 +1,5 @@
-//! The sample's applications: plain HTTP servers on loopback that know nothing of the mesh but
-//! the port by which they call others.
+//! The sample applications: plain HTTP servers on loopback, which know nothing about the mesh
+//! except their upstream ports.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -19,23 +19,23 @@ use tokio_util::sync::CancellationToken;
 
 use crate::error::CliError;
 
-/// Bytes of an answer that a sample application reads.
+/// Maximum response body size that a sample application reads.
 const APPS_BODY_MAX: usize = 64 << 10;
 /// Connections one sample application serves at a time.
 const APPS_CONNECTIONS_MAX: usize = 512;
 
-/// One application.
+/// A sample application.
 #[derive(Clone, Debug)]
 pub(super) struct App {
-    /// How it names itself in answers.
+    /// The name it reports in responses.
     pub(super) name: String,
-    /// Where it listens.
+    /// Its listen address.
     pub(super) listen: SocketAddr,
-    /// The port by which it calls another service before it answers.
+    /// The upstream listener that it calls before responding, if any.
     pub(super) calls: Option<SocketAddr>,
 }
 
-/// Binds `app` and gives its serving as a future, which ends with `stop`.
+/// Binds the listener of `app` and returns a future that serves until `stop` is cancelled.
 pub(super) async fn bind(
     app: App, stop: CancellationToken,
 ) -> Result<impl Future<Output = ()>, CliError> {
@@ -101,7 +101,8 @@ async fn answer(app: &App, request: Request<Incoming>) -> Response<Full<Bytes>> 
     Response::new(Full::from(text))
 }
 
-/// GETs `path` from `address` on a connection of its own: status and body.
+/// Sends a GET request for `path` to `address` on a new connection, and returns the status and
+/// body.
 pub(super) async fn get(
     address: SocketAddr, path: &str, headers: &[(&'static str, &'static str)],
 ) -> Result<(StatusCode, String), String> {
@@ -124,7 +125,7 @@ pub(super) async fn get(
         tokio::pin!(answering);
         tokio::select! {
             answer = &mut answering => answer,
-            // the connection may end once all of the answer was read
+            // The connection may close as soon as it has read the whole response.
             _ = connection => answering.await,
         }
     };

@@ -1,4 +1,5 @@
-//! `mesh dev --check`: registers, calls, is denied, loses its leader; each step says what it saw.
+//! `mesh dev --check`: tests registration, requests, denial and loss of the leader, and prints the
+//! result of each step.
 
 use std::time::{Duration, Instant};
 
@@ -10,12 +11,12 @@ use super::servers::Servers;
 use super::traffic::Counts;
 use crate::error::CliError;
 
-/// For one step.
+/// Timeout for one step of `--check`.
 const CHECK_STEP: Duration = Duration::from_secs(20);
-/// How long traffic is watched after the leader is gone.
+/// How long traffic is observed after the leader is stopped.
 const CHECK_WATCH: Duration = Duration::from_secs(3);
 
-/// Runs every step in turn; the first that fails ends the check.
+/// Runs the steps in order and stops at the first failure.
 pub(super) async fn run(
     client: &Client, servers: &mut Servers, counts: &Counts,
 ) -> Result<(), CliError> {
@@ -41,7 +42,7 @@ fn step(what: &str, outcome: Result<String, String>) -> Result<(), CliError> {
     }
 }
 
-/// Looks every 50 ms until `look` gives something, or says what was last missing.
+/// Polls `look` every 50 ms until it succeeds. Returns its last error on timeout.
 async fn until<T>(
     within: Duration, mut look: impl AsyncFnMut() -> Result<T, String>,
 ) -> Result<T, String> {
@@ -55,7 +56,7 @@ async fn until<T>(
     }
 }
 
-/// Waits until every instance of the sample is known to be well; what there is.
+/// Waits until every sample instance is registered and healthy, and returns a summary.
 pub(super) async fn registered(client: &Client) -> Result<String, String> {
     until(CHECK_STEP, async || {
         let answer =

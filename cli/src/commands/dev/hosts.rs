@@ -1,4 +1,4 @@
-//! The sample's hosts: an agent each, with its applications, on a runtime of their own.
+//! The sample's hosts, each with an agent and its applications.
 
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
@@ -18,11 +18,11 @@ use super::place::{ADMIN, Block, DNS, HTTP, INBOUND, Place};
 use super::sample::{self, HOSTS, SampleHost};
 use crate::error::CliError;
 
-/// Life of a join token of the sample, in seconds.
+/// The TTL of the sample's join tokens, in seconds.
 const TOKEN_SECONDS: u64 = 600;
 
-/// Where the applications of a host listen: an address that its agent does not advertise, as
-/// 127.0.0.1 is on a host of its own.
+/// Returns the last octet of the address on which a host's applications listen. The agent does not
+/// advertise that address, so it plays the role of 127.0.0.1 on a real host.
 pub(super) fn inside(host: &SampleHost) -> u8 {
     host.number + 100
 }
@@ -48,7 +48,7 @@ pub(super) async fn start_apps(
     Ok(())
 }
 
-/// Makes a join token for `host` and starts its agent as a task of `tasks`.
+/// Creates a join token for `host` and starts its agent as a task in `tasks`.
 pub(super) async fn start_agent(
     host: &SampleHost, block: &Block, place: &Place, client: &Client, servers: &[String],
     stop: &CancellationToken, tasks: &mut JoinSet<Result<(), CliError>>,
@@ -90,7 +90,7 @@ async fn config(
     let data_dir = place.dir.join(&folder).join("data");
     let node = host.node.parse().map_err(|why| invalid(format!("{why}")))?;
     let mut config = Config::new(node, servers.to_vec(), data_dir);
-    // many agents share this machine
+    // Many agents share this machine.
     config.workers = 1;
     config.token_file = Some(token_file);
     if let Some(services_dir) = services_file.parent() {
@@ -99,10 +99,11 @@ async fn config(
     config.address = Some(block.ip(host.number));
     config.inbound = block.port(host.number, INBOUND);
     config.http = Some(block.port(host.number, HTTP));
-    // nothing is redirected here
+    // The sample does not use transparent proxying.
     config.intercept = None;
     config.admin = Some(block.port(host.number, ADMIN));
-    // where names lead is the same on every host, and here all are one
+    // Virtual IPs are the same on every host and these hosts share one machine, so only one agent
+    // can serve them.
     let has_names = host.number == HOSTS[0].number;
     config.dns = has_names.then(|| block.port(host.number, DNS));
     config.socket = Some(place.dir.join(&folder).join("agent.sock"));

@@ -1,11 +1,11 @@
-//! Where a dev mesh lives: a block of loopback addresses and a directory.
+//! The resources that a dev mesh reserves: a block of loopback addresses and a directory.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
 
 use crate::error::CliError;
 
-/// First octets of every address of a dev mesh: none that names of services lead to.
+/// The first two octets of every dev mesh address, outside the range of service virtual IPs.
 const PREFIX: (u8, u8) = (127, 33);
 /// The API port of every server.
 pub(super) const API: u16 = 7300;
@@ -18,10 +18,10 @@ pub(super) const ADMIN: u16 = 7302;
 /// The Host-routed listener of every agent.
 pub(super) const HTTP: u16 = 7380;
 
-/// Where the agent of the first host answers DNS.
+/// The DNS port of the first host's agent.
 pub(super) const DNS: u16 = 5354;
 
-/// A block `127.33.N.0/24` that no other dev mesh uses, held while the value lives.
+/// A `127.33.N.0/24` block, reserved against other dev meshes until this value is dropped.
 #[derive(Debug)]
 pub(super) struct Block {
     third: u8,
@@ -29,11 +29,11 @@ pub(super) struct Block {
 }
 
 impl Block {
-    /// The first free block.
+    /// Reserves the first free block.
     pub(super) fn take() -> Result<Self, CliError> {
         for third in 0..=u8::MAX {
             let address = Ipv4Addr::new(PREFIX.0, PREFIX.1, third, 254);
-            // holding a port of the block keeps other dev meshes off it
+            // A bound port marks the block as taken for other dev meshes.
             if let Ok(held) = TcpListener::bind((address, API)) {
                 return Ok(Self { third, _held: held });
             }
@@ -43,18 +43,19 @@ impl Block {
         ))
     }
 
-    /// The address of the host with this number.
+    /// Returns the address of the host with this number.
     pub(super) fn ip(&self, host: u8) -> IpAddr {
         IpAddr::V4(Ipv4Addr::new(PREFIX.0, PREFIX.1, self.third, host))
     }
 
-    /// A port of the host with this number.
+    /// Returns the socket address for `port` on the host with this number.
     pub(super) fn port(&self, host: u8, port: u16) -> SocketAddr {
         SocketAddr::new(self.ip(host), port)
     }
 }
 
-/// The directory of keys, state and policy files; removed at the end unless the user named it.
+/// The directory for keys, state and policy files. It is removed on drop unless the user specified
+/// it.
 #[derive(Debug)]
 pub(super) struct Place {
     /// The directory.
@@ -63,7 +64,7 @@ pub(super) struct Place {
 }
 
 impl Place {
-    /// `wanted`, which must be empty or new, or a new temporary directory.
+    /// Uses `wanted`, which must be empty or not exist yet, or else creates a temporary directory.
     pub(super) fn take(wanted: Option<&PathBuf>) -> Result<Self, CliError> {
         let (dir, kept) = match wanted {
             Some(dir) => (dir.clone(), true),

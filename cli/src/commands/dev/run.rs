@@ -20,7 +20,7 @@ use crate::error::CliError;
 
 /// How often the table is printed.
 const REFRESH: Duration = Duration::from_secs(1);
-/// For agents and applications to end.
+/// Timeout for agents and applications to stop.
 const STOP: Duration = Duration::from_secs(15);
 
 /// A running sample mesh.
@@ -35,10 +35,10 @@ struct Dev {
     place: Place,
 }
 
-/// Runs a whole mesh until Ctrl-C, or checks it and says whether it works.
+/// Runs the sample mesh until Ctrl-C, or checks that it works with `--check`.
 ///
 /// # Errors
-/// [`CliError`] if a part does not start or fails, or a check's answer is no.
+/// Returns a `CliError` if a component fails or does not start, or if a check fails.
 pub(crate) async fn run(args: DevArgs) -> Result<(), CliError> {
     let began = Instant::now();
     let mut dev = Dev::start(&args, began).await?;
@@ -74,7 +74,8 @@ impl Dev {
         say(began, "starting applications, and an agent on each of 4 hosts");
         dev.start_hosts().await?;
         dev.apply_policy().await?;
-        // who calls before is told that there is nobody, and the first look at the mesh shows failures
+        // Requests sent before registration would find no endpoints and show up as failures in the
+        // statistics.
         check::registered(&dev.client).await.map_err(CliError::Unavailable)?;
         dev.first_answers(began).await?;
         dev.start_traffic();
@@ -130,7 +131,7 @@ impl Dev {
         }
     }
 
-    /// Calls orders as web until both versions have answered.
+    /// Sends requests from web to orders until both versions have responded.
     async fn first_answers(&mut self, began: Instant) -> Result<(), CliError> {
         let port = self.block.port(hosts::inside(&HOSTS[0]), WEB_TO_ORDERS);
         let deadline = began + Duration::from_secs(30);
@@ -163,7 +164,7 @@ impl Dev {
         check::run(&self.client, &mut self.servers, &self.counts).await
     }
 
-    /// Prints what to try, and the table each second, until Ctrl-C.
+    /// Prints commands to try, then the traffic table every second until Ctrl-C.
     async fn show(&mut self, kept: bool) -> Result<(), CliError> {
         println!("{}", self.hints(kept));
         let redraw = std::io::stdout().is_terminal();
@@ -185,7 +186,7 @@ impl Dev {
             let now = self.counts.read();
             let text = table::render(&before, &now, at.elapsed());
             if redraw && lines > 0 {
-                // back up over the last table and draw over it
+                // Move the cursor up and overwrite the previous table.
                 print!("\x1b[{lines}A\x1b[J");
             }
             lines = text.lines().count();
@@ -241,7 +242,7 @@ impl Dev {
     }
 }
 
-/// How a shell finds this `mesh`, if it does not yet.
+/// Returns an `export PATH` line if this executable's directory is not on the path.
 fn path_hint() -> String {
     let folder = std::env::current_exe().ok().and_then(|exe| Some(exe.parent()?.to_owned()));
     let path = std::env::var_os("PATH").unwrap_or_default();

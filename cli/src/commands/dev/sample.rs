@@ -1,4 +1,4 @@
-//! The sample mesh: who runs where, who calls whom, and the policy.
+//! The sample mesh: its hosts, services, upstreams and policy.
 
 /// One host of the sample.
 #[derive(Clone, Copy, Debug)]
@@ -7,30 +7,30 @@ pub(super) struct SampleHost {
     pub(super) node: &'static str,
     /// The last octet of its address.
     pub(super) number: u8,
-    /// What it runs.
+    /// The applications it runs.
     pub(super) apps: &'static [SampleApp],
 }
 
 /// One instance of the sample.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SampleApp {
-    /// The instance.
+    /// The instance name.
     pub(super) instance: &'static str,
     /// Its service.
     pub(super) service: &'static str,
-    /// The version in its meta.
+    /// The `version` value in its metadata.
     pub(super) version: &'static str,
-    /// Where it listens on its host's address.
+    /// The port it listens on.
     pub(super) port: u16,
-    /// The services it calls, each with the port on its host's address.
+    /// The services it calls, each with the port of its upstream listener.
     pub(super) upstreams: &'static [(&'static str, u16)],
 }
 
-/// The port by which `web` calls `orders`.
+/// The upstream port through which `web` calls `orders`.
 pub(super) const WEB_TO_ORDERS: u16 = 9001;
-/// The port by which `batch` calls `orders`.
+/// The upstream port through which `batch` calls `orders`.
 pub(super) const BATCH_TO_ORDERS: u16 = 9002;
-/// The port by which `orders` calls `payments`.
+/// The upstream port through which `orders` calls `payments`.
 const ORDERS_TO_PAYMENTS: u16 = 9003;
 
 /// Every host: web calls orders (v1 and v2), which call payments; batch may not call orders.
@@ -112,8 +112,8 @@ from = ["orders"]
     ),
 ];
 
-/// The file of services.d for `host`, whose address is `ip`. By name the processes of `user` call as
-/// web.
+/// Returns the services.d file for `host`, whose address is `ip`. Processes of `user` that connect
+/// by service name are identified as web.
 pub(super) fn host_file(host: &SampleHost, ip: std::net::IpAddr, user: u32) -> String {
     let mut text = String::new();
     for app in host.apps {
@@ -143,7 +143,7 @@ pub(super) fn host_file(host: &SampleHost, ip: std::net::IpAddr, user: u32) -> S
     text
 }
 
-/// The services that `host` may run.
+/// Returns the services that `host` may run.
 pub(super) fn services(host: &SampleHost) -> Vec<String> {
     host.apps.iter().map(|app| app.service.to_owned()).collect()
 }

@@ -1,5 +1,5 @@
-//! The sample's control servers: each on a runtime of its own, so that stopping the runtime is
-//! what a crash is to a process.
+//! The sample's servers. Each has its own runtime, so that shutting the runtime down simulates a
+//! crash.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -22,9 +22,9 @@ use tokio_util::sync::CancellationToken;
 use super::place::{API, Block, Place, RAFT};
 use crate::error::CliError;
 
-/// For a server to be taken in as a voter.
+/// Timeout for a server to become a voter.
 const SERVERS_JOIN: Duration = Duration::from_secs(30);
-/// For a server to end after it was told to.
+/// Timeout for a server to shut down.
 const SERVERS_STOP: Duration = Duration::from_secs(10);
 
 /// One running server.
@@ -35,7 +35,7 @@ struct One {
     shutdown: CancellationToken,
 }
 
-/// All servers of the sample, and how to talk to them.
+/// The sample's servers, with the addresses and credentials to reach them.
 pub(super) struct Servers {
     running: Vec<One>,
     /// Their API addresses.
@@ -47,7 +47,7 @@ pub(super) struct Servers {
 }
 
 impl Servers {
-    /// Makes a mesh with one server.
+    /// Initializes a mesh with one server.
     pub(super) async fn first(block: &Block, place: &Place) -> Result<Self, CliError> {
         let config = config(1, block, place)?;
         let token_file = place.dir.join("admin.token");
@@ -67,7 +67,8 @@ impl Servers {
         Ok(Self { running: vec![one], addresses: vec![address], token_file, ca_file })
     }
 
-    /// Adds servers until there are `wanted`, each a voter before the next.
+    /// Adds servers until there are `wanted`, waiting for each to become a voter before adding the
+    /// next.
     pub(super) async fn grow(
         &mut self, wanted: u8, block: &Block, place: &Place,
     ) -> Result<(), CliError> {
@@ -92,7 +93,7 @@ impl Servers {
         Ok(())
     }
 
-    /// A client with the admin token.
+    /// Creates a client with the admin token.
     pub(super) fn client(&self) -> Result<Client, CliError> {
         let token = Secret::from_file(&self.token_file).map_err(|why| failed("token", &why))?;
         let pem = std::fs::read_to_string(&self.ca_file)
@@ -104,12 +105,12 @@ impl Servers {
             .map_err(|why| failed("client", &why))
     }
 
-    /// How many run.
+    /// Returns the number of running servers.
     pub(super) fn running(&self) -> usize {
         self.running.len()
     }
 
-    /// Stops the leader's runtime, as a crash would; says who it was.
+    /// Simulates a crash of the leader by stopping its runtime, and returns its name.
     pub(super) async fn stop_leader(&mut self, client: &Client) -> Result<ServerName, String> {
         let status = client.status().await.map_err(|why| why.to_string())?;
         let leader = status.value.leader.ok_or("no leader is known")?;
@@ -119,7 +120,7 @@ impl Servers {
         Ok(leader)
     }
 
-    /// The first server that ended by itself, with its reason.
+    /// Waits until a server exits unexpectedly, and returns the reason.
     pub(super) async fn failure(&mut self) -> CliError {
         loop {
             for one in &mut self.running {
@@ -137,7 +138,7 @@ impl Servers {
         }
     }
 
-    /// Stops all, one after the other.
+    /// Stops the servers one at a time.
     pub(super) async fn stop(self) {
         for one in self.running {
             one.shutdown.cancel();
@@ -160,7 +161,7 @@ fn config(number: u8, block: &Block, place: &Place) -> Result<Config, CliError> 
     config.raft = raft;
     config.raft_address = raft.to_string();
     config.kek = KekSource::File(place.dir.join(name.as_str()).join("kek"));
-    // all of them live and die with this process
+    // All servers share this process, so there is no need to wait for a new one to prove stable.
     config.autopilot.stable_after = Duration::ZERO;
     Ok(config)
 }
@@ -201,14 +202,14 @@ async fn voter(client: &Client, name: &ServerName) -> Result<(), CliError> {
     })
 }
 
-/// Token files are read only if nobody else can.
+/// Makes `file` private to its owner, because token files are rejected otherwise.
 fn restrict(file: &std::path::Path) -> Result<(), CliError> {
     use std::os::unix::fs::PermissionsExt;
     let mode = std::fs::Permissions::from_mode(0o600);
     std::fs::set_permissions(file, mode).map_err(|why| CliError::file("restrict", file, why))
 }
 
-/// That `what` failed, with its causes.
+/// Creates an error for the failure of `what`, including its chain of causes.
 pub(super) fn failed(what: &str, why: &(dyn std::error::Error + 'static)) -> CliError {
     CliError::Refused(format!("{what}: {}", Chain(why)))
 }

@@ -1,4 +1,4 @@
-//! The live table: rates, latency and denials of the last second, by who calls whom.
+//! The live table: request rate, latency and denials over the last second, per caller and callee.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use super::traffic::Count;
 
 type Seen = BTreeMap<(&'static str, &'static str), Count>;
 
-/// The table for what was seen between `before` and `now`, `elapsed` apart.
+/// Renders the table for the interval of length `elapsed` between `before` and `now`.
 pub(super) fn render(before: &Seen, now: &Seen, elapsed: Duration) -> String {
     let mut text = format!(
         "{:<8} {:<9} {:>7} {:>9} {:>9} {:>8} {:>7}  {}\n",
@@ -37,7 +37,7 @@ fn milliseconds(latency: Option<Duration>) -> String {
     latency.map_or_else(|| "-".to_owned(), |l| format!("{:.2} ms", l.as_secs_f64() * 1000.0))
 }
 
-/// Which instances answered, in percent.
+/// Formats each instance's share of the responses, in percent.
 fn shares(count: &Count) -> String {
     let total: u64 = count.by_instance.values().sum();
     let share = |(name, n): (&String, &u64)| format!("{name} {}%", n * 100 / total.max(1));
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_shows_rates_of_the_last_interval() {
+    fn table_shows_rates_of_the_last_interval() {
         let count = |ok, denied| Count { ok, denied, ..Count::default() };
         let before = Seen::from([(("web", "orders"), count(100, 0))]);
         let now = Seen::from([(("web", "orders"), count(150, 10))]);

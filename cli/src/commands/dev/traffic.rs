@@ -1,4 +1,5 @@
-//! The sample's traffic: web and batch call orders at a steady rate; what they saw is counted.
+//! The sample's traffic generator: web and batch call orders at a steady rate, and the results are
+//! counted.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,47 +12,48 @@ use tokio_util::sync::CancellationToken;
 
 use super::apps;
 
-/// Calls of one kind still unanswered at most; beyond it a call is skipped and counted.
+/// Maximum requests in flight per traffic source. Further requests are skipped and counted as
+/// failed.
 const TRAFFIC_PENDING_MAX: usize = 256;
 /// Latencies kept for the percentiles of the table.
 const LATENCIES_MAX: usize = 512;
 
-/// One stream of calls.
+/// A steady stream of requests.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Calls {
-    /// Who calls.
+    /// The calling service.
     pub(super) from: &'static str,
-    /// Whom.
+    /// The called service.
     pub(super) to: &'static str,
-    /// The explicit port.
+    /// The caller's upstream listener.
     pub(super) port: SocketAddr,
-    /// Calls per second.
+    /// Requests per second.
     pub(super) rate: u32,
 }
 
-/// What callers saw, by caller and callee.
+/// Request statistics by caller and callee.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Counts(Arc<Mutex<BTreeMap<(&'static str, &'static str), Count>>>);
 
-/// What one caller saw of one callee.
+/// Request statistics for one caller and callee.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Count {
-    /// Answers with 200.
+    /// Responses with status 200.
     pub(super) ok: u64,
-    /// Answers with 403.
+    /// Responses with status 403.
     pub(super) denied: u64,
-    /// Everything else.
+    /// All other responses and errors.
     pub(super) failed: u64,
-    /// The last failure, for people.
+    /// A description of the last failure.
     pub(super) last_failure: Option<String>,
-    /// The latest latencies of answers with 200.
+    /// The latencies of the most recent successful requests.
     pub(super) latencies: Vec<Duration>,
-    /// Answers by the first word of their body: which instance it was.
+    /// Successful responses by instance, taken from the first word of the body.
     pub(super) by_instance: BTreeMap<String, u64>,
 }
 
 impl Counts {
-    /// What was seen so far.
+    /// Returns a copy of the current statistics.
     pub(super) fn read(&self) -> BTreeMap<(&'static str, &'static str), Count> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -83,7 +85,7 @@ impl Counts {
 }
 
 impl Count {
-    /// The latency that `percent` of the latest answers stayed below.
+    /// Returns a percentile of the recent latencies.
     pub(super) fn percentile(&self, percent: usize) -> Option<Duration> {
         let mut sorted = self.latencies.clone();
         sorted.sort();
@@ -91,7 +93,7 @@ impl Count {
     }
 }
 
-/// Makes `calls` until `stop`.
+/// Sends the requests described by `calls` until `stop` is cancelled.
 pub(super) async fn run(calls: Calls, counts: Counts, stop: CancellationToken) {
     let mut pending = JoinSet::new();
     let mut ticks = tokio::time::interval(Duration::from_secs(1) / calls.rate.max(1));
@@ -121,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_of_what_was_seen() {
+    fn percentiles_come_from_recorded_latencies() {
         let latencies = (1..=100).map(Duration::from_millis).collect();
         let count = Count { latencies, ..Count::default() };
         assert_eq!(count.percentile(50), Some(Duration::from_millis(51)));

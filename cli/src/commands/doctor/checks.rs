@@ -1,4 +1,4 @@
-//! What the facts mean, and what to do about them. Pure.
+//! Evaluates the collected facts and suggests fixes. Does no I/O.
 
 pub(super) mod agent;
 
@@ -11,49 +11,49 @@ use super::args::Topic;
 use super::facts::{Cluster, Disk, Host, Interception, Look, Names, Port, Server};
 use crate::util::time::coarse;
 
-/// Connections that the agent has the kernel hold for a listener.
+/// The listen backlog that the agent requests.
 const BACKLOG_LEAST: u64 = 1024;
-/// How far clocks may be apart, with some seconds for how it is told.
+/// The tolerated clock skew, plus a margin for the imprecise measurement.
 const CLOCK_OFF_MS: u64 = CLOCK_OFF_MS_MAX + 10_000;
-/// Bytes free on a disk: below the first it will soon be full, below the second it is.
+/// Free disk space below which the check warns. It fails below `FREE_BYTES_FAIL`.
 const FREE_FEW: u64 = 1 << 30;
 const FREE_LEAST: u64 = 100 << 20;
-/// A write that takes as long is slow for a control server ...
+/// A disk sync that takes this long is slow for a server.
 const SYNC_SLOW: Duration = Duration::from_millis(10);
-/// ... and one like this is later than its heartbeats.
+/// A disk sync that takes this long exceeds the server's heartbeat interval.
 const SYNC_LONG: Duration = Duration::from_millis(100);
 
-/// One line of the answer.
+/// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Finding {
-    /// What was asked about.
+    /// The topic that the check belongs to.
     pub(crate) topic: Topic,
-    /// What was looked at, in a word or two.
+    /// The check's short name.
     pub(crate) check: &'static str,
-    /// How it is.
+    /// The check's outcome.
     pub(crate) verdict: Verdict,
     /// What was found.
     pub(crate) found: String,
-    /// What to do, if something is to be done.
+    /// The suggested fix, if one is needed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) fix: Option<String>,
 }
 
-/// How something is.
+/// The outcome of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Verdict {
-    /// As it should be.
+    /// The check passed.
     Ok,
-    /// It works, and will not always.
+    /// Works at the moment, but is likely to cause problems.
     Warn,
-    /// It does not work.
+    /// Does not work.
     Fail,
-    /// It could not be looked at.
+    /// The check could not be run.
     Skip,
 }
 
-/// Findings of one topic, in the order in which they are made.
+/// The findings for one topic, in the order they were added.
 pub(super) struct Findings {
     topic: Topic,
     all: Vec<Finding>,
@@ -84,27 +84,29 @@ impl Findings {
         self.put(check, Verdict::Skip, why.to_owned(), None);
     }
 
-    /// The facts of a `look` that worked; why it did not is said.
+    /// Returns the fact if it was collected. Otherwise records the check as skipped, with the
+    /// reason.
     fn seen<'a, T>(&mut self, check: &'static str, look: &'a Look<T>) -> Option<&'a T> {
         look.as_ref().inspect_err(|why| self.skip(check, why)).ok()
     }
 }
 
-/// What is said of a topic that has nothing on this host.
+/// Returns the finding for a topic that does not apply to this host.
 pub(super) fn absent(topic: Topic) -> Vec<Finding> {
     let mut findings = Findings::new(topic);
     findings.skip("settings", "this host has none of it: no settings in /etc/mesh, and no rules");
     findings.all
 }
 
-/// Settings that do not parse; nothing else is known then.
+/// Returns the finding for a configuration file that does not parse, which prevents all further
+/// checks.
 pub(super) fn settings(topic: Topic, why: &str) -> Vec<Finding> {
     let mut findings = Findings::new(topic);
     findings.fail("settings", why, "fix the file; docs/reference lists every key");
     findings.all
 }
 
-/// The host itself.
+/// Checks the host's clock and kernel.
 pub(super) fn host(host: &Host) -> Vec<Finding> {
     let mut findings = Findings::new(Topic::Host);
     match findings.seen("clock", &host.clock_kept) {
@@ -143,7 +145,7 @@ pub(super) fn host(host: &Host) -> Vec<Finding> {
     findings.all
 }
 
-/// The host's control server.
+/// Checks the local server.
 pub(super) fn server(server: &Server) -> Vec<Finding> {
     let mut findings = Findings::new(Topic::Server);
     let runs = server.ports.iter().any(|port| port.answers);
@@ -166,7 +168,7 @@ pub(super) fn server(server: &Server) -> Vec<Finding> {
     findings.all
 }
 
-/// Listeners of a daemon that runs, or does not.
+/// Checks a daemon's listeners. `runs` is whether the daemon is running.
 fn ports(findings: &mut Findings, ports: &[Port], runs: bool) {
     let mut good = Vec::new();
     for Port { key, address, answers } in ports {
@@ -201,7 +203,8 @@ fn disk(findings: &mut Findings, disk: &Disk) {
     }
 }
 
-/// How names are resolved; `asked` says that it was asked for by name, so that it must work.
+/// Checks name resolution. If `asked`, the user selected this topic, so a resolver problem is a
+/// failure rather than a warning.
 pub(super) fn names(names: &Names, asked: bool) -> Vec<Finding> {
     let mut findings = Findings::new(Topic::Dns);
     let Some(listener) = names.listener else {
@@ -257,7 +260,7 @@ fn resolver_fix(names: &Names, listener: std::net::SocketAddr) -> String {
     )
 }
 
-/// The rules that redirect connections.
+/// Checks the nftables rules that redirect connections.
 pub(super) fn interception(rules: &Look<Interception>) -> Vec<Finding> {
     let mut findings = Findings::new(Topic::Interception);
     let Some(rules) = findings.seen("rules", rules) else { return findings.all };
@@ -284,7 +287,7 @@ pub(super) fn interception(rules: &Look<Interception>) -> Vec<Finding> {
     findings.all
 }
 
-/// The mesh as its servers tell.
+/// Checks the cluster's state as reported by its servers.
 pub(super) fn cluster(cluster: &Look<Cluster>) -> Vec<Finding> {
     let mut findings = Findings::new(Topic::Cluster);
     let Some(cluster) = findings.seen("servers", cluster) else { return findings.all };
@@ -331,7 +334,7 @@ fn millis(time: Duration) -> String {
     format!("{:.1} ms", time.as_secs_f64() * 1000.0)
 }
 
-/// The address at which systemd-resolved answers.
+/// The address of the systemd-resolved stub listener.
 const RESOLVED: &str = "127.0.0.53";
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Gathers what the doctor goes by. Changes nothing, and ends soon whatever does not answer.
+//! Collects the facts for `mesh doctor`. Changes nothing, and every probe has a short timeout.
 
 pub(super) mod host;
 pub(super) mod names;
@@ -36,21 +36,23 @@ use crate::error::{CliError, Exit};
 use crate::util::files::{sets_nothing, settings_there};
 use crate::util::host_name::raw_host_name;
 
-/// Writes that are timed.
+/// The number of writes that are timed.
 const SYNCS: usize = 15;
-/// For a connection, and for an answer of a DNS server or resolver.
+/// Timeout for a connection or a direct DNS query. `RESOLVE` applies to the system resolver.
 const CONNECT: Duration = Duration::from_secs(2);
-/// Agents of other hosts that are tried.
+/// Maximum number of remote agents probed.
 const AGENTS_TRIED: usize = 32;
 
-/// The agent's settings as it reads them; `None` if this host has none, or only what packages bring.
+/// Reads the agent's configuration the way the agent does. Returns `None` if there is none, or only
+/// the packaged default.
 pub(super) fn agent_config(path: &Path) -> Option<Look<AgentConfig>> {
     let words = given("mesh-agent", path).filter(|_| !is_as_packaged(path))?;
     let read = mesh_agent::args::read(words, &raw_host_name());
     Some(read.map_err(|why| Chain(&why).to_string()))
 }
 
-/// The control server's settings as it reads them; `None` if this host has none, or no server.
+/// Reads the server's configuration the way the server does. Returns `None` if this host has no
+/// configuration or no server.
 pub(super) fn server_config(path: &Path) -> Option<Look<ServerConfig>> {
     let words = given("meshd", path)?;
     let is_empty = |dir: &Path| match std::fs::read_dir(dir) {
@@ -62,7 +64,7 @@ pub(super) fn server_config(path: &Path) -> Option<Look<ServerConfig>> {
             return None;
         }
         Ok(Action::Run(config)) => Ok(config),
-        // The words ask for nothing else.
+        // These arguments cannot select any other action.
         Ok(Action::Init(_) | Action::Join(_)) => Err("they set a server up".to_owned()),
         Err(why) => Err(Chain(&why).to_string()),
     })
@@ -72,19 +74,19 @@ fn is_as_packaged(settings: &Path) -> bool {
     settings_there(settings).is_ok_and(|text| sets_nothing(&text))
 }
 
-/// The command line that has a daemon read `path`, if that is there.
+/// Returns the command line that makes `daemon` read `path`, or `None` if the file does not exist.
 fn given(daemon: &str, path: &Path) -> Option<[OsString; 3]> {
     let is_absent = |why: io::Error| why.kind() == io::ErrorKind::NotFound;
     let absent = std::fs::metadata(path).is_err_and(is_absent);
     (!absent).then(|| [daemon.into(), "--config".into(), path.into()])
 }
 
-/// This host's agent.
+/// Collects facts about the local agent.
 pub(super) async fn agent(config: &AgentConfig) -> Agent {
     let (answer, open_files) = ask(config).await;
     let host_files = match &answer {
         Answer::Silent => host_files(&config.services_dir),
-        // It says what is wrong with them, or what it says is not for us.
+        // A running agent reports these problems itself, if its status is accessible.
         Answer::Status(_) | Answer::Hidden(_) => Vec::new(),
     };
     let listeners =
@@ -104,8 +106,8 @@ pub(super) async fn agent(config: &AgentConfig) -> Agent {
     }
 }
 
-/// Whether the agents accept connections from here whose services this host calls: a firewall between hosts
-/// is seen by nobody else.
+/// Tries to connect to the agents of this host's upstream services. No other check detects a
+/// firewall between hosts.
 async fn others(config: &AgentConfig) -> Vec<(String, Look<()>)> {
     let Some(socket) = config.socket.as_deref() else { return Vec::new() };
     let view: Result<ProxyView, _> = agent_socket::ask(socket, &Request::Proxy).await;
@@ -133,7 +135,7 @@ async fn ask(config: &AgentConfig) -> (Answer, Look<u64>) {
     }
 }
 
-/// How many files the process `pid` may have open (proc_pid_limits(5)).
+/// Returns the open file limit of process `pid` (proc_pid_limits(5)).
 fn open_files(pid: i32) -> Look<u64> {
     let path = format!("/proc/{pid}/limits");
     let table =
@@ -146,7 +148,7 @@ fn open_files(pid: i32) -> Look<u64> {
     }
 }
 
-/// What is wrong with the host files below `dir`.
+/// Returns the problems in the host files in `dir`.
 fn host_files(dir: &Path) -> Vec<String> {
     let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
@@ -167,7 +169,8 @@ fn host_files(dir: &Path) -> Vec<String> {
     paths.iter().flat_map(check).collect()
 }
 
-/// The instances of host files whose unit does not run, each with that; none if that cannot be told.
+/// Returns the instances whose systemd unit is not running, each with the unit's name. Empty if
+/// that cannot be determined.
 fn idle_units(config: &AgentConfig) -> Vec<(String, String)> {
     let Ok(callers) = Callers::new(config.cgroup_root.clone(), Vec::new()) else {
         return Vec::new();
@@ -183,7 +186,7 @@ fn idle_units(config: &AgentConfig) -> Vec<(String, String)> {
     units.filter(|(_, unit)| !runs(root, unit)).collect()
 }
 
-/// Whether `unit` has processes (cgroups(7)).
+/// Returns whether `unit` has any processes (cgroups(7)).
 fn runs(root: &Path, unit: &str) -> bool {
     let Ok(path) = unit.parse::<UnitPath>() else { return false };
     let events = root.join(path.as_str().trim_start_matches('/')).join("cgroup.events");
@@ -191,7 +194,7 @@ fn runs(root: &Path, unit: &str) -> bool {
     said.lines().any(|line| line == "populated 1")
 }
 
-/// This host's control server.
+/// Collects facts about the local server.
 pub(super) async fn server(config: &ServerConfig) -> Server {
     let listeners = [("api", config.api), ("raft", config.raft)];
     Server { ports: ports(listeners).await, disk: disk(&config.data_dir, true).await }
@@ -205,7 +208,7 @@ async fn ports(listeners: impl IntoIterator<Item = (&'static str, SocketAddr)>) 
     join_all(ports).await
 }
 
-/// How a listener is reached from its own host.
+/// Returns the address at which a listener is reached from its own host.
 fn from_here(listener: SocketAddr) -> SocketAddr {
     let ip = match listener.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
@@ -215,12 +218,12 @@ fn from_here(listener: SocketAddr) -> SocketAddr {
     SocketAddr::new(ip, listener.port())
 }
 
-/// Whether a server's API accepts connections from here.
+/// Checks whether a server's API accepts connections from this host.
 async fn reach(server: &str) -> (String, Look<()>) {
     (server.to_owned(), connect(server).await)
 }
 
-/// Opens a connection, and closes it.
+/// Opens a connection and closes it again.
 async fn connect(to: impl tokio::net::ToSocketAddrs) -> Look<()> {
     match timeout(CONNECT, TcpStream::connect(to)).await {
         Ok(Ok(_)) => Ok(()),
@@ -229,7 +232,7 @@ async fn connect(to: impl tokio::net::ToSocketAddrs) -> Look<()> {
     }
 }
 
-/// The disk of `dir`; `time` says whether its writes are timed.
+/// Collects facts about the disk that holds `dir`. Measures write latency if `time` is set.
 async fn disk(dir: &Path, time: bool) -> Disk {
     let dir = dir.to_owned();
     let shown = |why: io::Error| match why.kind() {
@@ -249,8 +252,8 @@ async fn disk(dir: &Path, time: bool) -> Disk {
     })
 }
 
-/// How long a small write takes until it is on the disk: the median of several, to a file without a
-/// name, of which nothing is left.
+/// Returns the median time to write and sync a small block. Uses an unnamed temporary file, so
+/// nothing is left behind.
 fn sync_time(dir: &Path) -> io::Result<Duration> {
     let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
     let mut file = File::from(openat(CWD, dir, flags, Mode::RUSR | Mode::WUSR)?);
@@ -265,7 +268,7 @@ fn sync_time(dir: &Path) -> io::Result<Duration> {
     Ok(took.get(SYNCS / 2).copied().unwrap_or_default())
 }
 
-/// The mesh, as its servers tell whoever may ask.
+/// Collects the cluster's state from the servers, which requires credentials.
 pub(super) async fn cluster(context: &Context) -> Look<Cluster> {
     match status::run::health(context).await {
         Ok(health) => Ok(summary(health)),
@@ -294,7 +297,7 @@ fn summary(health: Health) -> Cluster {
     for agent in connected() {
         versions.entry(agent.version.clone()).or_default().push(agent.node.to_string());
     }
-    // The newest sign of life is some seconds old at most.
+    // The latest heartbeat is at most a few seconds old.
     let newest = connected().map(|agent| agent.seen.0).max();
     let ahead = |seen: u64| i64::try_from(now().0).ok()?.checked_sub(i64::try_from(seen).ok()?);
     let quorum = quorum_problems(&health.status, &health.servers);
@@ -309,7 +312,7 @@ fn summary(health: Health) -> Cluster {
     }
 }
 
-/// What to do if nobody says how the mesh is.
+/// The suggested fix when the cluster's status cannot be fetched.
 const NO_STATUS: &str =
     "do the servers run (`systemctl status meshd` there), and is the token here a good one?";
 
@@ -320,7 +323,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_without_settings_is_told_from_one_with_broken_ones() {
+    fn missing_config_is_distinguished_from_invalid_config() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("agent.toml");
         assert!(agent_config(&path).is_none());
@@ -338,7 +341,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn disks_and_ports_are_looked_at_for_real() {
+    async fn real_disks_and_ports_are_probed() {
         let dir = tempfile::tempdir().unwrap();
         let seen = disk(dir.path(), true).await;
         assert!(seen.free.unwrap() > 0);
@@ -355,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_of_this_process_is_read() {
+    fn open_file_limit_of_this_process_is_read() {
         let own = i32::try_from(std::process::id()).unwrap();
         assert!(open_files(own).unwrap() >= 16);
         assert!(open_files(-1).is_err());
@@ -372,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_host_files_are_told_with_their_place() {
+    fn host_file_errors_include_their_location() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("a.toml"), "[instance.a]\nport = 1\n").unwrap();
         std::fs::write(dir.path().join("b.md"), "x").unwrap();

@@ -1,20 +1,20 @@
-//! One question to a DNS server, and its answer (RFC 1035 §4). Pure.
+//! Encodes a single DNS query and parses its response (RFC 1035 §4). Does no I/O.
 
 use std::net::Ipv4Addr;
 
-/// What a server answered.
+/// A DNS response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Reply {
-    /// 0 is good, 3 that there is no such name, 5 that it does not answer for such names.
+    /// The RCODE: 0 is NOERROR, 3 is NXDOMAIN and 5 is REFUSED.
     pub(super) code: u8,
     /// The IPv4 addresses of the name.
     pub(super) addresses: Vec<Ipv4Addr>,
 }
 
-/// Asks for the IPv4 addresses of `name`; `None` if that can be no name.
+/// Encodes an A query for `name`. Returns `None` if the name is invalid.
 pub(super) fn question(id: u16, name: &str) -> Option<Vec<u8>> {
     let mut bytes = id.to_be_bytes().to_vec();
-    // recursion desired, one question
+    // Recursion desired, one question.
     bytes.extend([1, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
     for label in name.split('.') {
         let len = u8::try_from(label.len()).ok().filter(|len| (1..=63).contains(len))?;
@@ -26,7 +26,8 @@ pub(super) fn question(id: u16, name: &str) -> Option<Vec<u8>> {
     (name.len() <= 253).then_some(bytes)
 }
 
-/// Reads the answer to the question `id`; `None` if it is none.
+/// Parses the response to query `id`. Returns `None` if it is malformed or not a response to that
+/// query.
 pub(super) fn reply(id: u16, bytes: &[u8]) -> Option<Reply> {
     let head: &[u8; 12] = bytes.first_chunk()?;
     let is_answer = head[2] & 0x80 != 0;
@@ -55,7 +56,8 @@ fn word(bytes: &[u8], at: usize) -> Option<u16> {
     bytes.get(at..)?.first_chunk().map(|two| u16::from_be_bytes(*two))
 }
 
-/// Where the name that begins at `at` ends. A pointer ends it (§4.1.4), and is not followed.
+/// Returns the offset after the name that starts at `at`. A compression pointer ends the name
+/// (§4.1.4) and is not followed.
 fn behind_name(bytes: &[u8], mut at: usize) -> Option<usize> {
     loop {
         match *bytes.get(at)? {
@@ -76,7 +78,7 @@ mod tests {
 
     use super::*;
 
-    /// An answer with an alias, then an address, both by pointers.
+    /// Builds a response with a CNAME and an A record, both using compression pointers.
     fn answered() -> Vec<u8> {
         let mut bytes = question(7, "orders.mesh").unwrap();
         (bytes[2], bytes[3], bytes[7]) = (0x84, 0, 2);
@@ -86,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn questions_are_written_by_the_letter() {
+    fn queries_are_encoded_exactly() {
         let want = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x06orders\x04mesh\0\0\x01\0\x01";
         assert_eq!(question(7, "orders.mesh").unwrap(), want);
         for bad in ["", "a..b", ".", &"a".repeat(64), &["abc"; 80].join(".")] {
@@ -95,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_read_and_others_are_not_taken_for_them() {
+    fn only_matching_responses_are_parsed() {
         let want = Reply { code: 0, addresses: vec![[127, 64, 0, 9].into()] };
         assert_eq!(reply(7, &answered()), Some(want));
         assert_eq!(reply(8, &answered()), None, "to another question");
@@ -106,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn no_bytes_make_it_panic() {
+    fn malformed_responses_do_not_panic() {
         let good = answered();
         for len in 0..good.len() {
             assert_eq!(reply(7, &good[..len]), None, "{len} bytes");

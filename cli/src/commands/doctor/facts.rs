@@ -1,4 +1,4 @@
-//! What the doctor goes by: plain data, gathered by `look`, judged by `judge`.
+//! The facts that `mesh doctor` collects and then evaluates, as plain data.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -8,125 +8,126 @@ use mesh_agent::status::Status;
 
 use crate::commands::status::problems::Problem;
 
-/// What was found, or why nobody could look.
+/// A collected fact, or the reason it could not be collected.
 pub(super) type Look<T> = Result<T, String>;
 
-/// The host itself.
+/// Facts about the host.
 #[derive(Clone, Debug)]
 pub(super) struct Host {
-    /// Whether a time service keeps its clock.
+    /// Whether a time service synchronizes the clock.
     pub(super) clock_kept: Look<bool>,
-    /// Whether the kernel tells which unit a caller is in; an error: it does not even tell the user.
+    /// Whether the kernel can identify a caller's systemd unit. An error means that it cannot even
+    /// identify the user.
     pub(super) tells_units: Look<bool>,
-    /// Connections that the kernel holds for a listener at most.
+    /// The kernel's maximum listen backlog.
     pub(super) backlog: Look<u64>,
 }
 
-/// The host's agent.
+/// Facts about the local agent.
 #[derive(Clone, Debug)]
 pub(super) struct Agent {
-    /// Its socket, for messages.
+    /// The path of its admin socket, for messages.
     pub(super) socket: String,
-    /// What it says of itself.
+    /// The result of querying its status.
     pub(super) answer: Answer,
-    /// Instances whose unit has no processes, each with that.
+    /// Instances whose systemd unit has no processes, each with the unit's name.
     pub(super) idle_units: Vec<(String, String)>,
-    /// How many files it may have open.
+    /// Its open file limit.
     pub(super) open_files: Look<u64>,
-    /// How many connections its settings ask for.
+    /// Its configured connection limit.
     pub(super) connections: usize,
     /// Its listeners.
     pub(super) ports: Vec<Port>,
-    /// The servers that it knows, each with why it is not reached.
+    /// Its configured servers, each with the result of a connection attempt.
     pub(super) servers: Vec<(String, Look<()>)>,
-    /// Agents on hosts whose services this one calls, each with why it is not reached.
+    /// The agents of this host's upstream services, each with the result of a connection attempt.
     pub(super) others: Vec<(String, Look<()>)>,
-    /// What is wrong with the host files, if it does not run to say so.
+    /// Problems in the host files. Only collected if the agent is not running to report them.
     pub(super) host_files: Vec<String>,
-    /// Where it keeps its keys.
+    /// The disk that stores its keys.
     pub(super) disk: Disk,
 }
 
-/// Whether the agent answered.
+/// The result of querying the agent's status.
 #[derive(Clone, Debug)]
 pub(super) enum Answer {
-    /// So it is.
+    /// The agent reported its status.
     Status(Box<Status>),
-    /// Nobody does.
+    /// No agent responded.
     Silent,
-    /// It does not tell us.
+    /// The status is not accessible, for the given reason.
     Hidden(String),
 }
 
 /// A listener.
 #[derive(Clone, Debug)]
 pub(super) struct Port {
-    /// Its key in the settings.
+    /// Its key in the configuration file.
     pub(super) key: &'static str,
-    /// Where it is, as reached from this host.
+    /// Its address, as reached from this host.
     pub(super) address: SocketAddr,
-    /// Whether somebody accepts there.
+    /// Whether it accepts connections.
     pub(super) answers: bool,
 }
 
-/// The disk below a data directory.
+/// The disk that holds a data directory.
 #[derive(Clone, Debug)]
 pub(super) struct Disk {
     /// The directory.
     pub(super) dir: PathBuf,
-    /// Bytes left.
+    /// Free space in bytes.
     pub(super) free: Look<u64>,
-    /// How long a small write takes until it is on the disk: the median.
+    /// The median time to write and sync a small block.
     pub(super) sync: Look<Duration>,
 }
 
-/// The host's control server.
+/// Facts about the local server.
 #[derive(Clone, Debug)]
 pub(super) struct Server {
     /// Its listeners.
     pub(super) ports: Vec<Port>,
-    /// Where its log is.
+    /// The disk that stores its Raft log.
     pub(super) disk: Disk,
 }
 
-/// How names of the mesh are resolved here.
+/// Facts about how mesh names resolve on this host.
 #[derive(Clone, Debug)]
 pub(super) struct Names {
-    /// The agent's DNS; none if it is off.
+    /// The address of the agent's DNS server, or `None` if it is disabled.
     pub(super) listener: Option<SocketAddr>,
     /// Its zone, such as `mesh`.
     pub(super) zone: String,
-    /// Whether it answers.
+    /// Whether it responds to queries.
     pub(super) answers: Look<()>,
-    /// A name that it knows, and where that leads.
+    /// A name that it resolves, and the resulting address.
     pub(super) known: Option<(String, IpAddr)>,
-    /// Where the host's own resolver says that it leads.
+    /// The addresses that the system resolver returns for that name.
     pub(super) resolved: Look<Vec<IpAddr>>,
     /// The nameservers of /etc/resolv.conf.
     pub(super) nameservers: Vec<String>,
 }
 
-/// The rules that redirect connections.
+/// Facts about the nftables rules that redirect connections.
 #[derive(Clone, Debug)]
 pub(super) struct Interception {
-    /// The ports to which they lead, and whether somebody accepts there.
+    /// The redirect target ports, and whether each accepts connections.
     pub(super) ports: Vec<(u16, bool)>,
-    /// Some were confirmed, and none are in force.
+    /// Whether rules were confirmed but are no longer installed.
     pub(super) lost: bool,
 }
 
-/// The mesh, as its servers tell.
+/// Facts about the cluster, as reported by its servers.
 #[derive(Clone, Debug)]
 pub(super) struct Cluster {
-    /// Why the servers can change nothing, if they cannot.
+    /// Problems that prevent the servers from committing writes.
     pub(super) quorum: Vec<Problem>,
-    /// What else is wrong, by `mesh status`.
+    /// The other problems that `mesh status` reports.
     pub(super) problems: Vec<Problem>,
-    /// How many servers there are.
+    /// The number of servers.
     pub(super) servers: usize,
-    /// Each software version in use, and who runs it.
+    /// Each software version in use, with the servers and nodes that run it.
     pub(super) versions: Vec<(String, Vec<String>)>,
-    /// How far this host's clock is ahead of the servers', in milliseconds, to some seconds; none if
-    /// no agent is connected, by whose signs of life it is told.
+    /// How far this host's clock is ahead of the servers', in milliseconds, accurate to a few
+    /// seconds. It is derived from agent heartbeats, so it is `None` if no agent is connected.
     pub(super) ahead_ms: Option<i64>,
 }

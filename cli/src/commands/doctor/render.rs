@@ -1,11 +1,11 @@
-//! `mesh doctor`: a line for each thing looked at, and below it what to do.
+//! Formats the report of `mesh doctor`: one line per check, with the suggested fix below it.
 
 use super::checks::Verdict;
 use super::run::Report;
 use crate::error::count;
 use crate::output::{bad, good, plain};
 
-/// The report as text.
+/// Formats the report.
 pub(super) fn doctor(report: &Report) -> String {
     let mut out = String::new();
     for finding in &report.findings {
@@ -40,7 +40,7 @@ fn mark(verdict: Verdict) -> String {
     }
 }
 
-/// Text of several lines, each below the first, without other control characters.
+/// Indents the continuation lines of `text` and replaces other control characters.
 fn lines(text: &str) -> String {
     let lines: Vec<String> = text.trim_end().lines().map(plain).collect();
     lines.join(&format!("\n{:<34}", ""))
@@ -53,7 +53,7 @@ mod tests {
     use crate::commands::doctor::checks::Finding;
 
     #[test]
-    fn each_thing_has_a_line_and_its_fix_below() {
+    fn each_check_has_a_line_with_its_fix_below() {
         let finding = |check, verdict, found: &str, fix: Option<&str>| Finding {
             topic: Topic::Agent,
             check,

@@ -10,16 +10,16 @@ use super::{collect, render};
 use crate::context::Context;
 use crate::error::CliError;
 
-/// What `mesh doctor -o json` prints.
+/// The output of `mesh doctor -o json`.
 #[derive(Debug, Serialize)]
 pub(crate) struct Report {
-    /// Whether nothing fails.
+    /// Whether no check failed.
     pub(crate) ok: bool,
-    /// What was looked at.
+    /// The result of each check.
     pub(crate) findings: Vec<Finding>,
 }
 
-/// Looks, and prints what it found; what fails makes exit code 1.
+/// Runs the checks and prints the findings. Any failed check results in exit code 1.
 pub(crate) async fn run(context: &Context, args: DoctorArgs) -> Result<(), CliError> {
     let findings = examine(context, &args).await;
     let ok = findings.iter().all(|finding| finding.verdict != Verdict::Fail);
@@ -35,7 +35,7 @@ async fn examine(context: &Context, args: &DoctorArgs) -> Vec<Finding> {
         findings.extend(checks::host(&collect::host::host().await));
     }
     match collect::agent_config(&args.agent_config) {
-        // A host need not be a node.
+        // This host does not have an agent configured.
         None => {}
         Some(Err(why)) if wants(Topic::Agent) || wants(Topic::Dns) => {
             findings.extend(checks::settings(Topic::Agent, &why));

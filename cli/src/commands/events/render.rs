@@ -1,10 +1,10 @@
-//! What happened, a line each.
+//! Formats events, one per line.
 
 use mesh_core::api::Event;
 
 use crate::output::plain;
 
-/// One event.
+/// Formats one event.
 pub(super) fn event(event: &Event) -> String {
     let Event { at, revision: _, what, subject, by, text } = event;
     plain(&format!("{at}  {what:<20}  {subject:<24}  {by}  {text}")).trim_end().to_owned()
@@ -17,7 +17,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_a_line() {
+    fn event_is_formatted_as_one_line() {
         let gone = Event {
             at: UnixMillis(1_795_366_861_000),
             revision: None,

@@ -18,11 +18,13 @@ use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
 
-/// How often servers are asked what happened, and how many events are known as told.
+/// How often servers are polled for events. `EVENTS_SEEN_MAX` events are remembered for
+/// deduplication.
 const EVENTS_POLL: Duration = Duration::from_secs(1);
 const EVENTS_TOLD_MAX: usize = 50_000;
 
-/// What happened, by all servers that answer: each knows what the others saw alone not.
+/// Prints the events of all reachable servers. Every server is polled, because some events are
+/// recorded by only one of them.
 pub(crate) async fn run(context: &Context, args: EventsArgs) -> Result<(), CliError> {
     let since = u64::try_from(args.since.as_millis()).unwrap_or(u64::MAX);
     let since = UnixMillis(now().0.saturating_sub(since));
@@ -38,7 +40,7 @@ pub(crate) async fn run(context: &Context, args: EventsArgs) -> Result<(), CliEr
     }
 }
 
-/// The servers, and what they told.
+/// The servers polled for events, and the keys of the events already returned.
 pub(crate) struct Tellers {
     servers: Vec<Teller>,
     told: BTreeSet<Key>,
@@ -47,20 +49,20 @@ pub(crate) struct Tellers {
 struct Teller {
     name: ServerName,
     client: Client,
-    /// Since when it remembers, and the last event that it told.
+    /// The cursor: when the server's event log began, and the number of the last event read.
     read: (UnixMillis, u64),
-    /// Whether it was said that it does not answer.
+    /// Whether a warning has been printed that this server is unreachable.
     silent: bool,
 }
 
-/// What tells one event from another, whoever tells it.
+/// Identifies an event regardless of which server reports it.
 type Key = (Option<Revision>, String, String, String);
 
 impl Tellers {
-    /// Asks for the servers: any of them knows.
+    /// Fetches the list of servers from any one of them.
     ///
     /// # Errors
-    /// [`CliError`] if none answers.
+    /// Returns a `CliError` if no server responds.
     pub(crate) async fn find(context: &Context) -> Result<Self, CliError> {
         let with = context.credentials()?;
         let servers = with.client(context.addresses())?.servers(ReadOptions::stale()).await?.value;
@@ -73,10 +75,10 @@ impl Tellers {
         Ok(Self { servers, told: BTreeSet::new() })
     }
 
-    /// What was not told before, in order.
+    /// Returns the new events, in order.
     ///
     /// # Errors
-    /// [`CliError::Unavailable`] if no server answers any more.
+    /// `CliError::Unavailable` if no server responds.
     pub(crate) async fn next(&mut self) -> Result<Vec<Event>, CliError> {
         let asked = futures_util::future::join_all(self.servers.iter_mut().map(Teller::next)).await;
         if asked.iter().all(Option::is_none) {
@@ -93,7 +95,7 @@ impl Tellers {
 }
 
 impl Teller {
-    /// What this one tells; `None` if it does not answer.
+    /// Returns this server's new events, or `None` if it does not respond.
     async fn next(&mut self) -> Option<Vec<Event>> {
         let (since, last) = self.read;
         let mut answer = self.client.events(last).await;
@@ -101,7 +103,7 @@ impl Teller {
             && found.since != since
             && last != 0
         {
-            // it began anew, and counts anew
+            // The server restarted, so its event numbers start over.
             answer = self.client.events(0).await;
         }
         match answer {
@@ -122,7 +124,7 @@ impl Teller {
 fn key(event: &Event) -> Key {
     let Event { at, revision, what, subject, by, text } = event;
     let alone = match (revision, what.as_str()) {
-        // the same on every server, but for when it learned of it
+        // A replicated event is identical on all servers except for its timestamp.
         (Some(_), _) => String::new(),
         (None, "leader") => text.clone(),
         (None, _) => format!("{by} {}", at.0),
@@ -135,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_several_servers_tell_is_one_event() {
+    fn same_event_from_several_servers_is_deduplicated() {
         let event = |at, revision, what: &str, by: &str| Event {
             at: UnixMillis(at),
             revision,

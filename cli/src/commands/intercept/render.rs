@@ -1,4 +1,4 @@
-//! What the packet filter does for the mesh.
+//! Formats the output of `mesh intercept`.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use crate::output::{bad, good, table};
 use crate::util::diff::{Line, diff};
 use crate::util::time::coarse;
 
-/// How our table differs from what it is to be: only what comes or goes.
+/// Formats the lines that are added to or removed from the mesh's nftables table.
 pub(super) fn rules(what: &str, now: &str, then: &str) -> String {
     let changed = diff(now, then).into_iter().filter_map(|line| match line {
         Line::Same(_) => None,
@@ -30,7 +30,7 @@ pub(super) fn rules(what: &str, now: &str, then: &str) -> String {
     }
 }
 
-/// `mesh intercept callers`.
+/// Formats the output of `mesh intercept callers`.
 pub(super) fn plain_callers(called: &[Called]) -> String {
     if called.is_empty() {
         return "nobody called around the mesh since the rules are in force, or for a day\n\
@@ -51,21 +51,21 @@ pub(super) fn plain_callers(called: &[Called]) -> String {
     table(&["FROM", "SERVICE", "PORT", "MODE", "CONNECTIONS", "LAST"], rows)
 }
 
-/// What becomes of connections to one address.
+/// How connections to one address are handled.
 #[derive(Clone, Debug)]
 pub(crate) struct Explained {
-    /// Where they go.
+    /// The destination address.
     pub(crate) address: SocketAddr,
-    /// Whose they are, and what becomes of them.
+    /// Each group of callers, with the verdict for its connections.
     pub(crate) whose: Vec<(String, Verdict)>,
-    /// The services there, by the agent; or why it does not say.
+    /// The services at the address according to the agent, or the error from querying it.
     pub(crate) services: Result<BTreeSet<String>, String>,
-    /// How this host takes calls to this port of its own.
+    /// How this host handles inbound plaintext connections to the same port.
     pub(crate) door: Option<Door>,
 }
 
 impl Explained {
-    /// For programs.
+    /// Returns the JSON form.
     pub(crate) fn json(&self) -> Value {
         let whose = self.whose.iter().map(
             |(who, verdict)| json!({ "who": who, "taken": verdict.taken, "rule": verdict.why }),
@@ -79,7 +79,7 @@ impl Explained {
     }
 }
 
-/// `mesh intercept explain`.
+/// Formats the output of `mesh intercept explain`.
 pub(super) fn explained(explained: &Explained) -> String {
     let Explained { address, whose, services, door } = explained;
     let rows = whose.iter().map(|(who, verdict)| {
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_changes_is_shown() {
+    fn only_changed_lines_are_shown() {
         let now = "table inet mesh {\n\tchain outbound {\n\t\ta\n\t}\n}\n";
         let then = now.replace("\t\ta\n", "\t\tb\n");
         let want = "would change the table `inet mesh`, and no other:\n\
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_explained_by_rule_and_service() {
+    fn address_is_explained_by_rule_and_service() {
         let verdict = |taken, why: &str| Verdict { taken, why: why.to_owned() };
         let mut one = Explained {
             address: "10.0.0.5:5432".parse().unwrap(),

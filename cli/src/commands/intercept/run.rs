@@ -17,7 +17,8 @@ use crate::interception::trial::{self, State};
 use crate::interception::{Wanted, nft, probe, uid_of};
 use crate::output::note;
 
-/// After this rules are taken back whose application was not even reported as done.
+/// Without `--confirm`, rules are rolled back after this long if the command never finishes
+/// applying them.
 const TRIAL: Duration = Duration::from_secs(30);
 
 /// `mesh intercept`.
@@ -49,7 +50,7 @@ pub(crate) async fn run(context: &Context, args: InterceptArgs) -> Result<(), Cl
     }
 }
 
-/// What `now` is, and what it would be.
+/// The current nftables listing (`now`) and the listing after a change (`then`).
 struct Change {
     now: String,
     then: String,
@@ -143,7 +144,7 @@ async fn explain(context: &Context, places: &Places, args: ExplainArgs) -> Resul
     };
     match &user {
         Some(name) => add(format!("user {name}"), uid_of(name).await?, cgroup),
-        // a user whom no rule names
+        // Use a uid that no rule matches.
         None if unit.is_some() => add(format!("unit {cgroup}"), u32::MAX, cgroup),
         None => {
             table.users.iter().for_each(|uid| add(format!("user {uid}"), *uid, "/"));
@@ -163,7 +164,7 @@ async fn explain(context: &Context, places: &Places, args: ExplainArgs) -> Resul
     context.output.show(&explained.json(), || render::explained(&explained))
 }
 
-/// The services that have an instance at `address`, or whose name leads there.
+/// Returns the services that have an instance or a virtual IP at `address`.
 fn services_at(view: &ProxyView, address: SocketAddr) -> BTreeSet<String> {
     let at = |one: &&SeenEndpoint| {
         (one.endpoint.address.ip(), one.endpoint.port) == (address.ip(), address.port())

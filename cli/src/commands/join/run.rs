@@ -17,7 +17,7 @@ use crate::output::note;
 use crate::util::files::{sets_nothing, settings_there};
 use crate::util::host_name::host_name;
 
-/// Writes the agent's settings and its join token; the agent enrols when it starts.
+/// Writes the agent's configuration and join token. The agent enrolls when it starts.
 pub(crate) fn run(context: &Context, args: JoinArgs) -> Result<(), CliError> {
     let token = context.join_token(TokenKind::JoinNode)?;
     let node: NodeName = match args.node.clone() {
@@ -55,7 +55,8 @@ pub(crate) fn run(context: &Context, args: JoinArgs) -> Result<(), CliError> {
     })
 }
 
-/// Refuses a host whose agent has joined: it goes by what lies in `data_dir`, and looks at no token.
+/// Fails if this host's agent has already enrolled, because it would use the identity in `data_dir`
+/// and ignore the token.
 fn expect_new(data_dir: &Path, node: &NodeName) -> Result<(), CliError> {
     let identity = data_dir.join("identity/node");
     if !identity.exists() {
@@ -81,7 +82,7 @@ fn check_server(server: &str) -> Result<(), CliError> {
     }
 }
 
-/// The text of the agent's settings file.
+/// Returns the contents of the agent's configuration file.
 fn settings(args: &JoinArgs, node: &NodeName) -> String {
     let quoted = |text: &str| toml::Value::from(text).to_string();
     let servers: Vec<String> = args.servers.iter().map(|server| quoted(server)).collect();
@@ -90,7 +91,7 @@ fn settings(args: &JoinArgs, node: &NodeName) -> String {
         format!("node = {}", quoted(node.as_str())),
         format!("servers = [{}]", servers.join(", ")),
     ];
-    // At its usual place the unit finds it and hands it over.
+    // At the default path, the systemd unit finds the token and passes it to the agent.
     if args.token_out != Path::new(JOIN_TOKEN_FILE) {
         lines.push(format!("token_file = {}", quoted(&args.token_out.display().to_string())));
     }
@@ -98,7 +99,8 @@ fn settings(args: &JoinArgs, node: &NodeName) -> String {
     lines.join("\n") + "\n"
 }
 
-/// What stays of the `former` settings beside those that are given; all of it is put aside if it is no TOML.
+/// Returns the part of the `former` configuration that the command line does not override. If it is
+/// not valid TOML, saves it as a `.old` file and keeps nothing.
 fn others(args: &JoinArgs, former: &str) -> Result<String, CliError> {
     let mut given = vec!["node", "servers", "token_file"];
     given.extend(args.address.map(|_| "address"));
@@ -117,8 +119,8 @@ fn others(args: &JoinArgs, former: &str) -> Result<String, CliError> {
     Ok(String::new())
 }
 
-/// `text` without the lines of the top-level settings `given`, and else as it is, with its comments;
-/// `None` if it is no TOML.
+/// Removes the lines of the top-level keys `given` from `text`, preserving everything else
+/// including comments. Returns `None` if `text` is not valid TOML.
 fn without(text: &str, given: &[&str]) -> Option<String> {
     let parsed = DeTable::parse(text).ok()?;
     let found = given.iter().filter_map(|name| parsed.get_ref().get_key_value(*name));
@@ -133,7 +135,7 @@ fn without(text: &str, given: &[&str]) -> Option<String> {
     Some(text.split_inclusive('\n').filter(stays).collect())
 }
 
-/// Writes a file that all may read: it holds no secret.
+/// Writes a configuration file with default permissions, because it holds no secret.
 fn write_settings(path: &Path, text: &str) -> Result<(), CliError> {
     let wrong = |why| CliError::file("write", path, why);
     let mut file = std::fs::File::create(path).map_err(wrong)?;
@@ -151,9 +153,9 @@ fn root_hint(text: &str) -> String {
     format!("{text}\n  hint: run this as root, or name other places by --config and --token-out")
 }
 
-/// The first line of settings that [`join`] wrote.
+/// The first line of a configuration file written by `mesh join`.
 const WRITTEN: &str = "# Written by `mesh join`.";
-/// What the packaged agent goes by, and where it keeps its identity.
+/// The packaged agent's configuration file. It stores its identity in `DATA_DIR`.
 const SETTINGS: &str = "/etc/mesh/agent.toml";
 const DATA_DIR: &str = "/var/lib/mesh-agent";
 
@@ -194,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn join_writes_what_the_agent_reads() {
+    fn join_writes_agent_config_and_token() {
         let dir = tempfile::tempdir().unwrap();
         run(dir.path(), TokenKind::JoinNode, &["--address", "10.0.0.7"]).unwrap();
         let out = dir.path().join("etc/join.token");
@@ -215,7 +217,8 @@ mod tests {
         run(dir.path(), TokenKind::JoinNode, &["--force"]).unwrap();
         let aside = std::fs::read_to_string(dir.path().join("etc/agent.toml.old")).unwrap();
         assert_eq!(aside, "zone = rack-1\n", "no TOML");
-        // what packages bring is not in the way, and stays below what is set
+        // The packaged default file needs no --force, and its comments are kept below the new
+        // settings.
         std::fs::write(&config, "\n# Control servers\n#servers = []\n").unwrap();
         run(dir.path(), TokenKind::JoinNode, &[]).unwrap();
         let text = std::fs::read_to_string(config).unwrap();
@@ -224,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_are_not_given_stay_with_their_comments() {
+    fn other_settings_and_comments_are_preserved() {
         let cases = [
             ("comments", "\n# Servers\n#servers = []\n", "\n# Servers\n#servers = []\n"),
             (
@@ -248,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_has_joined_is_told_how_to_join_anew() {
+    fn enrolled_host_gets_reenrollment_instructions() {
         let dir = tempfile::tempdir().unwrap();
         let node = "web-7".parse().unwrap();
         expect_new(dir.path(), &node).unwrap();
@@ -260,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn another_kind_of_token_is_refused_before_anything_is_written() {
+    fn wrong_token_kind_is_rejected_before_writing() {
         let dir = tempfile::tempdir().unwrap();
         let error = run(dir.path(), TokenKind::Api, &[]).unwrap_err();
         assert_eq!(error.exit() as u8, 2);

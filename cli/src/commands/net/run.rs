@@ -46,7 +46,7 @@ pub(crate) async fn run(args: NetArgs) -> Result<(), CliError> {
 }
 
 async fn rules_up(state: &Path) -> Result<(), CliError> {
-    // what is on trial, or was when the host went down, is not confirmed
+    // Roll back rules that are pending confirmation, including any left over from before a reboot.
     let reverted = match State::open(state).await {
         Ok(state) => state.revert(None).await,
         Err(why) => Err(why),
@@ -72,7 +72,7 @@ async fn names_up(etc: &Path) -> Result<(), CliError> {
         Ok(Names::Asked) => line("systemd-resolved asks the agent for the mesh's names"),
         Ok(Names::NoResolved) => line("no systemd-resolved here: names are left as they are"),
         Ok(Names::Off) => line("the agent answers no names: `dns` is off in agent.toml"),
-        // the rules are in force, and stay so only as long as the unit is
+        // Do not fail the unit: the rules are already active, and stay so only while the unit does.
         Err(why) => {
             note(&format!("names are left as they are: {why}"));
             Ok(())

@@ -8,7 +8,7 @@ use crate::commands::service::render::instances;
 use crate::output::{plain, table};
 use crate::util::time::relative;
 
-/// The nodes.
+/// Formats the list of nodes.
 pub(crate) fn nodes(all: &[Node], now: UnixMillis) -> String {
     if all.is_empty() {
         return "no nodes yet: `mesh token create --node NAME --service SERVICE`, then `mesh join` on the host".to_owned();
@@ -25,7 +25,7 @@ pub(crate) fn nodes(all: &[Node], now: UnixMillis) -> String {
     table(&["NODE", "STATE", "AGENT", "SEEN", "MAY HOST"], rows)
 }
 
-/// One node, with its instances.
+/// Formats one node with its instances.
 pub(super) fn node(answer: &NodeAnswer, now: UnixMillis) -> String {
     let one = &answer.node;
     let mut out = format!(
@@ -72,7 +72,7 @@ mod tests {
     use crate::commands::samples::NOW;
 
     #[test]
-    fn no_nodes_says_how_to_get_one() {
+    fn empty_node_list_explains_how_to_join() {
         assert!(nodes(&[], NOW).contains("mesh join"));
     }
 }

@@ -59,7 +59,7 @@ async fn prune(context: &Context, args: &NodePruneArgs) -> Result<(), CliError> 
     context.output.show(&answer, text)
 }
 
-/// A line for each of `nodes`, and what became of them.
+/// Formats one line per node, followed by a count and the action `done`.
 fn named(nodes: &[NodeName], none: &str, done: &str) -> String {
     if nodes.is_empty() {
         return none.to_owned();
@@ -68,13 +68,13 @@ fn named(nodes: &[NodeName], none: &str, done: &str) -> String {
     format!("{lines}{} {done}", count(nodes.len(), "node"))
 }
 
-/// The nodes.
+/// Lists the nodes.
 pub(crate) async fn list(context: &Context) -> Result<(), CliError> {
     let all = context.client()?.nodes(context.read()).await?.value;
     context.output.show(&all, || render::nodes(&all, now()))
 }
 
-/// One node.
+/// Shows one node.
 pub(crate) async fn show(context: &Context, node: &NodeName) -> Result<(), CliError> {
     let answer = context.client()?.node(node, context.read()).await?.value;
     context.output.show(&answer, || render::node(&answer, now()))

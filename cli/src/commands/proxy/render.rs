@@ -1,4 +1,4 @@
-//! The proxy of one host.
+//! Formats the state of one host's proxy.
 
 use mesh_core::api::{
     CircuitState, HeldLimit, ProxyView, RetriesLeft, SeenCircuit, SeenEndpoint, SeenName,
@@ -10,7 +10,7 @@ use mesh_core::resource::{Backend, CompiledRoute, ServiceRoutes};
 
 use crate::output::table;
 
-/// `mesh proxy status`.
+/// Formats the output of `mesh proxy status`.
 pub(super) fn proxy(view: &ProxyView) -> String {
     let ProxyView { node, revision, workers, open, routes, endpoints, .. } = view;
     let ProxyView { limits, retries, circuits, .. } = view;
@@ -56,7 +56,7 @@ pub(super) fn proxy(view: &ProxyView) -> String {
     out
 }
 
-/// How much of a limit this host lets through.
+/// Formats this host's share of a rate limit.
 fn share(limit: &HeldLimit) -> String {
     let percent = |share: u32| format!("{:.1} %", f64::from(share) * 100.0 / f64::from(WHOLE));
     match (limit.share, limit.leased) {
@@ -67,7 +67,7 @@ fn share(limit: &HeldLimit) -> String {
     }
 }
 
-/// `mesh proxy routes`.
+/// Formats the output of `mesh proxy routes`.
 pub(super) fn proxy_routes(view: &ProxyView) -> String {
     let rows = view.routes.iter().flat_map(|routes| {
         let first = routes.routes.iter().map(|route| row(view, routes, route));
@@ -98,7 +98,7 @@ fn backend(view: &ProxyView, backend: &Backend) -> String {
     format!("{service}{name} (weight {weight}, {})", up(view, service, subset.as_ref()))
 }
 
-/// How many endpoints of a service, or of its subset, the host would ask now.
+/// Formats how many endpoints of a service or subset are currently usable.
 fn up(view: &ProxyView, service: &ServiceName, subset: Option<&SubsetName>) -> String {
     let within = |one: &&SeenEndpoint| {
         one.service == *service && subset.is_none_or(|name| one.endpoint.subsets.contains(name))
@@ -112,7 +112,7 @@ fn ms(ms: u64) -> String {
     format!("{ms} ms")
 }
 
-/// `mesh proxy endpoints`.
+/// Formats the output of `mesh proxy endpoints`.
 pub(super) fn proxy_endpoints(view: &ProxyView) -> String {
     let rows = view.endpoints.iter().map(|one| {
         let SeenEndpoint { service, endpoint, in_flight, latency_us, .. } = one;
@@ -136,7 +136,7 @@ pub(super) fn proxy_endpoints(view: &ProxyView) -> String {
     )
 }
 
-/// What counts of a weight now, if that is not all.
+/// Formats an endpoint's weight, with its effective weight if that is lower.
 fn weight(whole: u32, now: Option<u32>) -> String {
     match now.filter(|now| *now < whole) {
         Some(now) => format!("{now} of {whole}"),
@@ -144,7 +144,7 @@ fn weight(whole: u32, now: Option<u32>) -> String {
     }
 }
 
-/// `mesh proxy names`.
+/// Formats the output of `mesh proxy names`.
 pub(super) fn proxy_names(view: &ProxyView) -> String {
     let rows = view.names.iter().map(|one| {
         let SeenName { service, address, ports, problem } = one;
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_say_how_much_of_them_is_here() {
+    fn status_shows_local_share_of_limits() {
         let want = "\
 node       web-7
 revision   1.42
@@ -268,7 +268,7 @@ search    3 of 64    closed";
     }
 
     #[test]
-    fn routes_say_how_many_of_whom_they_lead_to_are_up() {
+    fn routes_show_usable_endpoints_per_backend() {
         let backend = |subset: Option<&str>, weight| Backend {
             service: "orders".parse().unwrap(),
             id: samples::id("svc/orders"),
@@ -282,7 +282,7 @@ search    3 of 64    closed";
     }
 
     #[test]
-    fn endpoints_say_what_was_seen_of_them() {
+    fn endpoints_show_load_latency_and_state() {
         let want = "\
 SERVICE  INSTANCE  NODE  AGENT          WEIGHT     IN FLIGHT  LATENCY    STATE
 orders   orders-1  db-1  10.0.0.3:7443  100        2          1.3 ms     healthy
@@ -292,7 +292,7 @@ orders   orders-3  db-1  10.0.0.3:7443  100        2          2000.0 ms  left ou
     }
 
     #[test]
-    fn names_say_where_they_lead() {
+    fn names_show_address_and_ports() {
         let want = "\
 SERVICE  ADDRESS     PORTS     PROBLEM
 cache    127.64.0.2  none      port 6379 is left to redis-1

@@ -61,7 +61,7 @@ fn asked(args: &ProxyArgs, service: &ServiceName) -> bool {
     args.to.as_ref().is_none_or(|one| one == service)
 }
 
-/// What the agent says, if it knows the service asked about.
+/// Fetches the proxy's state. Fails if the proxy does not know the selected service.
 async fn of_service(context: &Context, args: &ProxyArgs) -> Result<ProxyView, CliError> {
     let view = view_of(context, &args.host).await?;
     let mut known = view.routes.iter().map(|routes| &routes.service);

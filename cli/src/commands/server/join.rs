@@ -10,7 +10,7 @@ use super::setup::{Planned, make_parents, refused};
 use crate::context::Context;
 use crate::error::CliError;
 
-/// Takes this host into a cluster that runs.
+/// Joins this host to a running cluster as a server.
 pub(super) async fn run(context: &Context, args: ServerJoinArgs) -> Result<(), CliError> {
     let token = context.join_token(TokenKind::JoinServer)?;
     let planned = Planned::new(&args.server)?;
@@ -22,7 +22,8 @@ pub(super) async fn run(context: &Context, args: ServerJoinArgs) -> Result<(), C
     let (server, level) = (args.member, FEATURE_LEVEL);
     let options = JoinOptions { config, token_file: token_file.clone(), server, level };
     let joined = meshd::bootstrap::join::join(options).await.map_err(|why| refused(&why));
-    // Used or not, it is of no more use here; whoever has the token can try again with it.
+    // This copy is not needed whether or not the join succeeded. The operator can retry with the
+    // original token.
     let _ = std::fs::remove_file(&token_file);
     let joined = joined?;
     planned.write()?;

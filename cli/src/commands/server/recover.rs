@@ -8,7 +8,8 @@ use crate::error::CliError;
 use crate::output::note;
 use crate::util::prompt::confirm;
 
-/// Goes on with this host's server alone, or with a backup if no server is left.
+/// Recovers the cluster with this host as its only server, from its own data or, if all servers are
+/// lost, from a backup.
 pub(super) async fn run(context: &Context, args: ServerRecoverArgs) -> Result<(), CliError> {
     let planned = Planned::new(&args.server)?;
     if let Some(backup) = &args.backup {
@@ -34,7 +35,7 @@ pub(super) async fn run(context: &Context, args: ServerRecoverArgs) -> Result<()
     })
 }
 
-/// Makes this host the first server of a mesh whose servers are all lost.
+/// Restores a backup on this host, making it the first server of a mesh whose servers are all lost.
 async fn begin_anew(
     context: &Context, planned: &Planned, backup: Vec<u8>, args: &ServerRecoverArgs,
 ) -> Result<(), CliError> {

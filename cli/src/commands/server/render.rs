@@ -5,7 +5,7 @@ use mesh_core::api::{AutopilotInfo, ServerHealth, ServerInfo, ServerStatus};
 use crate::output::table;
 use crate::util::time::coarse;
 
-/// The control servers.
+/// Formats the table of servers.
 pub(crate) fn servers(all: &[ServerInfo]) -> String {
     let rows = all.iter().map(|one| {
         vec![
@@ -21,7 +21,7 @@ pub(crate) fn servers(all: &[ServerInfo]) -> String {
     table(&["SERVER", "ROLE", "HEALTH", "ID", "LEVEL", "API", "RAFT"], rows)
 }
 
-/// The servers, and what happens to them by itself.
+/// Formats the table of servers, followed by the autopilot settings.
 pub(super) fn list(all: &[ServerInfo], leader: Option<&ServerStatus>) -> String {
     let autopilot = leader.and_then(|status| Some((status, status.autopilot.as_ref()?)));
     let autopilot = autopilot.map(|(status, rules)| format!("\n\n{}", rule(status, rules)));
@@ -52,7 +52,7 @@ pub(crate) fn role(server: &ServerInfo) -> &'static str {
     }
 }
 
-/// What the leader knows of a server.
+/// Formats a server's health as seen by the leader.
 fn health(health: Option<&ServerHealth>) -> String {
     let Some(health) = health else { return "unknown".to_owned() };
     let ServerHealth { well, for_ms, silent_ms, behind, same_state, clock_off_ms: _ } = health;
@@ -65,7 +65,7 @@ fn health(health: Option<&ServerHealth>) -> String {
     }
 }
 
-/// A server that answered so lately is not called silent.
+/// A server that responded within this time is not shown as unreachable.
 const SILENT_MS: u64 = 5_000;
 
 #[cfg(test)]
@@ -74,7 +74,7 @@ mod tests {
     use crate::commands::samples;
 
     #[test]
-    fn a_server_is_said_to_fare_as_the_leader_sees_it() {
+    fn health_reflects_the_leaders_view() {
         let base = ServerHealth {
             well: true,
             for_ms: 180_000,
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn the_list_ends_with_what_happens_by_itself() {
+    fn list_ends_with_autopilot_settings() {
         let mut status = samples::status();
         let rules = AutopilotInfo {
             dead_after_seconds: Some(259_200),

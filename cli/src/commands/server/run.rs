@@ -14,7 +14,7 @@ use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
 
-/// `mesh server`.
+/// Runs `mesh server`.
 pub(crate) async fn run(context: &Context, command: ServerCommand) -> Result<(), CliError> {
     match command {
         ServerCommand::List => list(context).await,
@@ -34,13 +34,13 @@ pub(crate) async fn run(context: &Context, command: ServerCommand) -> Result<(),
     }
 }
 
-/// The control servers, with what the leader's autopilot goes by.
+/// Lists the servers, with the leader's autopilot settings.
 pub(crate) async fn list(context: &Context) -> Result<(), CliError> {
     let credentials = context.credentials()?;
     let client = credentials.client(context.addresses())?;
     let all = client.servers(context.read()).await?.value;
     let leader = all.iter().find(|server| server.leader);
-    // The settings of whoever leads count; the list is worth showing without them.
+    // Only the leader's settings apply. The list is still useful without them.
     let status = match leader.map(|leader| credentials.client(vec![leader.api_address.clone()])) {
         Some(Ok(own)) => own.status().await.ok().map(|answer| answer.value),
         Some(Err(_)) | None => None,
@@ -48,7 +48,7 @@ pub(crate) async fn list(context: &Context) -> Result<(), CliError> {
     context.output.show(&all, || render::list(&all, status.as_ref()))
 }
 
-/// Makes the token; the server itself joins on its own host.
+/// Creates a join token. The new server then joins from its own host.
 async fn add(context: &Context, args: ServerAddArgs) -> Result<(), CliError> {
     let ServerAddArgs { server, ttl, out, wait } = args;
     let client = context.client()?;
@@ -103,5 +103,6 @@ async fn find(client: &Client, server: &ServerName) -> Result<Option<ServerInfo>
     Ok(all.into_iter().find(|one| one.name == *server))
 }
 
-/// A server that answered nothing for longer gives up its place: as servers judge it.
+/// A server that has been unreachable for longer than this can be replaced. The servers use the
+/// same threshold.
 const SILENT_MS: u64 = 5_000;

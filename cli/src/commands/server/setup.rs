@@ -12,7 +12,8 @@ use crate::error::CliError;
 use crate::util::files::{sets_nothing, settings_there};
 use crate::util::host_name::host_name;
 
-/// The settings of the server, and the file to write if there was none that says anything.
+/// The server's configuration, and the file to write if the existing one is missing or sets
+/// nothing.
 #[derive(Debug)]
 pub(crate) struct Planned {
     pub(crate) config: Config,
@@ -42,7 +43,7 @@ impl Planned {
                 settings.set(key, value);
             }
         }
-        // What is not set is made of the host's name, which may be no name.
+        // Defaults are derived from the host name, which may not be a valid server name.
         let host = host_name::<mesh_core::name::ServerName>("--name");
         let host = match (&server.name, host) {
             (_, Ok(host)) => host.to_string(),
@@ -54,7 +55,7 @@ impl Planned {
         Ok(Self { config, missing })
     }
 
-    /// Writes the settings file if there was none, so that meshd goes by the same.
+    /// Writes the configuration file if there was none, so that meshd uses the same settings.
     pub(crate) fn write(&self) -> Result<(), CliError> {
         match &self.missing {
             Some((path, text)) => write_public(path, text),
@@ -77,7 +78,7 @@ fn given(server: &ServerSettings) -> [(&'static str, Option<String>); 8] {
     ]
 }
 
-/// Writes `cli.toml` beside the admin token, unless there is one; says where it is.
+/// Writes `cli.toml` next to the admin token unless it exists. Returns its path if it was written.
 pub(crate) fn write_cli_settings(
     token: &Path, api_address: &str,
 ) -> Result<Option<PathBuf>, CliError> {
@@ -104,7 +105,7 @@ pub(crate) fn settings_flag(settings: Option<&Path>) -> String {
     }
 }
 
-/// Writes a file that all may read: it holds no secret.
+/// Writes a file with default permissions, because it holds no secret.
 fn write_public(path: &Path, text: &str) -> Result<(), CliError> {
     make_parent(path)?;
     let wrong = |why| CliError::file("write", path, why);
@@ -112,7 +113,7 @@ fn write_public(path: &Path, text: &str) -> Result<(), CliError> {
     file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).map_err(wrong)
 }
 
-/// Makes the directories that files go to, before anything is done that cannot be undone.
+/// Creates the parent directories of the output files before any irreversible step.
 pub(crate) fn make_parents(config: &Config, paths: &[&Path]) -> Result<(), CliError> {
     if let KekSource::File(path) = &config.kek {
         make_parent(path)?;
@@ -145,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_become_the_settings_file_that_meshd_reads() {
+    fn flags_are_written_to_the_meshd_config() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("meshd.toml");
         let at = path.to_str().unwrap();
@@ -167,7 +168,8 @@ mod tests {
         assert_eq!(again.config.raft, first.config.raft);
         let both = planned(&words).unwrap_err().to_string();
         assert!(both.contains("exists, so --name must stand in it"), "{both}");
-        // what packages bring is not in the way, and stays below what is set
+        // The packaged default file does not conflict with flags, and is kept below the new
+        // settings.
         let sample = Config::sample();
         std::fs::write(&path, &sample).unwrap();
         planned(&words).unwrap().write().unwrap();

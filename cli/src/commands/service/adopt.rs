@@ -1,4 +1,4 @@
-//! `mesh service adopt`: takes a systemd unit of this host into the mesh, or out of it.
+//! `mesh service adopt`: adds a local systemd unit to the mesh, or undoes that.
 
 pub(crate) mod templates;
 
@@ -24,14 +24,14 @@ use crate::error::CliError;
 use crate::output::note;
 use crate::util::subprocess;
 
-/// A file that is written or taken away.
+/// A file to write or remove.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Change {
     path: PathBuf,
     text: String,
 }
 
-/// Adopts a unit, or undoes that.
+/// Adopts a unit, or undoes its adoption.
 pub(super) async fn adopt(context: &Context, args: ServiceAdoptArgs) -> Result<(), CliError> {
     let unit = match args.unit.ends_with(".service") {
         true => args.unit.clone(),
@@ -77,7 +77,7 @@ fn shown(unit: &str, args: &ServiceAdoptArgs, changes: &[Change]) -> String {
     }
 }
 
-/// What is to be written for `unit`.
+/// Returns the files that need to be written to adopt `unit`.
 async fn plan(unit: &str, args: &ServiceAdoptArgs) -> Result<Vec<Change>, CliError> {
     let cgroup = cgroup(unit).await?;
     let cat = systemctl(&["cat", "--", unit]).await?;
@@ -107,12 +107,12 @@ async fn plan(unit: &str, args: &ServiceAdoptArgs) -> Result<Vec<Change>, CliErr
     missing(changes, unit)
 }
 
-/// Where a drop-in of `unit` with this name lies.
+/// Returns the path of the drop-in `name` for `unit`.
 fn beside(unit: &str, args: &ServiceAdoptArgs, name: &str) -> PathBuf {
     args.units_dir.join(format!("{unit}.d")).join(name)
 }
 
-/// The drop-in that a former release wrote for `unit`, if it is still there.
+/// Returns the path of the drop-in that an earlier release wrote for `unit`, if it exists.
 fn former(unit: &str, args: &ServiceAdoptArgs) -> Result<Option<PathBuf>, CliError> {
     let path = beside(unit, args, FORMER_DROP_IN);
     match std::fs::read_to_string(&path).map(|text| whose(&text, unit)) {
@@ -130,8 +130,8 @@ fn in_the_way(path: &Path, unit: &str) -> CliError {
     ))
 }
 
-/// Those of `changes` that are still to be made, so that a unit can be adopted twice. What others wrote
-/// stays as it is.
+/// Returns the `changes` that have not been made yet, so that adoption is idempotent. Files that
+/// were written or edited by hand are never overwritten.
 fn missing(changes: Vec<Change>, unit: &str) -> Result<Vec<Change>, CliError> {
     let mut left = Vec::new();
     for change in changes {
@@ -145,7 +145,7 @@ fn missing(changes: Vec<Change>, unit: &str) -> Result<Vec<Change>, CliError> {
     Ok(left)
 }
 
-/// The cgroup of a unit that runs.
+/// Returns the cgroup of a running unit.
 async fn cgroup(unit: &str) -> Result<String, CliError> {
     let shown = systemctl(&["show", "--property=LoadState,ControlGroup", "--", unit]).await?;
     let property = |name: &str| {
@@ -171,14 +171,14 @@ async fn systemctl(words: &[&str]) -> Result<String, CliError> {
     }
 }
 
-/// This program, as units name it.
+/// Returns the path of this executable, for use in unit files.
 fn own_path() -> String {
     let own = std::env::current_exe().ok().map(|path| path.display().to_string());
     own.filter(|path| !path.contains(char::is_whitespace))
         .unwrap_or_else(|| "/usr/bin/mesh".to_owned())
 }
 
-/// The instances of host files in `dir` that are recognised by one of these `units`.
+/// Returns the instances in the host files of `dir` whose `unit` is one of `units`.
 fn declared(dir: &Path, units: &[&str]) -> Result<Vec<InstanceFile>, CliError> {
     let is_of =
         |file: &InstanceFile| file.unit.as_deref().is_some_and(|unit| units.contains(&unit));
@@ -190,7 +190,7 @@ fn declared(dir: &Path, units: &[&str]) -> Result<Vec<InstanceFile>, CliError> {
     Ok(found)
 }
 
-/// Refuses a service or a port that is not what host files say of `unit` already.
+/// Fails if the requested service or port conflicts with the existing declaration of `unit`.
 fn is_as_asked(
     unit: &str, args: &ServiceAdoptArgs, declared: &[InstanceFile],
 ) -> Result<(), CliError> {
@@ -240,7 +240,7 @@ fn names(unit: &str, args: &ServiceAdoptArgs) -> Result<(InstanceId, ServiceName
     Ok((id.map_err(|why| wrong(why.to_string()))?, service))
 }
 
-/// The one port on which the unit listens.
+/// Returns the port from `--port`, or else the only port that the unit listens on.
 fn port(unit: &str, cgroup: &str, args: &ServiceAdoptArgs) -> Result<u16, CliError> {
     if let Some(port) = args.port {
         return Ok(port);
@@ -265,7 +265,7 @@ fn port(unit: &str, cgroup: &str, args: &ServiceAdoptArgs) -> Result<u16, CliErr
     }
 }
 
-/// What was written for `unit`, as it is now.
+/// Returns the files that were generated for `unit`, with their current contents.
 fn written(unit: &str, args: &ServiceAdoptArgs) -> Result<Vec<Change>, CliError> {
     let mut found = host_files(&args.services_dir)?;
     for drop_in in [DROP_IN, FORMER_DROP_IN].map(|name| beside(unit, args, name)) {
@@ -304,21 +304,22 @@ fn write(change: &Change) -> Result<(), CliError> {
     std::fs::write(&change.path, &change.text).map_err(wrong)
 }
 
-/// Removes a file, and a directory of drop-ins that is empty then.
+/// Removes a file, and its drop-in directory if that becomes empty.
 fn take_away(path: &Path) -> Result<(), CliError> {
     std::fs::remove_file(path).map_err(|why| CliError::file("remove", path, why))?;
     let is_drop_in = path.ends_with(DROP_IN) || path.ends_with(FORMER_DROP_IN);
     if let Some(dir) = path.parent().filter(|_| is_drop_in) {
-        // Others may have drop-ins there.
+        // This fails, harmlessly, if the directory contains other drop-ins.
         let _ = std::fs::remove_dir(dir);
     }
     Ok(())
 }
 
-/// Behind all others, such as the `override.conf` of `systemctl edit`: it puts the unit's own commands to
-/// stop behind ours, and one that came later would take ours away.
+/// The name sorts after other drop-ins, such as the `override.conf` of `systemctl edit`. This
+/// drop-in moves the unit's own `ExecStop` commands after the drain, and a later one could clear
+/// the drain command.
 const DROP_IN: &str = "zz-mesh.conf";
-/// Its name in former releases.
+/// The drop-in's name in earlier releases.
 const FORMER_DROP_IN: &str = "50-mesh.conf";
 
 #[cfg(test)]
@@ -363,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_taken_away_exactly() {
+    fn undo_removes_exactly_the_generated_files() {
         let dir = tempfile::tempdir().unwrap();
         let args = args(dir.path());
         std::fs::create_dir_all(args.services_dir.join("x")).unwrap();
@@ -421,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn the_drop_in_of_a_former_release_is_found() {
+    fn legacy_drop_in_is_found() {
         let dir = tempfile::tempdir().unwrap();
         let args = args(dir.path());
         let unit = "web.service";
@@ -445,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_changed_since_is_left_alone() {
+    fn edited_files_are_not_removed() {
         let dir = tempfile::tempdir().unwrap();
         let args = args(dir.path());
         let text = format!("{}\n# no seal\n[instance.web]\n", header("web.service"));

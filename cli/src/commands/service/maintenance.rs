@@ -1,4 +1,4 @@
-//! How instances of this host are, and whether they are in service: by their agent.
+//! Health updates, maintenance and draining for this host's instances, through the local agent.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,12 +13,12 @@ use crate::context::Context;
 use crate::error::{CliError, count};
 use crate::output::note;
 
-/// How often it is asked whether a drain is over.
+/// How often to check whether a drain has finished.
 const DRAIN_POLL: Duration = Duration::from_millis(100);
-/// How long an agent may be without a server before a drain is no longer waited for.
+/// How long the agent may be disconnected from the servers before waiting for a drain is abandoned.
 const DRAIN_ALONE: Duration = Duration::from_secs(3);
 
-/// What is said of an instance.
+/// The health status to report for an instance.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Word {
     Pass,
@@ -26,7 +26,7 @@ pub(super) enum Word {
     Fail,
 }
 
-/// Says how an instance is.
+/// Reports an instance's health to the agent.
 pub(super) async fn word(context: &Context, args: WordArgs, word: Word) -> Result<(), CliError> {
     let (good, text) = match word {
         Word::Pass => (true, args.note),
@@ -40,7 +40,7 @@ pub(super) async fn word(context: &Context, args: WordArgs, word: Word) -> Resul
     context.output.show(&value, || format!("{} {state}", told.join(", ")))
 }
 
-/// Takes instances out of service, or back.
+/// Turns maintenance mode on or off.
 pub(super) async fn maintenance(context: &Context, args: MaintenanceArgs) -> Result<(), CliError> {
     let reason = match args.switch {
         Switch::On => Some(args.reason),
@@ -61,7 +61,7 @@ pub(super) async fn maintenance(context: &Context, args: MaintenanceArgs) -> Res
     })
 }
 
-/// Takes instances back that were drained.
+/// Returns drained instances to service.
 pub(super) async fn undrain(
     context: &Context, name: &InstanceId, socket: &SocketArgs,
 ) -> Result<(), CliError> {
@@ -71,7 +71,8 @@ pub(super) async fn undrain(
     context.output.show(&value, || format!("{}: not drained any more", changed.join(", ")))
 }
 
-/// Has callers go elsewhere; with `--wait`, returns when it is safe to stop.
+/// Drains instances, so that callers use other endpoints. With `--wait`, returns when it is safe to
+/// stop them.
 pub(super) async fn drain(context: &Context, args: DrainArgs) -> Result<(), CliError> {
     let until = Instant::now() + args.limit;
     let request = Request::ServiceDrain { name: args.name.to_string(), reason: Some(args.reason) };
@@ -87,14 +88,14 @@ pub(super) async fn drain(context: &Context, args: DrainArgs) -> Result<(), CliE
     })
 }
 
-/// Returns once nobody calls `name` any more.
+/// Waits until `name` receives no more traffic.
 async fn wait(socket: &Path, name: &InstanceId, until: Instant) -> Result<(), CliError> {
     let mut told = String::new();
     let mut alone: Option<Instant> = None;
     loop {
         let request = Request::ServiceDrained { name: name.to_string() };
         let drained: Drained = match ask(socket, &request).await {
-            // another process of the agent takes over
+            // The agent may be in the middle of a hot restart.
             Err(CliError::Unavailable(_)) if Instant::now() < until => {
                 sleep(DRAIN_POLL).await;
                 continue;
@@ -102,8 +103,8 @@ async fn wait(socket: &Path, name: &InstanceId, until: Instant) -> Result<(), Cl
             answered => answered?,
         };
         let Some(left) = left(&drained) else { return Ok(()) };
-        // An agent changes servers now and then. If there is none, nobody can tell the callers: they will
-        // find out by themselves, and nothing is to wait for.
+        // Agents switch servers occasionally, so tolerate a short disconnect. Without a server the
+        // callers cannot be notified and will only notice failures, so waiting longer is pointless.
         alone = if drained.connected { None } else { alone.or_else(|| Some(Instant::now())) };
         if alone.is_some_and(|since| since.elapsed() >= DRAIN_ALONE) {
             return Err(CliError::Refused(format!("{name} is marked, but {left}")));
@@ -119,7 +120,7 @@ async fn wait(socket: &Path, name: &InstanceId, until: Instant) -> Result<(), Cl
     }
 }
 
-/// What keeps it from being safe to stop. Pure.
+/// Returns why it is not yet safe to stop, or `None` if it is.
 fn left(drained: &Drained) -> Option<String> {
     match drained {
         Drained { connected: false, .. } => Some(
@@ -140,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_safe_once_all_know_and_nothing_is_under_way() {
+    fn drain_is_safe_once_callers_are_notified_and_idle() {
         let cases = [
             (true, true, 0, None),
             (true, true, 1, Some("1 call of before did not end yet")),

@@ -7,7 +7,7 @@ use mesh_core::policy::Protocol;
 use crate::agent_socket::HostServices;
 use crate::output::{plain, table};
 
-/// All services.
+/// Formats the list of services.
 pub(super) fn services(all: &[ServiceSummary]) -> String {
     if all.is_empty() {
         return "no services yet: register one on its host by `mesh service add`".to_owned();
@@ -27,7 +27,8 @@ pub(super) fn services(all: &[ServiceSummary]) -> String {
     if out.is_empty() { services } else { format!("{services}\n\n{}", out.join("\n")) }
 }
 
-/// Who of a service takes no new calls, why, and how that ends.
+/// Returns a line for each out-of-service instance, with the reason and the command that restores
+/// it.
 pub(crate) fn out_of_service(one: &ServiceSummary) -> Vec<String> {
     let line = |OutOfService { node, instance, reason }: &OutOfService| {
         let undo = match reason.starts_with(MAINTENANCE) {
@@ -40,7 +41,7 @@ pub(crate) fn out_of_service(one: &ServiceSummary) -> Vec<String> {
     one.out.iter().map(line).collect()
 }
 
-/// One service, with its instances and its policy.
+/// Formats one service with its instances and policy.
 pub(super) fn service(answer: &ServiceAnswer) -> String {
     let one = &answer.summary;
     let mut out = format!(
@@ -74,7 +75,7 @@ pub(super) fn service(answer: &ServiceAnswer) -> String {
     }
 }
 
-/// Instances, for `mesh node show`.
+/// Formats instances for `mesh node show`.
 pub(crate) fn instances(all: &[Instance]) -> String {
     let rows = all.iter().map(|instance| {
         let spec = &instance.spec;
@@ -95,7 +96,7 @@ pub(crate) fn instances(all: &[Instance]) -> String {
     table(&["INSTANCE", "SERVICE", "PORT", "META", "CALLS", "HEALTH", "FAILING"], rows)
 }
 
-/// What this host declares, and what is wrong with it.
+/// Formats this host's instances and the problems in its host files.
 pub(super) fn host_services(host: &HostServices) -> String {
     let rows = host.services.iter().map(|one| {
         vec![
@@ -133,7 +134,7 @@ fn meta(instance: &Instance) -> String {
     pairs.join(",")
 }
 
-/// Text of several lines without other control characters.
+/// Replaces the control characters in `text`, except line breaks.
 fn lines(text: &str) -> String {
     text.lines().map(plain).collect::<Vec<_>>().join("\n")
 }
@@ -169,7 +170,7 @@ db-1: orders-2 of orders takes no new calls (drained): `mesh service undrain ord
     }
 
     #[test]
-    fn a_service_shows_instances_and_policy() {
+    fn service_shows_instances_and_policy() {
         let want = "\
 service   orders
 identity  spiffe://0123456789ab.mesh.internal/ns/default/dc/dc1/svc/orders
@@ -187,7 +188,7 @@ protocol = \"http\"";
     }
 
     #[test]
-    fn the_host_shows_what_is_wrong() {
+    fn host_services_show_file_problems() {
         let web = HostService {
             instance: "web-1".into(),
             service: "web".into(),

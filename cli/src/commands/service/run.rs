@@ -36,13 +36,13 @@ pub(crate) async fn run(context: &Context, command: ServiceCommand) -> Result<()
     }
 }
 
-/// The services of the mesh.
+/// Lists the mesh's services.
 pub(crate) async fn services(context: &Context) -> Result<(), CliError> {
     let all = context.client()?.services(context.read()).await?.value;
     context.output.show(&all, || render::services(&all))
 }
 
-/// One service of the mesh.
+/// Shows one service.
 pub(crate) async fn show(context: &Context, service: &ServiceName) -> Result<(), CliError> {
     let answer = context.client()?.service(service, context.read()).await?.value;
     context.output.show(&answer, || render::service(&answer))
@@ -69,7 +69,7 @@ async fn add(context: &Context, args: ServiceAddArgs) -> Result<(), CliError> {
     })
 }
 
-/// The host file that the flags amount to.
+/// Builds the host file that is equivalent to the command-line flags.
 fn host_file(args: &ServiceAddArgs) -> Result<String, CliError> {
     let missing = || CliError::Usage("expected a service and --port, or --file".to_owned());
     let service = args.service.as_ref().ok_or_else(missing)?;
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_amount_to_a_host_file() {
+    fn flags_produce_a_host_file() {
         let words = [
             "web",
             "--port",

@@ -1,4 +1,4 @@
-//! The slowest calls, two lines each.
+//! Formats the slowest requests, two lines each.
 
 use std::time::Duration;
 
@@ -10,12 +10,13 @@ use crate::output::plain;
 use crate::util::numbers::{percent, took};
 use crate::util::time::coarse;
 
-/// Characters of a line: a terminal has no fewer.
+/// The line width, which fits any terminal.
 const COLUMNS: usize = 80;
-/// Hosts that are named as silent.
+/// Maximum number of unresponsive hosts listed.
 const MISSING_SHOWN: usize = 5;
 
-/// The slowest calls of the time `since`, of `service` or of all, and who did not tell of theirs.
+/// Formats the slowest requests within `since`, for `service` or for all services, and lists the
+/// hosts that did not respond.
 pub(super) fn slow(answer: &SlowAnswer, since: Duration, service: Option<&ServiceName>) -> String {
     let SlowAnswer { calls, asked, missing } = answer;
     let mut out: Vec<String> = calls.iter().map(call).collect();
@@ -49,7 +50,7 @@ fn call(call: &SlowCall) -> String {
     format!("{}\n{}", fitting(&first), fitting(&second))
 }
 
-/// `line` as far as a terminal is wide; JSON has all of it.
+/// Truncates `line` to the terminal width. The JSON output is not truncated.
 fn fitting(line: &str) -> String {
     let line = plain(line);
     if line.chars().count() <= COLUMNS {
@@ -84,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_says_where_its_time_went() {
+    fn slow_request_shows_its_longest_stage() {
         let app = Stages { connect_us: 40_000, app_us: 4_160_000, ..Stages::default() };
         let place = Stages { place_us: 900_000, ..Stages::default() };
         let long = format!("/{}", "x".repeat(90));

@@ -18,7 +18,7 @@ use crate::util::input::{is_stdin, read_stdin};
 use crate::util::prompt::confirm;
 use crate::util::time::relative;
 
-/// `mesh snapshot`.
+/// Runs `mesh snapshot`.
 pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(), CliError> {
     match command {
         SnapshotCommand::Save { file } => save(context, &file).await,
@@ -27,7 +27,8 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
     }
 }
 
-/// Saves to a file beside, then renames: a backup is there whole or not at all.
+/// Saves to a temporary file and then renames it, so that a partial backup never has the final
+/// name.
 async fn save(context: &Context, path: &Path) -> Result<(), CliError> {
     let client = context.client()?;
     if is_stdin(path) {
@@ -46,7 +47,7 @@ async fn save(context: &Context, path: &Path) -> Result<(), CliError> {
         std::fs::rename(&beside, path).map_err(wrong).map(|()| bytes)
     });
     let bytes = renamed.inspect_err(|_| {
-        // What counts is the first error.
+        // Ignore a cleanup failure, so that the original error is reported.
         let _ = std::fs::remove_file(&beside);
     })?;
     let value = serde_json::json!({ "file": path, "bytes": bytes });
@@ -91,7 +92,7 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, CliError> {
     files::read_bounded(path, max).map_err(|why| CliError::Refused(Chain(&why).to_string()))
 }
 
-/// Says how far a long save has come.
+/// A file writer that prints the progress of a long save.
 struct Counted {
     file: tokio::fs::File,
     bytes: u64,

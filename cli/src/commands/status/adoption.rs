@@ -1,4 +1,5 @@
-//! `mesh status --adoption`: how much of what is called is on the mesh, and who still calls in plain.
+//! `mesh status --adoption`: how much traffic goes through the mesh, and which clients still use
+//! plaintext.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,47 +14,47 @@ use crate::output::table;
 use crate::util::numbers::percent;
 use crate::util::traffic::{notes, span};
 
-/// See the module.
+/// The adoption report: each service's traffic by transport, and the remaining plaintext clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Adoption {
     window: Window,
     /// Every service of the mesh.
     services: BTreeMap<ServiceName, Ways>,
-    /// Who called in plain, most calls first.
+    /// The plaintext clients, busiest first.
     callers: Vec<PlainCaller>,
 }
 
-/// How a service was called: requests and connections.
+/// A service's requests and connections by transport.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 struct Ways {
     mtls: u64,
     same_host: u64,
     plain: u64,
-    /// Whether calls in plain are counted on any of its hosts.
+    /// Whether plaintext connections are counted on any of its hosts.
     counted: bool,
-    /// Where its own port answers without the agent, such as `db-1 10.0.0.3:5432`.
+    /// Where its port is reachable without the agent, such as `db-1 10.0.0.3:5432`.
     open: BTreeSet<String>,
 }
 
-/// An address that called a service in plain.
+/// An address that connected to a service in plaintext.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 struct PlainCaller {
     from: String,
-    /// The host of the mesh that has the address.
+    /// The node that has this address, if any.
     node: Option<String>,
     service: ServiceName,
     connections: u64,
 }
 
 impl Adoption {
-    /// Whether nobody called in plain, and nobody could have unseen.
+    /// Returns whether there were no plaintext connections, and none could have gone uncounted.
     pub(crate) fn is_done(&self) -> bool {
         let unseen = |ways: &Ways| !ways.open.is_empty() && !ways.counted;
         self.callers.is_empty() && !self.services.values().any(unseen)
     }
 }
 
-/// Puts together what servers and agents say. Pure.
+/// Builds the report from the data of the servers and agents.
 pub(super) fn adopted(
     answer: &EdgesAnswer, services: &[ServiceSummary], nodes: &[Node],
     (agents, instances): (&[AgentStatus], &[Instance]),
@@ -92,7 +93,7 @@ pub(super) fn adopted(
     Adoption { window: answer.window.clone(), services, callers }
 }
 
-/// The same for people.
+/// Formats the adoption report.
 pub(super) fn adoption(adoption: &Adoption) -> String {
     let Adoption { window, services, callers } = adoption;
     if services.is_empty() {
@@ -159,7 +160,7 @@ mod tests {
             .iter()
             .map(|name| ServiceSummary { service: name.parse().unwrap(), ..sample.clone() })
             .collect();
-        // db-1 of db answers at 10.0.0.3:5432 without its agent
+        // In the sample, db is reachable without its agent on db-1 at 10.0.0.3:5432.
         let Said { agents, instances, nodes, .. } = samples::said();
         let adoption = adopted(&answer, &services, &nodes, (&agents, &instances));
         let text = super::adoption(&adoption);
@@ -167,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn who_still_calls_in_plain_is_named_and_what_nobody_counts_too() {
+    fn plaintext_clients_and_uncounted_ports_are_listed() {
         let edges = vec![
             edge("web", "orders", &[(Wire::Mtls, 90), (Wire::Host, 10)]),
             edge("10.0.9.9", "orders", &[(Wire::Plain, 100)]),
@@ -194,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_done_once_nobody_calls_in_plain_and_nobody_could_unseen() {
+    fn adoption_is_done_without_plaintext_or_uncounted_ports() {
         let watched = || edge("unknown", "db", &[(Wire::Plain, 0)]);
         assert!(said(vec![watched()], &["db", "web"]).0.is_done());
         assert!(!said(vec![], &["db", "web"]).0.is_done(), "nobody counts");

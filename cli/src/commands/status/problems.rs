@@ -1,4 +1,4 @@
-//! What is wrong with the mesh, and what to do about it.
+//! Detects the problems that `mesh status` and `mesh doctor` report, each with a suggested fix.
 
 use std::fmt;
 
@@ -15,14 +15,14 @@ use crate::error::count;
 use crate::output::plain;
 use crate::util::time::relative;
 
-/// Something that is wrong. As text and in JSON it is its line of `mesh status`.
+/// A problem with the mesh. It is displayed and serialized as its line in `mesh status`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Problem {
-    /// What is wrong, for people.
+    /// A description of the problem.
     pub(crate) found: String,
-    /// The end of its line, which has no other place for what to do.
+    /// Advice appended to the line in `mesh status`, which does not show `fix`.
     advice: String,
-    /// What to do: a command where there is one.
+    /// The suggested fix, as a command where possible.
     pub(crate) fix: String,
 }
 
@@ -31,7 +31,7 @@ impl Problem {
         Self { found: found.into(), advice: String::new(), fix: fix.into() }
     }
 
-    /// The same, with `advice` at the end of its line; who shows the fix leaves that out.
+    /// Appends `advice` to the problem's line. Output that shows `fix` omits it.
     pub(crate) fn advising(self, advice: impl Into<String>) -> Self {
         Self { advice: advice.into(), ..self }
     }
@@ -49,7 +49,7 @@ impl Serialize for Problem {
     }
 }
 
-/// Everything that is wrong, in the order in which it is told.
+/// Returns all problems in display order.
 pub(super) fn all(said: &Said, now: UnixMillis) -> Vec<Problem> {
     let Said { status, servers, agents, nodes, instances, services: _, ca } = said;
     let mut found = quorum_problems(status, servers);
@@ -63,7 +63,7 @@ pub(super) fn all(said: &Said, now: UnixMillis) -> Vec<Problem> {
         found.extend(agent.report.exposed.iter().map(|port| exposed(agent, port, instances)));
         found.extend(agent.report.warnings.iter().map(|text| {
             let text = format!("{}: {}", agent.node, plain(text));
-            Problem::new(text, "mend it there: docs/hosts.md has every key")
+            Problem::new(text, "mend it there: docs/reference/service-files.md has every key")
         }));
     }
     for node in nodes.iter().filter(|node| !agents.iter().any(|agent| agent.node == node.name)) {
@@ -72,14 +72,14 @@ pub(super) fn all(said: &Said, now: UnixMillis) -> Vec<Problem> {
     }
     found.extend(suspects(nodes));
     found.extend(servers.iter().filter_map(|server| own_certificate(server, now)));
-    // The servers say in these what to do.
+    // These warnings from the servers already say what to do.
     let of_ca = ca.iter().flat_map(|ca| &ca.warnings);
     found.extend(of_ca.map(|text| Problem::new(plain(text), SEE_CA)));
     found.extend(status.warnings.iter().map(|text| Problem::new(plain(text), SEE_TOKENS)));
     found
 }
 
-/// Why the servers can change nothing, if they cannot.
+/// Returns the problems that prevent the servers from committing writes.
 pub(crate) fn quorum_problems(status: &ServerStatus, servers: &[Asked]) -> Vec<Problem> {
     let mut found = Vec::new();
     if status.leader.is_none() {
@@ -108,7 +108,7 @@ fn silent(server: &Asked) -> Option<Problem> {
     ))
 }
 
-/// Servers of one revision have one state.
+/// Finds servers whose state hash differs from that of others at the same revision.
 fn differing(servers: &[Asked]) -> Vec<Problem> {
     let known = servers.iter().filter_map(|one| Some((&one.info.name, one.status.as_ref()?)));
     let alike = |status: &ServerStatus| {
@@ -121,7 +121,7 @@ fn differing(servers: &[Asked]) -> Vec<Problem> {
         let others = known.clone().map(|(_, other)| other);
         let others = others.filter(|other| other.revision == status.revision);
         others.clone().any(|other| {
-            // of two alone nobody can tell which is right
+            // In a tie it is unknown which is right, so both are reported.
             other.state_hash != status.state_hash && alike(other) >= alike(status)
         })
     };
@@ -173,7 +173,7 @@ fn agent_problems(agent: &AgentStatus, late_ms: u64, now: UnixMillis) -> Vec<Pro
     found
 }
 
-/// What an exposed port means; `instances` tell whose it is.
+/// Returns the problem for an exposed port. `instances` is used to look up its service.
 fn exposed(agent: &AgentStatus, port: &ExposedPort, instances: &[Instance]) -> Problem {
     let known = instances.iter().find(|i| i.node == agent.node && i.spec.id == port.instance);
     let service = known.map_or_else(String::new, |i| format!(" of service {}", i.spec.service));
@@ -185,7 +185,8 @@ fn exposed(agent: &AgentStatus, port: &ExposedPort, instances: &[Instance]) -> P
     Problem::new(text, fix).advising("; let it listen on 127.0.0.1")
 }
 
-/// Nodes that fell silent together are not taken for gone at once: that may be the servers' fault.
+/// Reports suspect nodes. Nodes that become unreachable together are not marked as gone
+/// immediately, because the fault may be on the servers' side.
 fn suspects(nodes: &[Node]) -> Option<Problem> {
     let silent = nodes.iter().filter(|node| node.liveness == Liveness::Suspect).count();
     (silent > 0).then(|| {
@@ -201,7 +202,8 @@ fn suspects(nodes: &[Node]) -> Option<Problem> {
     })
 }
 
-/// A server renews its certificate at half of its life, as agents do.
+/// Reports a server certificate whose renewal is overdue. Like agents, servers renew at half of the
+/// lifetime.
 fn own_certificate(server: &Asked, now: UnixMillis) -> Option<Problem> {
     let end = server.status.as_ref()?.certificate_ends?;
     let (name, when) = (&server.info.name, relative(end, now));
@@ -212,7 +214,7 @@ fn own_certificate(server: &Asked, now: UnixMillis) -> Option<Problem> {
     })
 }
 
-/// The life of a certificate, if the servers were not told otherwise.
+/// The default certificate lifetime.
 const DAY_MILLIS: u64 = 24 * 3_600_000;
 
 const NO_QUORUM: &str = "\
@@ -232,7 +234,7 @@ mod tests {
     use crate::commands::samples::{self, NOW};
 
     #[test]
-    fn a_server_with_another_state_is_named() {
+    fn diverged_server_is_reported() {
         let at = |name: &str, revision: u64, hash: &str| {
             let mut asked = samples::asked().remove(0);
             asked.info.name = name.parse().unwrap();
@@ -260,10 +262,11 @@ mod tests {
         }
     }
 
-    /// Puts one thing wrong with a mesh that is well.
+    /// Introduces one fault into a healthy mesh.
     type Harm = fn(&mut Said);
 
-    /// Each kind of problem: a part of its line in `mesh status`, and one of its fix.
+    /// Each kind of problem, with an excerpt of its line in `mesh status` and an excerpt of its
+    /// fix.
     const KINDS: &[(Harm, &str, &str)] = &[
         (|s| s.status.leader = None, "have no leader, so nothing can change: a", "server recover"),
         (|s| hush(&mut s.servers[0]), "1 of 2 voting servers answer", "server recover"),
@@ -310,7 +313,7 @@ mod tests {
         (
             |s| s.agents[0].report.warnings = vec!["a.toml: no".to_owned()],
             "web-7: a.toml: no",
-            "docs/hosts.md",
+            "docs/reference/service-files.md",
         ),
         (|s| s.agents.clear(), "web-7: its agent has not connected", "enable --now mesh-agent"),
         (
@@ -333,7 +336,7 @@ mod tests {
     ];
 
     #[test]
-    fn each_kind_of_problem_leads_to_its_fix() {
+    fn each_kind_of_problem_has_a_fix() {
         for (harm, line, fix) in KINDS {
             let mut said = samples::said();
             said.agents.retain(|agent| agent.connected);
@@ -353,7 +356,7 @@ mod tests {
         (server.status, server.error) = (None, Some("no".to_owned()));
     }
 
-    /// What the first server says of itself.
+    /// Returns the first server's own status.
     fn own(said: &mut Said) -> &mut ServerStatus {
         said.servers[0].status.as_mut().unwrap()
     }
@@ -362,7 +365,7 @@ mod tests {
         said.agents[0].report.leaves.values_mut().for_each(|leaf| *leaf = end);
     }
 
-    /// Backups of which the last is long ago.
+    /// Returns a backup status whose last backup is long overdue.
     fn backups(error: Option<&str>) -> BackupInfo {
         let last = BackupDone { at: UnixMillis(0), file: String::new(), bytes: 7, revision: None };
         BackupInfo {

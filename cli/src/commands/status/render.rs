@@ -1,4 +1,4 @@
-//! `mesh status`: is the mesh well?
+//! Evaluates and formats the mesh's health for `mesh status`.
 
 use mesh_core::api::{
     AgentStatus, CaStatus, RotationInfo, ServerInfo, ServerStatus, ServiceSummary,
@@ -17,38 +17,38 @@ use crate::error::count;
 use crate::output::{bad, good, plain, table};
 use crate::util::time::relative;
 
-/// Everything `mesh status` goes by.
+/// The result of `mesh status`.
 #[derive(Debug, Serialize)]
 pub(crate) struct Health {
-    /// Whether nothing is wrong.
+    /// Whether there are no problems.
     pub(crate) ok: bool,
-    /// What is wrong, for people.
+    /// The problems found.
     pub(crate) problems: Vec<Problem>,
-    /// What is worth knowing, and no fault.
+    /// Informational notes.
     pub(crate) notes: Vec<String>,
-    /// The server asked.
+    /// The status of the server that was queried first.
     pub(crate) status: ServerStatus,
-    /// The control servers, each asked itself.
+    /// The servers, each queried directly.
     pub(crate) servers: Vec<Asked>,
     /// The agents.
     pub(crate) agents: Vec<AgentStatus>,
-    /// The CA, if the server knows of it.
+    /// The CA's status, if the server reports it.
     pub(crate) ca: Option<CaStatus>,
 }
 
-/// A control server, and what it says of itself.
+/// A server and the result of querying its status directly.
 #[derive(Debug, Serialize)]
 pub(crate) struct Asked {
-    /// What the server asked first says of it.
+    /// The server's entry in the member list.
     pub(crate) info: ServerInfo,
-    /// Its own state, if it answered.
+    /// Its own status, if it responded.
     pub(crate) status: Option<ServerStatus>,
-    /// Why it did not answer.
+    /// The error, if it did not respond.
     pub(crate) error: Option<String>,
 }
 
 impl Asked {
-    /// What `info`'s server answered.
+    /// Combines a server's entry with the result of its status query.
     pub(crate) fn new(info: ServerInfo, status: Result<ServerStatus, String>) -> Self {
         match status {
             Ok(status) => Self { info, status: Some(status), error: None },
@@ -57,26 +57,26 @@ impl Asked {
     }
 }
 
-/// What the servers said.
+/// The responses from which the mesh's health is evaluated.
 #[derive(Debug)]
 pub(crate) struct Said {
-    /// The server asked.
+    /// The status of the server that was queried first.
     pub(crate) status: ServerStatus,
-    /// The control servers, each asked itself.
+    /// The servers, each queried directly.
     pub(crate) servers: Vec<Asked>,
     /// The agents.
     pub(crate) agents: Vec<AgentStatus>,
     /// The nodes.
     pub(crate) nodes: Vec<Node>,
-    /// The instances of those nodes that have exposed ports.
+    /// The instances of the nodes that have exposed ports.
     pub(crate) instances: Vec<Instance>,
     /// The services.
     pub(crate) services: Vec<ServiceSummary>,
-    /// The CA, if the server knows of it.
+    /// The CA's status, if the server reports it.
     pub(crate) ca: Option<CaStatus>,
 }
 
-/// Finds what is wrong. Pure: `now` tells which certificates have ended.
+/// Evaluates the mesh's health. `now` determines which certificates have expired.
 pub(super) fn judge(said: Said, now: UnixMillis) -> Health {
     let problems = problems::all(&said, now);
     let Said { status, servers, agents, nodes, instances: _, services, ca } = said;
@@ -94,7 +94,7 @@ fn drained(node: &Node) -> Option<String> {
     Some(format!("{} takes no new calls{because}: `mesh node undrain {0}`", node.name))
 }
 
-/// How far a rotation of the CA is, in a line.
+/// Summarizes the progress of a CA rotation in one line.
 fn rotation(rotation: &RotationInfo) -> String {
     let RotationInfo { number, phase, waiting, waiting_count, .. } = rotation;
     let first: Vec<String> = waiting.iter().take(3).map(|one| one.node.to_string()).collect();
@@ -121,7 +121,7 @@ fn notes(status: &ServerStatus) -> Vec<String> {
     notes
 }
 
-/// How far an agent is from what it should have; `None` if it has it.
+/// Describes how far an agent's config is behind, or returns `None` if it is current.
 pub(super) fn behind(agent: &AgentStatus) -> Option<String> {
     let (has, wants) = (agent.report.applied, agent.wanted);
     if has >= wants {
@@ -140,7 +140,7 @@ fn first_end(agent: &AgentStatus) -> Option<UnixMillis> {
     agent.report.leaves.values().min().copied()
 }
 
-/// `health` as text.
+/// Formats `health`.
 pub(super) fn status(health: &Health, now: UnixMillis) -> String {
     let mut parts = vec![head(&health.status), servers(&health.servers)];
     if health.agents.is_empty() {
@@ -229,7 +229,7 @@ mod tests {
     use super::*;
     use crate::commands::samples::{self, NOW};
 
-    /// What is wrong, as it is told.
+    /// Returns the problems as they are printed.
     fn told(health: &Health) -> Vec<String> {
         health.problems.iter().map(ToString::to_string).collect()
     }
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sick_mesh_says_what_is_wrong_and_where() {
+    fn unhealthy_mesh_lists_its_problems() {
         let health = judge(samples::said(), NOW);
         let want = "\
 mesh      0123456789ab.mesh.internal (dc1)
@@ -268,7 +268,7 @@ web-7  live   synced       ends in 11h     4s ago  -              0.1.0
     }
 
     #[test]
-    fn certificates_that_end_soon_are_problems_and_a_rotation_is_none() {
+    fn expiring_certificates_are_problems_but_a_rotation_is_not() {
         let mut said = Said { ca: Some(samples::ca()), ..samples::said() };
         said.agents.retain(|agent| agent.connected);
         said.nodes.remove(0);
@@ -295,7 +295,7 @@ web-7  live   synced       ends in 11h     4s ago  -              0.1.0
     }
 
     #[test]
-    fn a_mesh_that_only_audits_says_how_to_end_that() {
+    fn audit_mode_note_explains_how_to_enforce() {
         let mut said = samples::said();
         assert!(judge(samples::said(), NOW).notes.is_empty());
         said.status.access = AccessMode::Audit;
@@ -304,7 +304,7 @@ web-7  live   synced       ends in 11h     4s ago  -              0.1.0
     }
 
     #[test]
-    fn a_well_mesh_is_ok() {
+    fn healthy_mesh_is_ok() {
         let mut said = samples::said();
         said.agents.retain(|agent| agent.connected);
         said.nodes.remove(0);
@@ -314,7 +314,7 @@ web-7  live   synced       ends in 11h     4s ago  -              0.1.0
     }
 
     #[test]
-    fn suspect_and_drained_nodes_are_told_with_what_to_do() {
+    fn suspect_and_drained_nodes_come_with_advice() {
         let mut said = samples::said();
         said.agents.retain(|agent| agent.connected);
         said.nodes.remove(0);
@@ -330,7 +330,7 @@ web-7  live   synced       ends in 11h     4s ago  -              0.1.0
     }
 
     #[test]
-    fn silence_is_a_problem() {
+    fn missing_leader_agents_and_servers_are_problems() {
         let mut said = Said { agents: vec![], ..samples::said() };
         said.status.leader = None;
         let health = judge(said, NOW);

@@ -18,7 +18,7 @@ use crate::error::CliError;
 use crate::output::note;
 use crate::util::time::coarse;
 
-/// The time of one server to say how it is.
+/// Timeout for one server's status response.
 pub(crate) const STATUS_ANSWER: Duration = Duration::from_secs(3);
 
 /// `mesh status`.
@@ -29,7 +29,7 @@ pub(crate) async fn run(context: &Context, args: StatusArgs) -> Result<(), CliEr
     }
 }
 
-/// Whether the mesh is well; what is wrong makes exit code 1.
+/// Prints the mesh's health. Any problem results in exit code 1.
 async fn status(context: &Context, socket: &Path) -> Result<(), CliError> {
     let health = match health(context).await {
         Ok(health) => health,
@@ -42,9 +42,9 @@ async fn status(context: &Context, socket: &Path) -> Result<(), CliError> {
     if health.ok { Ok(()) } else { Err(CliError::No) }
 }
 
-/// Says what this host goes on with, if no server confirms it and its agent is at `socket`.
+/// Warns if the local agent at `socket` is serving a config that no server confirms.
 async fn tell_stale(socket: &Path) {
-    // an error is no news: most hosts that ask have no agent
+    // Ignore errors, because most hosts that run the CLI have no agent.
     let Ok(agent) = agent_socket::ask::<Status>(socket, &Request::Status).await else { return };
     if let Some(since) = agent.stale_since {
         let (node, revision, since) = (agent.node, agent.revision, coarse(now().since(since)));
@@ -54,7 +54,8 @@ async fn tell_stale(socket: &Path) {
     }
 }
 
-/// How much of what was called is on the mesh; calls in plain that may still come make exit code 1.
+/// Prints how much traffic goes through the mesh. The exit code is 1 while plaintext connections
+/// are still possible.
 async fn adoption(context: &Context, since: Duration) -> Result<(), CliError> {
     let client = context.client()?;
     let read = context.read();
@@ -68,25 +69,25 @@ async fn adoption(context: &Context, since: Duration) -> Result<(), CliError> {
     if adoption.is_done() { Ok(()) } else { Err(CliError::No) }
 }
 
-/// The instances of the nodes that have exposed ports.
+/// Returns the instances of the nodes that have exposed ports.
 async fn exposed_instances(
     client: &Client, agents: &[AgentStatus], read: ReadOptions,
 ) -> Vec<Instance> {
     let mut instances = Vec::new();
     for agent in agents.iter().filter(|agent| !agent.report.exposed.is_empty()) {
-        // A node may be gone by now; what it exposed is said without its service then.
+        // If the node has been removed meanwhile, its ports are reported without a service.
         let node = client.node(&agent.node, read).await;
         instances.extend(node.map(|answer| answer.value.instances).unwrap_or_default());
     }
     instances
 }
 
-/// What the servers say of the mesh, judged.
+/// Queries the servers and evaluates the mesh's health.
 pub(crate) async fn health(context: &Context) -> Result<Health, CliError> {
     let credentials = context.credentials()?;
     let client = credentials.client(context.addresses())?;
     let status = client.status().await?.value;
-    // Without a leader only stale reads are answered, and that is when status matters.
+    // Without a leader only stale reads work, and that is when the status matters most.
     let (read, heard) = match status.leader {
         Some(_) => (context.read(), ReadOptions::default()),
         None => (ReadOptions::stale(), ReadOptions::stale()),
@@ -96,13 +97,14 @@ pub(crate) async fn health(context: &Context) -> Result<Health, CliError> {
     let nodes = client.nodes(read).await?.value;
     let instances = exposed_instances(&client, &agents, read).await;
     let services = client.services(read).await?.value;
-    // A release that is older has no such route; the rest is worth showing all the same.
+    // Older releases lack this route. The rest of the status is still useful.
     let ca = client.ca(heard).await.ok().map(|answer| answer.value);
     let said = Said { status, servers, agents, nodes, instances, services, ca };
     Ok(render::judge(said, now()))
 }
 
-/// Asks every server itself, all at once: what one says of the others may be old.
+/// Queries all servers directly and concurrently, because one server's view of the others may be
+/// out of date.
 async fn each(with: &Credentials, servers: Vec<ServerInfo>) -> Result<Vec<Asked>, CliError> {
     let asked = servers.into_iter().map(async |info| {
         let own = with.client(vec![info.api_address.clone()])?.with_timeout(STATUS_ANSWER);

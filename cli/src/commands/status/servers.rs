@@ -10,7 +10,7 @@ use super::render::Asked;
 use crate::output::plain;
 use crate::util::time::{coarse, relative};
 
-/// What is wrong with servers beyond their silence.
+/// Returns the servers' problems other than being unreachable.
 pub(super) fn problems(servers: &[Asked], now: UnixMillis) -> Vec<Problem> {
     let apart = servers.iter().filter(|one| {
         one.info.health.as_ref().is_some_and(|health| health.same_state == Some(false))
@@ -23,7 +23,8 @@ pub(super) fn problems(servers: &[Asked], now: UnixMillis) -> Vec<Problem> {
     apart.chain(backups).chain(servers.iter().filter_map(clock)).collect()
 }
 
-/// A server with another state than it should have, in `how`: it cannot be repaired, only replaced.
+/// Returns the problem for a server whose state has diverged, as described by `how`. Such a server
+/// can only be replaced, not repaired.
 pub(super) fn parted(name: &ServerName, how: &str) -> Problem {
     let fix = format!(
         "take it out with `mesh server remove {name}`, join it anew by a token, and report it, for \
@@ -33,7 +34,7 @@ pub(super) fn parted(name: &ServerName, how: &str) -> Problem {
     Problem::new(format!("{name}: its state {how}"), fix).advising(advice)
 }
 
-/// A clock that is off by more than the mesh bears.
+/// Returns a problem if the server's clock skew exceeds what the mesh tolerates.
 fn clock(server: &Asked) -> Option<Problem> {
     let off = server.info.health.as_ref()?.clock_off_ms?;
     (off.unsigned_abs() > CLOCK_OFF_MS_MAX).then(|| {
@@ -62,7 +63,7 @@ fn backup_problem(server: &ServerName, backups: &BackupInfo, now: UnixMillis) ->
     })
 }
 
-/// What is worth knowing of servers, and no fault.
+/// Returns informational notes about the servers.
 pub(super) fn notes(status: &ServerStatus, servers: &[Asked]) -> Vec<String> {
     let mut notes = Vec::new();
     for one in servers.iter().filter(|one| !one.info.voter) {
@@ -83,7 +84,7 @@ pub(super) fn notes(status: &ServerStatus, servers: &[Asked]) -> Vec<String> {
     notes
 }
 
-/// A backup takes its time, and is tried again when it failed.
+/// Extra time before a backup counts as overdue, to allow for its duration and for retries.
 const GRACE_MS: u64 = 300_000;
 
 #[cfg(test)]
@@ -95,13 +96,13 @@ mod tests {
     use super::*;
     use crate::commands::samples::{self, NOW, server_with_health};
 
-    /// What is wrong, as it is told.
+    /// Returns the problems as they are printed.
     fn told(servers: &[Asked]) -> Vec<String> {
         problems(servers, NOW).iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn backups_that_fail_or_are_late_are_problems() {
+    fn failed_or_overdue_backups_are_problems() {
         let done = |ago: u64| BackupDone {
             at: UnixMillis(NOW.0 - ago * 1000),
             file: "/b/mesh.snap".to_owned(),
@@ -136,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_off_is_a_problem_beyond_thirty_seconds() {
+    fn clock_skew_over_thirty_seconds_is_a_problem() {
         let cases = [
             (None, None),
             (Some(30_000), None),
@@ -154,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn parted_states_learners_and_older_releases_are_named() {
+    fn diverged_state_learners_and_old_releases_are_reported() {
         let mut asked = samples::asked();
         assert_eq!(told(&asked), Vec::<String>::new());
         assert_eq!(notes(&samples::status(), &asked), Vec::<String>::new());

@@ -1,11 +1,11 @@
-//! Calls as they pass, a line each: columns of fixed width, for nobody knows what comes.
+//! Formats tapped requests, one per line. Columns have fixed widths because the output is streamed.
 
 use mesh_core::api::{TapLine, TapTold};
 use mesh_core::query::TappedCall;
 
 use crate::output::plain;
 
-/// What one host tells; none where people need not know.
+/// Formats one tap event. Returns `None` for events that are not shown.
 pub(super) fn tapped(line: &TapLine) -> Option<String> {
     let node = &line.node;
     let text = match &line.told {
@@ -21,7 +21,7 @@ fn called(node: &str, call: &TappedCall) -> String {
     let TappedCall { at, side, src, dst, method, path, code, upstream, .. } = call;
     let TappedCall { rule, flags, why, took_us, .. } = call;
     let at = at.to_string();
-    // the time of day, in UTC: a tap is over before the date counts
+    // Show only the UTC time of day, because a tap is too short for the date to matter.
     let at = at.split_once('T').map_or(at.as_str(), |(_, time)| time);
     let took = format!("{:.1} ms", *took_us as f64 / 1000.0);
     let request = match (method, path) {
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calls_are_lines_that_say_who_and_why() {
+    fn tap_lines_show_caller_rule_and_reason() {
         let call = TappedCall {
             at: UnixMillis(1_795_366_861_000),
             side: "inbound".to_owned(),

@@ -11,7 +11,7 @@ use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
 
-/// Shows calls as they end; leaving ends it everywhere.
+/// Prints requests as they complete. Exiting stops the tap on all agents.
 pub(crate) async fn run(context: &Context, args: TapArgs) -> Result<(), CliError> {
     let TapArgs { service, to, from, path, method, status, when, node, count, duration } = args;
     let filter = TapFilter { service, to, from, path, method, status, when };

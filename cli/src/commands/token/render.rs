@@ -8,7 +8,7 @@ use mesh_core::trust::Role;
 use crate::output::table;
 use crate::util::time::relative;
 
-/// All tokens.
+/// Formats the list of tokens.
 pub(super) fn tokens(all: &[TokenInfo], now: UnixMillis) -> String {
     let rows = all.iter().map(|one| {
         let used = one.used_at.map_or_else(|| "-".to_owned(), |at| relative(at, now));
@@ -22,7 +22,7 @@ fn expires(token: &TokenInfo, now: UnixMillis) -> String {
     if token.expires_at <= now { format!("expired {end}") } else { end }
 }
 
-/// What a token is for, in words.
+/// Describes a token's purpose.
 pub(super) fn purpose(purpose: &TokenPurpose) -> String {
     let or_any = |name: Option<String>| name.unwrap_or_else(|| "(any name)".to_owned());
     match purpose {
@@ -38,7 +38,7 @@ pub(super) fn purpose(purpose: &TokenPurpose) -> String {
     }
 }
 
-/// What a person may do, in words.
+/// Describes a role.
 pub(crate) fn role(role: &Role) -> String {
     match role {
         Role::Admin => "admin".to_owned(),
@@ -59,7 +59,7 @@ mod tests {
     use crate::commands::samples::{self, NOW};
 
     #[test]
-    fn tokens_show_what_for_and_how_long() {
+    fn tokens_show_purpose_and_expiry() {
         let want = "\
 ID   FOR                             EXPIRES         USED    NOTE
 t-1  API as admin                    in 89d          -       first

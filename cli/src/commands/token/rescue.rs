@@ -8,7 +8,7 @@ use crate::commands::server::setup::{
 use crate::context::Context;
 use crate::error::CliError;
 
-/// Makes an admin token by the key of this host's server.
+/// Creates an admin token using the key of this host's server.
 pub(super) async fn run(context: &Context, args: TokenRescueArgs) -> Result<(), CliError> {
     seconds("ttl", args.ttl)?;
     let planned = Planned::new(&args.server)?;
@@ -16,7 +16,8 @@ pub(super) async fn run(context: &Context, args: TokenRescueArgs) -> Result<(), 
     let made = meshd::bootstrap::rescue::admin_token(&planned.config, args.ttl).await;
     let made = made.map_err(|why| refused(&why))?;
     keep(&args.out, &made)?;
-    // `mesh init` wrote them on the first server alone. A token that goes elsewhere is not for them.
+    // `mesh init` writes `cli.toml` only on the first server, so write it here too, unless the
+    // token goes to another directory.
     let settings = match args.out.parent() == args.server.config.parent() {
         true => write_cli_settings(&args.out, &planned.config.api_address)?,
         false => None,

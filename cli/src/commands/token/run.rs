@@ -20,7 +20,7 @@ use crate::error::CliError;
 use crate::output::note;
 use crate::util::time::relative;
 
-/// `mesh token`.
+/// Runs `mesh token`.
 pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<(), CliError> {
     match command {
         TokenCommand::Create(args) => create(context, args).await,
@@ -34,7 +34,7 @@ pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<(), 
     }
 }
 
-/// The tokens.
+/// Lists the tokens.
 pub(crate) async fn list(context: &Context) -> Result<(), CliError> {
     let all = context.client()?.tokens(context.read()).await?.value;
     context.output.show(&all, || render::tokens(&all, now()))
@@ -49,7 +49,7 @@ pub(crate) async fn create(context: &Context, args: TokenCreateArgs) -> Result<(
         writable(path)?;
     }
     let request = CreateTokenRequest { purpose, ttl_seconds, note: args.note };
-    // From the asking: an hour asked for is told as an hour.
+    // Measure from before the request, so that a TTL of one hour is shown as one hour.
     let asked = now();
     let answer = context.client()?.create_token(&request).await?;
     let expires = relative(answer.expires_at, asked);
@@ -67,7 +67,7 @@ pub(crate) async fn create(context: &Context, args: TokenCreateArgs) -> Result<(
     Ok(())
 }
 
-/// The life of a token, within its bounds.
+/// Checks that a token TTL is in range and returns it in seconds.
 pub(crate) fn seconds(flag: &str, ttl: Duration) -> Result<u64, CliError> {
     let found = ttl.as_secs();
     match found {
@@ -76,8 +76,8 @@ pub(crate) fn seconds(flag: &str, ttl: Duration) -> Result<u64, CliError> {
     }
 }
 
-/// Makes the next token like the one in use, and forgets that one by the new: so that it is gone only
-/// once the new one is good.
+/// Creates a token like the current one, then uses it to delete the old one. The old token is
+/// therefore only deleted once the new one works.
 async fn renew(context: &Context, args: TokenRenewArgs) -> Result<(), CliError> {
     let ttl_seconds = seconds("ttl", args.ttl)?;
     let (old, file) = context.token_in_use()?;
@@ -107,8 +107,8 @@ async fn renew(context: &Context, args: TokenRenewArgs) -> Result<(), CliError> 
     })
 }
 
-/// Writes a token that was just made. It exists already: if it cannot be kept, its owner is told how
-/// to take it back.
+/// Writes a newly created token to a file. The token already exists on the server, so the error
+/// explains how to delete it.
 pub(super) fn keep(path: &Path, made: &CreateTokenAnswer) -> Result<(), CliError> {
     write_atomic(path, format!("{}\n", made.token).as_bytes()).map_err(|why| {
         CliError::Refused(format!(
@@ -119,7 +119,7 @@ pub(super) fn keep(path: &Path, made: &CreateTokenAnswer) -> Result<(), CliError
     })
 }
 
-/// Refuses a place where nothing can be written before a token is made that would be lost.
+/// Checks the output path before the token is created, so that the token is not lost.
 fn writable(path: &Path) -> Result<(), CliError> {
     let wrong = |why: &str| Err(CliError::file("write", path, why));
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
@@ -130,7 +130,7 @@ fn writable(path: &Path) -> Result<(), CliError> {
     }
 }
 
-/// What the token is for, by the flags.
+/// Determines the token's purpose from the flags.
 fn purpose(args: &TokenCreateArgs) -> Result<TokenPurpose, CliError> {
     let services = args.service.clone();
     let extra = |what: &str| {
@@ -164,7 +164,7 @@ fn purpose(args: &TokenCreateArgs) -> Result<TokenPurpose, CliError> {
     ))
 }
 
-/// What to do with the token, for people.
+/// Returns a hint on how to use the token.
 fn advice(context: &Context, purpose: &TokenPurpose) -> Option<String> {
     let servers = context.addresses().join(",");
     match purpose {
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_for_the_token_is_looked_at_first() {
+    fn output_path_is_checked_first() {
         let dir = tempfile::tempdir().unwrap();
         let said = |path: &Path| writable(path).map_err(|why| why.to_string());
         assert_eq!(said(&dir.path().join("new.token")), Ok(()));
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_lasts_for_a_second_to_a_year() {
+    fn ttl_ranges_from_a_second_to_a_year() {
         let year = 365 * 86_400;
         for (ttl, good) in [(0, false), (1, true), (year, true), (year + 1, false)] {
             assert_eq!(seconds("ttl", Duration::from_secs(ttl)).is_ok(), good, "{ttl}");
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_say_what_a_token_is_for() {
+    fn flags_determine_token_purpose() {
         let cases = [
             ("--node web-7 --service web,batch-*", "node web-7, may host web,batch-*"),
             ("--any-node --service * --ttl 10m", "node (any name), may host *"),

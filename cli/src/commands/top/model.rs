@@ -1,4 +1,4 @@
-//! What is looked at, and what keys make of that. Pure.
+//! The view state of `mesh top`, and how key presses change it.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -9,18 +9,18 @@ use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
 use crate::util::traffic::request;
 
-/// Characters of a filter.
+/// Maximum length of a filter, in characters.
 const FILTER_MAX: usize = 64;
 
-/// By what calls are summed up.
+/// How requests are grouped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum View {
-    /// The service called.
+    /// By destination service.
     #[default]
     Services,
-    /// Who calls it.
+    /// By destination and caller.
     Edges,
-    /// And what for.
+    /// By destination, caller and route.
     Routes,
 }
 
@@ -35,25 +35,25 @@ pub(super) enum Sort {
     Name,
 }
 
-/// See the module.
+/// The current view, sort order, filter and selection.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Model {
     pub(super) view: View,
     pub(super) sort: Sort,
     pub(super) is_reversed: bool,
-    /// Only rows with this in their names.
+    /// Only rows with a name that contains this string are shown.
     pub(super) filter: String,
     /// The filter is being typed.
     pub(super) is_typing: bool,
-    /// No news are shown.
+    /// Whether updates are paused.
     pub(super) is_held: bool,
-    /// The row that is chosen.
+    /// The index of the selected row.
     pub(super) at: usize,
-    /// What was opened: only what it is of.
+    /// The drill-down stack. Only traffic that belongs to the last entry is shown.
     pub(super) opened: Vec<Opened>,
 }
 
-/// A row that was opened, and where it was.
+/// A row that the user drilled into, with the view and position to return to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Opened {
     pub(super) names: Vec<String>,
@@ -61,15 +61,15 @@ pub(super) struct Opened {
     at: usize,
 }
 
-/// One line of sums.
+/// One row of aggregated traffic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Row {
-    /// The service called; then who calls; then what for.
+    /// The destination, caller and route, as far as the view includes them.
     pub(super) names: Vec<String>,
     pub(super) traffic: Traffic,
 }
 
-/// What is next after a key.
+/// What to do after a key press.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Next {
     Draw,
@@ -79,7 +79,7 @@ pub(super) enum Next {
 impl View {
     const ALL: [Self; 3] = [Self::Services, Self::Edges, Self::Routes];
 
-    /// Its name, as it is shown.
+    /// Returns the display name.
     pub(super) fn as_str(self) -> &'static str {
         match self {
             Self::Services => "services",
@@ -108,7 +108,7 @@ impl View {
 }
 
 impl Sort {
-    /// Its name, as it is shown.
+    /// Returns the display name.
     pub(super) fn as_str(self) -> &'static str {
         match self {
             Self::Rate => "rate",
@@ -129,7 +129,7 @@ impl Sort {
         }
     }
 
-    /// The larger first; names in their order.
+    /// Orders rows by descending value, then by name.
     fn compare(self, a: &Row, b: &Row) -> Ordering {
         let key = |row: &Row| {
             let Traffic { calls, failed, denied, limited, latency, .. } = &row.traffic;
@@ -146,7 +146,7 @@ impl Sort {
 }
 
 impl Model {
-    /// The rows to show, in order.
+    /// Returns the rows to show, in order.
     pub(super) fn rows(&self, answer: &FlowsAnswer) -> Vec<Row> {
         let within = self.opened.last().map_or(&[][..], |opened| &opened.names);
         let mut all: BTreeMap<Vec<String>, Traffic> = BTreeMap::new();
@@ -166,12 +166,12 @@ impl Model {
         rows
     }
 
-    /// Chooses another row if there are fewer now.
+    /// Clamps the selection to the number of rows.
     pub(super) fn keep_within(&mut self, rows: usize) {
         self.at = self.at.min(rows.saturating_sub(1));
     }
 
-    /// Does what `key` says while `rows` are shown.
+    /// Handles a key press. `rows` are the rows currently shown.
     pub(super) fn press(&mut self, key: KeyEvent, rows: &[Row]) -> Next {
         match (key.modifiers, key.code) {
             (KeyModifiers::CONTROL, KeyCode::Char('c' | 'd')) => Next::Quit,
@@ -232,7 +232,7 @@ impl Model {
         }
     }
 
-    /// Shows what the chosen row is made of.
+    /// Drills into the selected row.
     fn open(&mut self, rows: &[Row]) {
         let Some(row) = rows.get(self.at) else { return };
         if self.view != View::Routes {
@@ -243,7 +243,7 @@ impl Model {
         }
     }
 
-    /// Goes back to where the last row was opened; or takes the filter away.
+    /// Leaves the last drill-down, or clears the filter if there is none.
     fn close(&mut self) {
         match self.opened.pop() {
             Some(Opened { view, at, .. }) => (self.view, self.at) = (view, at),
@@ -257,5 +257,5 @@ impl Model {
     }
 }
 
-/// Rows that a page key passes.
+/// The number of rows that Page Up and Page Down move by.
 const PAGE: usize = 10;

@@ -127,7 +127,7 @@ fn title(model: &Model, rows: &[Row], ms: u64) -> String {
     )
 }
 
-/// The names that all rows have, and none shows.
+/// Returns the names that were drilled into. All rows share them, so the rows omit them.
 fn opened(model: &Model) -> &[String] {
     model.opened.last().map_or(&[], |opened| &opened.names)
 }
@@ -151,7 +151,7 @@ fn foot(model: &Model) -> String {
     keys.to_owned()
 }
 
-/// `text` in at most `width` characters, with `~` where it was cut.
+/// Truncates `text` to at most `width` characters and marks the cut with `~`.
 fn shortened(text: &str, width: usize) -> String {
     if text.chars().count() <= width {
         return text.to_owned();

@@ -17,7 +17,7 @@ use crate::context::Context;
 use crate::error::CliError;
 use crate::output::Format;
 
-/// How often `mesh top` asks at most.
+/// The minimum refresh interval of `mesh top`.
 const EVERY_LEAST: Duration = Duration::from_millis(500);
 
 pub(crate) async fn run(context: &Context, args: TopArgs) -> Result<(), CliError> {
@@ -33,17 +33,17 @@ pub(crate) async fn run(context: &Context, args: TopArgs) -> Result<(), CliError
     event_loop(&client, args).await
 }
 
-/// What the servers said last.
+/// The latest response from the servers.
 struct Seen {
     answer: FlowsAnswer,
-    /// Why that is old, if it is.
+    /// The error from the last refresh, if it failed and the data is stale.
     error: Option<String>,
 }
 
-/// Draws until a key ends it.
+/// Runs the view until the user quits.
 ///
 /// # Errors
-/// [`CliError`] if no server answers at the beginning, or this is no terminal.
+/// Fails if no server responds to the first request, or if standard input is not a terminal.
 async fn event_loop(client: &Client, args: TopArgs) -> Result<(), CliError> {
     let ask = async |pause: Duration| {
         sleep(pause).await;

@@ -1,4 +1,4 @@
-//! Keys pressed on a small mesh, and what is on the screen then.
+//! Tests that press keys over a small set of flows and check the resulting screen.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use mesh_core::api::{FlowSums, FlowsAnswer, Window};
@@ -65,7 +65,7 @@ fn key(typed: char) -> KeyEvent {
     }
 }
 
-/// The screen after `keys`.
+/// Returns the model and the screen after pressing `keys`.
 fn after(keys: &str, size: (u16, u16)) -> (Model, Vec<Line>) {
     let (answer, mut model) = (answer(), Model::default());
     for key in keys.chars().map(key) {
@@ -116,7 +116,7 @@ fn alt_with_a_character_acts_as_escape_then_the_character() {
 }
 
 #[test]
-fn rows_open_to_what_they_are_made_of_and_close_again() {
+fn rows_drill_down_and_back() {
     let (_, lines) = after("\r", (80, 24));
     assert_eq!(
         lines[0].1.trim_end(),
@@ -151,7 +151,7 @@ fn rows_are_sorted_and_filtered() {
 }
 
 #[test]
-fn what_is_old_says_so_and_some_keys_end_it() {
+fn stale_data_is_marked_and_quit_keys_exit() {
     let lines = draw(&Model::default(), Some("cannot reach any server"), (80, 24));
     assert_eq!(lines[22].1.trim_end(), "this is old: cannot reach any server");
     for key in [key('q'), KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL)] {

@@ -1,4 +1,4 @@
-//! `mesh why`: the verdict first, then every reason.
+//! Formats the output of `mesh why`: the verdict first, then the reasons for it.
 
 use std::fmt::Write;
 
@@ -9,8 +9,8 @@ use mesh_core::why::{WhyAnswer, WhyBackend, WhyLimit, WhyQuery, WhyResilience};
 
 use crate::output::{plain, table};
 
-/// `answer` to `query` as text; its first word is the verdict:
-/// `ALLOWED`, `DENIED`, or `UNREACHABLE` where rules allow it and no endpoint could answer.
+/// Formats the `answer` to `query`. The first word is the verdict: `ALLOWED`, `DENIED`, or
+/// `UNREACHABLE` if the rules allow the request but no endpoint is usable.
 pub(super) fn why(query: &WhyQuery, answer: &WhyAnswer) -> String {
     let mut out = verdict(query, answer);
     let mut line = |text: String| {
@@ -36,7 +36,7 @@ pub(super) fn why(query: &WhyQuery, answer: &WhyAnswer) -> String {
     out
 }
 
-/// What holds when the service is slow, failing or busy, as policy is written.
+/// Returns the timeouts and resilience settings that apply, in policy syntax.
 fn resilience(answer: &WhyAnswer) -> Vec<String> {
     let WhyResilience { timeout_ms, connect_timeout_ms, policy } = &answer.resilience;
     let mut lines =
@@ -49,7 +49,7 @@ fn verdict(query: &WhyQuery, answer: &WhyAnswer) -> String {
     let word = match (answer.allowed, refusing(answer)) {
         (true, _) => "ALLOWED",
         (false, Some(_)) => "DENIED",
-        // No rule is against it; there is just nobody to answer.
+        // No rule denies the request, but there is no usable endpoint.
         (false, None) => "UNREACHABLE",
     };
     let from = answer.caller.as_service().map(|(_, name)| name.to_string());
@@ -60,12 +60,12 @@ fn verdict(query: &WhyQuery, answer: &WhyAnswer) -> String {
     format!("{word}  {call}  {}", reason(answer))
 }
 
-/// The first backend that a call may go to and that refuses it.
+/// Returns the first backend that can be selected and that denies the request.
 fn refusing(answer: &WhyAnswer) -> Option<&WhyBackend> {
     answer.backends.iter().find(|b| b.weight > 0 && !b.decision.allowed)
 }
 
-/// Why, in one phrase.
+/// Returns the reason for the verdict as one phrase.
 fn reason(answer: &WhyAnswer) -> String {
     let chosen = || answer.backends.iter().filter(|b| b.weight > 0);
     let decides = refusing(answer).or_else(|| chosen().next().filter(|_| answer.allowed));
@@ -225,7 +225,7 @@ mod tests {
     use crate::commands::samples;
 
     #[test]
-    fn an_allowed_call_names_rule_route_losers_and_endpoints() {
+    fn allowed_request_shows_rules_route_and_endpoints() {
         let (query, answer) = samples::why("/v2/./x");
         let want = "\
 ALLOWED  web -> orders GET /v2/./x  by allow.orders/readers at orders.toml:11@v3
@@ -259,7 +259,7 @@ backend   orders (weight 90 of 100): allowed by allow.orders/readers at orders.t
     }
 
     #[test]
-    fn a_denied_call_says_so_first() {
+    fn denied_request_starts_with_the_verdict() {
         let (mut query, mut answer) = samples::why("/v2/x");
         answer.allowed = false;
         for backend in &mut answer.backends {
@@ -278,7 +278,7 @@ backend   orders (weight 90 of 100): allowed by allow.orders/readers at orders.t
     }
 
     #[test]
-    fn what_the_callers_agent_answers_is_told_by_its_steps() {
+    fn direct_response_is_explained_by_its_steps() {
         let (query, mut answer) = samples::why("/v2/x");
         answer.backends.clear();
         answer.steps = vec!["it is answered with 410".to_owned()];
@@ -292,7 +292,7 @@ backend   orders (weight 90 of 100): allowed by allow.orders/readers at orders.t
     }
 
     #[test]
-    fn allowed_without_endpoints_is_no_denial() {
+    fn allowed_without_endpoints_is_unreachable() {
         let (query, mut answer) = samples::why("/v2/x");
         answer.allowed = false;
         answer.backends[1].endpoints.clear();

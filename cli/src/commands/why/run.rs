@@ -8,10 +8,10 @@ use crate::context::Context;
 use crate::error::CliError;
 use crate::output::{bad, good};
 
-/// Says whether a call would pass, and why; no is exit code 1.
+/// Prints whether a request would be allowed, and why. A denial results in exit code 1.
 pub(crate) async fn run(context: &Context, args: WhyArgs) -> Result<(), CliError> {
     let http = args.method.zip(args.path).map(|(method, path)| {
-        // No client sends what stands behind a '#'.
+        // Clients never send the fragment.
         let path = path.split('#').next().unwrap_or_default().to_owned();
         WhyHttp { method: method.to_uppercase(), path, headers: args.header }
     });
@@ -21,7 +21,7 @@ pub(crate) async fn run(context: &Context, args: WhyArgs) -> Result<(), CliError
     if answer.allowed { Ok(()) } else { Err(CliError::No) }
 }
 
-/// `text` with its first word in the colour of the verdict.
+/// Colors the first word of `text` according to the verdict.
 fn painted(text: &str) -> String {
     match text.split_once(' ') {
         Some(("ALLOWED", rest)) => format!("{} {rest}", good("ALLOWED")),

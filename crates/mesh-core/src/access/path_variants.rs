@@ -1,5 +1,5 @@
-//! Which paths a deny rule or a limit covers: every spelling that an application could serve from
-//! the handler of a path that it names.
+//! Path matching for deny rules and rate limits. A rule covers every spelling that an application
+//! could serve from the same handler as the path that it names.
 
 use std::cell::OnceCell;
 
@@ -11,14 +11,15 @@ use crate::policy::PathMatch;
 pub(super) struct PathCover(OnceCell<Vec<String>>);
 
 impl PathCover {
-    /// Whether `wanted` covers canonical `path`, which must be the same in every call.
+    /// Returns whether `wanted` covers the canonical `path`. `path` must be the same in every call.
     pub(super) fn matches(&self, wanted: &PathMatch, path: &str) -> bool {
         let others = || self.0.get_or_init(|| path::interpretations(path));
         covers(wanted, path) || others().iter().any(|other| covers(wanted, other))
     }
 }
 
-/// Matches without regard to a trailing slash or to ASCII case, as Express and ASP.NET route.
+/// Matches while ignoring a trailing slash and ASCII case, as the routers of Express and ASP.NET
+/// do.
 fn covers(wanted: &PathMatch, path: &str) -> bool {
     match wanted {
         PathMatch::Any => true,
@@ -30,7 +31,7 @@ fn covers(wanted: &PathMatch, path: &str) -> bool {
             })
         }
         PathMatch::Regex(pattern) => {
-            // A pattern that cannot be compiled counts against the caller.
+            // Fail closed if the pattern does not compile.
             let is_match = |path: &str| pattern.decides(path.as_bytes()).unwrap_or(true);
             let with_or_without_slash = |path: &str| {
                 is_match(path) || (path.len() > 1 && path.ends_with('/') && is_match(stem(path)))
@@ -46,7 +47,7 @@ fn stem(path: &str) -> &str {
     path.strip_suffix('/').unwrap_or(path)
 }
 
-/// `path` in lower case, except for the digits of its escapes.
+/// Lowercases `path`, except for the hex digits of percent escapes.
 fn lower_case(path: &str) -> String {
     let mut digits = 0_u8;
     let lower = |letter: char| {

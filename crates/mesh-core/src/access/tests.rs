@@ -1,4 +1,5 @@
-//! The evaluator against a reference written from the words of the design, and named cases.
+//! Tests of the evaluator: specific cases, and comparison with an independent reference
+//! implementation.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod cases;
@@ -9,14 +10,14 @@ use super::*;
 use crate::policy::{PathMatch, text};
 use crate::testing::{World, name};
 
-/// The access of `orders` under this policy, in a mesh that denies by default.
+/// Compiles the access rules of `orders` from this policy, in a mesh that denies by default.
 fn access(toml: &str) -> ServiceAccess {
     let mut world = World::new();
     world.policy("orders.toml", toml);
     crate::compile::access(&world.state, &name("orders")).unwrap()
 }
 
-/// [`access`], where `orders` speaks HTTP.
+/// Like `access`, with the protocol of `orders` set to HTTP.
 fn http_access(rules: &str) -> ServiceAccess {
     access(&format!("[service.orders]\nprotocol = \"http\"\n{rules}"))
 }

@@ -13,9 +13,9 @@ use crate::trust::Role;
 #[serde(deny_unknown_fields, rename_all = "snake_case")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "TokenPurpose"))]
 pub enum TokenPurpose {
-    /// Enrols one node.
+    /// Enrolls one node.
     Node {
-        /// The only node that may use it; `None`: any name not taken.
+        /// The only node that may use the token. If absent, any unused name is accepted.
         #[cfg_attr(feature = "schema", schemars(default))]
         name: Option<NodeName>,
         /// The node policy that the node gets.
@@ -23,13 +23,13 @@ pub enum TokenPurpose {
     },
     /// Adds one server.
     Server {
-        /// The only server that may use it; `None`: any name not taken.
+        /// The only server that may use the token. If absent, any unused name is accepted.
         #[cfg_attr(feature = "schema", schemars(default))]
         name: Option<ServerName>,
     },
-    /// Uses the API.
+    /// Authenticates API requests.
     Api {
-        /// With these rights.
+        /// The role that the token grants.
         role: Role,
     },
 }
@@ -43,15 +43,15 @@ pub enum TokenPurpose {
     schemars(rename = "CreateTokenRequest")
 )]
 pub struct CreateTokenRequest {
-    /// What it is for.
+    /// What the token is for.
     pub purpose: TokenPurpose,
-    /// Its life, in seconds (1 to 31,536,000).
+    /// The token's lifetime in seconds (1 to 31,536,000).
     pub ttl_seconds: u64,
-    /// For people, at most 256 bytes.
+    /// A description, up to 256 bytes.
     pub note: String,
 }
 
-/// The answer: the only place where the secret is ever shown.
+/// The response to `POST /v1/tokens`. This is the only place where the secret is ever shown.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(
     feature = "schema",
@@ -61,15 +61,15 @@ pub struct CreateTokenRequest {
 pub struct CreateTokenAnswer {
     /// The token's public id.
     pub id: TokenId,
-    /// The whole token, to hand to its bearer.
+    /// The complete token, including its secret.
     pub token: String,
-    /// When it ends.
+    /// When the token expires.
     pub expires_at: UnixMillis,
-    /// The state afterwards.
+    /// The revision after the write.
     pub revision: Revision,
 }
 
-/// One of `GET /v1/tokens`.
+/// An item of `GET /v1/tokens`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "TokenInfo"))]
 pub struct TokenInfo {
@@ -77,13 +77,13 @@ pub struct TokenInfo {
     pub id: TokenId,
     /// What it is for.
     pub purpose: TokenPurpose,
-    /// When it was made.
+    /// When it was created.
     pub made_at: UnixMillis,
-    /// When it ends.
+    /// When it expires.
     pub expires_at: UnixMillis,
     /// When it was used, if it was.
     pub used_at: Option<UnixMillis>,
-    /// For people.
+    /// The description given at creation.
     pub note: String,
 }
 
@@ -92,28 +92,29 @@ pub struct TokenInfo {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "LoginRequest"))]
 pub struct LoginRequest {
-    /// The name wanted; it belongs to one token at a time.
+    /// The requested operator name. A name belongs to one token at a time.
     pub operator: OperatorName,
-    /// The certificate's life, in seconds (60 to 86,400); it ends with its token at the latest.
+    /// The certificate's lifetime in seconds (60 to 86,400). The certificate never outlives its
+    /// token.
     pub ttl_seconds: u64,
-    /// A certificate request (PKCS#10 in PEM) by a key made for it.
+    /// A CSR (PKCS#10 in PEM) for a key generated for this login.
     pub csr_pem: String,
 }
 
-/// One of `GET /v1/logins`: a certificate of an operator that counts.
+/// An item of `GET /v1/logins`: a valid operator certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "LoginInfo"))]
 pub struct LoginInfo {
-    /// Whom it names.
+    /// The operator's name.
     pub operator: OperatorName,
-    /// What its holder may do.
+    /// The role that the certificate grants.
     pub role: Role,
-    /// The token that it was got for.
+    /// The token that was used to obtain the certificate.
     pub token: TokenId,
-    /// Its serial, as hex: what `mesh revoke --serial` takes.
+    /// The serial number in hex, as accepted by `mesh revoke --serial`.
     pub serial: String,
     /// When it was issued.
     pub at: UnixMillis,
-    /// When it ends.
+    /// When it expires.
     pub expires_at: UnixMillis,
 }

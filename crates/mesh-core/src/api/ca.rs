@@ -1,4 +1,4 @@
-//! Bodies about the CA.
+//! API types for the CA.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,30 +11,32 @@ use crate::time::UnixMillis;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "CaStatus"))]
 pub struct CaStatus {
-    /// The trust anchor below which leaves are issued.
+    /// The root CA under which leaf certificates are issued.
     pub anchor: CertInfo,
-    /// The intermediates in force, one per role.
+    /// The active intermediates, one per role.
     pub intermediates: Vec<CertInfo>,
-    /// How many rotations have begun.
+    /// The number of rotations started so far.
     pub rotations: u64,
-    /// The one under way.
+    /// The rotation in progress, if any.
     pub rotation: Option<RotationInfo>,
-    /// Anchors that are trusted no more, but that servers still show to hosts that were off.
+    /// Retired root CAs. They are no longer trusted, but servers still present them to hosts that
+    /// were offline.
     pub former: Vec<FormerInfo>,
-    /// The request that waits for somebody else's signature.
+    /// The pending CSR, if one is waiting to be signed by an external CA.
     pub request: Option<RequestInfo>,
-    /// Nodes whose lease is alive: those that a rotation of the anchor waits for.
+    /// The number of nodes with a live lease. A root rotation waits for these.
     pub live: u64,
-    /// Nodes that are away: it does not wait for them.
+    /// Unreachable nodes. A rotation does not wait for these.
     pub away: Missing,
-    /// What ends soon, for people.
+    /// Human-readable warnings about upcoming expiry.
     pub warnings: Vec<String>,
-    /// The longest life of a leaf, in seconds.
+    /// The maximum lifetime of a leaf certificate, in seconds.
     pub leaf_seconds: u64,
-    /// The life of those of agents and their services, in seconds; `None` is as long.
+    /// The lifetime of agent and service certificates, in seconds. If absent, it equals
+    /// `leaf_seconds`.
     #[serde(default)]
     pub agent_leaf_seconds: Option<u64>,
-    /// How long a host may be off and come back, in seconds.
+    /// How long a host can be offline and still rejoin, in seconds.
     pub grace_seconds: u64,
 }
 
@@ -44,47 +46,47 @@ pub struct CaStatus {
 pub struct CertInfo {
     /// `root`, or the role of an intermediate.
     pub what: String,
-    /// SHA-256 of it in DER, as hex.
+    /// The SHA-256 of the DER certificate, in hex.
     pub fingerprint: String,
-    /// SHA-256 of its public key (SPKI), as hex: what `mesh revoke --key` takes.
+    /// The SHA-256 of the public key (SPKI), in hex, as accepted by `mesh revoke --key`.
     pub key: String,
-    /// Its serial, as hex.
+    /// The serial number, in hex.
     pub serial: String,
-    /// Whom it names.
+    /// The subject name.
     pub subject: String,
-    /// Who signed it; the same as `subject` if that was itself.
+    /// The issuer name. It equals `subject` if the certificate is self-signed.
     pub issuer: String,
-    /// When it begins.
+    /// The start of the validity period.
     pub not_before: UnixMillis,
-    /// When it ends.
+    /// The end of the validity period.
     pub not_after: UnixMillis,
 }
 
-/// A rotation under way.
+/// A rotation in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "RotationInfo"))]
 pub struct RotationInfo {
-    /// Its number.
+    /// The rotation's sequence number.
     pub number: u64,
-    /// What it replaces.
+    /// What the rotation replaces.
     pub scope: Scope,
     /// `staged`, `acknowledged` or `active`.
     pub phase: String,
-    /// Who began it.
+    /// Who started the rotation.
     pub by: String,
     /// When it was staged.
     pub staged_at: UnixMillis,
-    /// When it got as far as it is.
+    /// When the rotation entered its current phase.
     pub since: UnixMillis,
-    /// The anchor to come, or once it is in force the one before.
+    /// The new root CA or, once that is active, the previous one.
     pub other: CertInfo,
-    /// The first nodes that it waits for.
+    /// The first few nodes that the rotation is waiting for.
     pub waiting: Vec<WaitingNode>,
-    /// How many it waits for.
+    /// The total number of nodes that the rotation is waiting for.
     pub waiting_count: u64,
-    /// Until when it waits at least.
+    /// The earliest time at which the rotation can proceed.
     pub until: Option<UnixMillis>,
-    /// Nodes that had not acknowledged when it went on.
+    /// Nodes that had not acknowledged when the rotation proceeded.
     pub missing: Missing,
 }
 
@@ -94,31 +96,31 @@ pub struct RotationInfo {
 pub struct WaitingNode {
     /// The node.
     pub node: NodeName,
-    /// Why, for people.
+    /// A human-readable reason.
     pub why: String,
 }
 
-/// An anchor that is trusted no more.
+/// A retired root CA.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "FormerInfo"))]
 pub struct FormerInfo {
-    /// The anchor.
+    /// The root certificate.
     pub anchor: CertInfo,
     /// The rotation that retired it.
     pub number: u64,
-    /// When that was.
+    /// When it was retired.
     pub retired_at: UnixMillis,
-    /// Until when a host that knows it alone may come back.
+    /// The deadline for a host that trusts only this root to rejoin.
     pub until: UnixMillis,
 }
 
-/// An anchor that waits for somebody else's signature.
+/// A CSR for a new root that is waiting to be signed by an external CA.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "RequestInfo"))]
 pub struct RequestInfo {
-    /// The request (PKCS#10 in PEM).
+    /// The CSR (PKCS#10 in PEM).
     pub csr_pem: String,
-    /// When it was made.
+    /// When the CSR was created.
     pub at: UnixMillis,
 }
 
@@ -129,8 +131,9 @@ pub struct RequestInfo {
 pub struct RotateRequest {
     /// What to replace.
     pub scope: Scope,
-    /// Whether somebody else may have the CA's keys: nobody is waited for, and what its issuers
-    /// signed is refused at once. With the anchor only.
+    /// Whether the CA's keys may be compromised. If so, the rotation waits for no node, and
+    /// certificates from the old issuers are rejected immediately. Valid only when rotating the
+    /// root.
     #[serde(default)]
     pub compromised: bool,
 }
@@ -140,40 +143,40 @@ pub struct RotateRequest {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "CaStepRequest"))]
 pub struct CaStepRequest {
-    /// The rotation it is about.
+    /// The number of the rotation.
     pub number: u64,
-    /// What to do with it.
+    /// The action to take.
     pub step: CaStepAsked,
 }
 
-/// What an operator may do with a rotation.
+/// An operator's action on a rotation in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "CaStepAsked"))]
 pub enum CaStepAsked {
-    /// Not to wait any longer.
+    /// Proceed without waiting any longer.
     Force,
-    /// To undo it; only until the new CA signs.
+    /// Cancel the rotation. This is possible only until the new CA starts signing.
     Abort,
 }
 
-/// What began, or was changed.
+/// The response to starting or changing a rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "CaWritten"))]
 pub struct CaWritten {
-    /// The rotation.
+    /// The number of the rotation.
     pub number: u64,
-    /// The state afterwards.
+    /// The revision after the write.
     pub revision: Revision,
 }
 
-/// The answer to `POST /v1/ca/csr`.
+/// The response to `POST /v1/ca/csr`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "CsrAnswer"))]
 pub struct CsrAnswer {
-    /// The request (PKCS#10 in PEM).
+    /// The CSR (PKCS#10 in PEM).
     pub csr_pem: String,
-    /// The state afterwards.
+    /// The revision after the write.
     pub revision: Revision,
 }
 
@@ -182,6 +185,6 @@ pub struct CsrAnswer {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ImportRequest"))]
 pub struct ImportRequest {
-    /// The certificate made from the request, in PEM; those above it may come along.
+    /// The certificate issued for the CSR, in PEM. Its issuer chain may be included.
     pub cert_pem: String,
 }

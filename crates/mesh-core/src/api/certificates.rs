@@ -18,11 +18,11 @@ pub struct BundleAnswer {
     pub trust_domain: TrustDomain,
     /// The datacenter of the server.
     pub datacenter: Datacenter,
-    /// The trust anchors as PEM.
+    /// The root CA certificates, in PEM.
     pub roots_pem: String,
-    /// SHA-256 of each anchor in DER, as hex, in the same order.
+    /// The SHA-256 of each DER root certificate, in hex and in the same order.
     pub fingerprints: Vec<String>,
-    /// The state it was read from.
+    /// The revision that was read.
     pub revision: Revision,
 }
 
@@ -35,23 +35,23 @@ pub struct EnrolRequest {
     pub token: TokenId,
     /// The join token's secret, as hex.
     pub secret: String,
-    /// The name wanted.
+    /// The requested node name.
     pub node: NodeName,
-    /// Where the agent is dialled by other agents.
+    /// The address at which other agents reach this agent.
     pub address: IpAddr,
     /// The agent's inbound port.
     pub port: u16,
-    /// A certificate request (PKCS#10 in PEM) by the node's new key.
+    /// A CSR (PKCS#10 in PEM) for the node's new key.
     pub csr_pem: String,
 }
 
-/// The answer: the node's certificate, and what it verifies others against.
+/// The response to an enrollment: the node's certificate and the trust bundle.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "EnrolAnswer"))]
 pub struct EnrolAnswer {
     /// Certificate and intermediate, as PEM.
     pub chain_pem: String,
-    /// The bundle, as PEM.
+    /// The trust bundle, in PEM.
     pub roots_pem: String,
     /// The trust domain.
     pub trust_domain: TrustDomain,
@@ -59,7 +59,7 @@ pub struct EnrolAnswer {
     pub datacenter: Datacenter,
     /// API addresses of the servers, as `host:port`.
     pub servers: Vec<String>,
-    /// The state afterwards.
+    /// The revision after the write.
     pub revision: Revision,
 }
 
@@ -68,7 +68,7 @@ pub struct EnrolAnswer {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "RenewRequest"))]
 pub struct RenewRequest {
-    /// A certificate request (PKCS#10 in PEM) by the node's enrolled key.
+    /// A CSR (PKCS#10 in PEM) for the node's enrolled key.
     pub csr_pem: String,
 }
 
@@ -79,21 +79,21 @@ pub struct RenewRequest {
 pub struct IssueRequest {
     /// A service that the calling node hosts.
     pub service: ServiceName,
-    /// A certificate request (PKCS#10 in PEM) by a key made for it.
+    /// A CSR (PKCS#10 in PEM) for a key generated for this service.
     pub csr_pem: String,
 }
 
-/// A new certificate.
+/// A newly issued leaf certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "LeafAnswer"))]
 pub struct LeafAnswer {
-    /// Whom it names.
+    /// The certificate's SPIFFE ID.
     pub id: SpiffeId,
     /// Certificate and intermediate, as PEM.
     pub chain_pem: String,
-    /// The bundle, as PEM.
+    /// The trust bundle, in PEM.
     pub roots_pem: String,
-    /// When it ends.
+    /// When it expires.
     pub expires_at: UnixMillis,
 }
 
@@ -102,8 +102,8 @@ pub struct LeafAnswer {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "RevokeRequest"))]
 pub struct RevokeRequest {
-    /// What to refuse.
+    /// What to revoke.
     pub what: Revoked,
-    /// For people.
+    /// A human-readable reason.
     pub reason: String,
 }

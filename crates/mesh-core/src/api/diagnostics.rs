@@ -1,4 +1,4 @@
-//! What people ask of servers and, through them, of agents.
+//! API types for diagnostic queries to servers and, through them, to agents.
 
 use std::collections::BTreeMap;
 
@@ -7,65 +7,64 @@ use serde::{Deserialize, Serialize};
 use crate::name::NodeName;
 use crate::query::{SlowCall, TapFilter, TappedCall};
 
-/// What a daemon says of itself, for who looks for a fault: texts by the name of a file. No secret is
-/// in them.
+/// A daemon's diagnostic report, as a set of text files. It contains no secrets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Report"))]
 pub struct Report {
-    /// Such as `status.json` and `log.txt`.
+    /// File contents by file name, such as `status.json` and `log.txt`.
     pub files: BTreeMap<String, String>,
 }
 
-/// The slowest calls of the mesh.
+/// The slowest requests in the mesh.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "SlowAnswer"))]
 pub struct SlowAnswer {
-    /// Slowest first, at most [`SLOW_CALLS_MAX`](crate::limits::SLOW_CALLS_MAX).
+    /// The requests, slowest first, up to `SLOW_CALLS_MAX`.
     pub calls: Vec<SlowCall>,
-    /// How many hosts were asked.
+    /// The number of hosts queried.
     pub asked: u64,
-    /// Those that did not answer.
+    /// The hosts that did not respond.
     pub missing: Vec<NodeName>,
 }
 
-/// Asks to see the calls of a service.
+/// A request to tap a service's traffic.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "TapRequest"))]
 pub struct TapRequest {
-    /// Which.
+    /// Selects the requests to report.
     pub filter: TapFilter,
-    /// On which hosts; none: on all that run the service.
+    /// The hosts to tap. If empty, all hosts that run the service are tapped.
     #[serde(default)]
     pub nodes: Vec<NodeName>,
-    /// For how long, at most [`TAP_SECONDS_MAX`](crate::limits::TAP_SECONDS_MAX).
+    /// The duration of the tap, up to `TAP_SECONDS_MAX`.
     pub seconds: u64,
 }
 
-/// One line of the answer: what one host tells.
+/// One line of a tap response: an event from one host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "TapLine"))]
 pub struct TapLine {
     /// The host.
     pub node: NodeName,
-    /// What it tells.
+    /// The event.
     pub told: TapTold,
 }
 
-/// See [`TapLine::told`].
+/// An event in a tap stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "TapTold"))]
 pub enum TapTold {
-    /// A call.
+    /// A request that matched the filter.
     Call(Box<TappedCall>),
-    /// There were so many more, which are not told: too many came at once.
+    /// This many requests were dropped from the stream because too many arrived at once.
     LeftOut(u64),
-    /// Its calls are seen from now on.
+    /// The tap has started on this host.
     Begun,
-    /// Its calls are not seen, for this reason; it is asked again.
+    /// The host is not being tapped, for the given reason. The server retries.
     Missing(String),
 }

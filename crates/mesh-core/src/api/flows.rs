@@ -1,4 +1,4 @@
-//! Who calls whom: sums of what agents reported.
+//! API types for traffic between services, aggregated from agent reports.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,45 +6,44 @@ use crate::flow::{FlowKey, Gap, Sums, Traffic};
 use crate::name::NodeName;
 use crate::time::UnixMillis;
 
-/// Of which time an answer is, and what is missing from it.
+/// The time range that a response covers, and any gaps in its data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Window"))]
 pub struct Window {
-    /// It holds what was counted from here ...
+    /// The start of the range.
     pub from: UnixMillis,
-    /// ... up to here.
+    /// The end of the range.
     pub to: UnixMillis,
-    /// Since when the server that answers knows of flows at all.
+    /// The time from which the responding server has any flow data.
     pub known_since: UnixMillis,
-    /// What hosts counted in that time and lost.
+    /// Periods within the range for which hosts lost data.
     pub gaps: Vec<NodeGap>,
 }
 
 impl Window {
-    /// How long a time it holds what was counted in, in milliseconds.
+    /// Returns the length of the part of the range that has data, in milliseconds.
     pub fn known_ms(&self) -> u64 {
         self.to.since(self.from.max(self.known_since))
     }
 }
 
-/// A time in which more was called than is known.
+/// A period for which a host's traffic data is incomplete.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "NodeGap"))]
 pub struct NodeGap {
-    /// The host that counted.
+    /// The host that lost data.
     pub node: NodeName,
-    /// When.
+    /// The affected period.
     pub gap: Gap,
 }
 
-/// The answer to `GET /v1/flows`.
+/// The response to `GET /v1/flows`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "FlowsAnswer"))]
 pub struct FlowsAnswer {
-    /// Of which time.
+    /// The time range covered.
     pub window: Window,
-    /// The flows, those with most calls first; at most
-    /// [`FLOWS_PER_ANSWER_MAX`](crate::limits::FLOWS_PER_ANSWER_MAX).
+    /// The flows, busiest first, up to `FLOWS_PER_ANSWER_MAX`.
     pub flows: Vec<FlowSums>,
 }
 
@@ -52,44 +51,44 @@ pub struct FlowsAnswer {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "FlowSums"))]
 pub struct FlowSums {
-    /// What its calls have in common.
+    /// The attributes that identify the flow.
     pub flow: FlowKey,
-    /// What was counted of them.
+    /// The flow's counters.
     pub sums: Sums,
 }
 
-/// The answer to `GET /v1/edges`.
+/// The response to `GET /v1/edges`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "EdgesAnswer"))]
 pub struct EdgesAnswer {
-    /// Of which time.
+    /// The time range covered.
     pub window: Window,
-    /// How far apart the points of a series are, in milliseconds.
+    /// The interval between the points of a series, in milliseconds.
     pub step_ms: u64,
-    /// Who calls whom, in name order.
+    /// The edges of the service graph, sorted by name.
     pub edges: Vec<Edge>,
 }
 
-/// The calls of one caller to one service.
+/// The traffic from one caller to one service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Edge"))]
 pub struct Edge {
-    /// Who calls.
+    /// The caller.
     pub src: String,
-    /// Whom.
+    /// The destination service.
     pub dst: String,
-    /// All of that time together.
+    /// Totals for the whole time range.
     pub traffic: Traffic,
-    /// Step by step, where something was called; only if asked for.
+    /// A time series of the intervals that had traffic. Empty unless requested.
     pub series: Vec<Point>,
 }
 
-/// One step of a series.
+/// One interval of a time series.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Point"))]
 pub struct Point {
-    /// When it begins.
+    /// The start of the interval.
     pub at: UnixMillis,
-    /// What was counted in it.
+    /// The traffic in the interval.
     pub traffic: Traffic,
 }

@@ -16,9 +16,9 @@ use crate::time::UnixMillis;
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "SyncRequest"))]
 pub struct SyncRequest {
-    /// New or changed.
+    /// Instances to add or update.
     pub upsert: Vec<InstanceSpec>,
-    /// Gone.
+    /// Instances to remove.
     pub remove: Vec<InstanceId>,
 }
 
@@ -27,11 +27,11 @@ pub struct SyncRequest {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "AddressRequest"))]
 pub struct AddressRequest {
-    /// Where the agent is dialled by other agents.
+    /// The address at which other agents reach this agent.
     pub address: IpAddr,
     /// The agent's inbound port.
     pub port: u16,
-    /// Where the node stands, if it says.
+    /// The node's zone, if it has one.
     #[cfg_attr(feature = "schema", schemars(default))]
     pub zone: Option<ZoneName>,
 }
@@ -42,11 +42,11 @@ pub struct AddressRequest {
 pub struct NodeAnswer {
     /// The node.
     pub node: Node,
-    /// What it registered.
+    /// The instances that the node registered.
     pub instances: Vec<Instance>,
 }
 
-/// One of `GET /v1/agents`: what an agent last reported, as the leader knows it.
+/// An item of `GET /v1/agents`: an agent's latest report, as known to the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "AgentStatus"))]
 pub struct AgentStatus {
@@ -54,19 +54,19 @@ pub struct AgentStatus {
     pub node: NodeName,
     /// Whether a stream is open now.
     pub connected: bool,
-    /// The server it is connected to, or was last.
+    /// The server that the agent is, or last was, connected to.
     pub server: Option<ServerName>,
     /// The process generation.
     pub generation: u64,
     /// Software version.
     pub version: String,
-    /// When it was last heard of.
+    /// When the agent was last heard from.
     pub seen: UnixMillis,
-    /// What it reported.
+    /// The agent's latest heartbeat.
     pub report: Heartbeat1,
-    /// The last refusal of a batch, if the agent refused one since its last acknowledgement.
+    /// The error, if the agent has rejected a config batch since its last acknowledgement.
     pub error: Option<String>,
-    /// The newest revision that touches something this agent holds.
+    /// The latest revision that affects a resource that this agent subscribes to.
     pub wanted: Revision,
 }
 
@@ -75,9 +75,9 @@ pub struct AgentStatus {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "DrainRequest"))]
 pub struct DrainRequest {
-    /// Whether it is out of service.
+    /// Whether the node is out of service.
     pub drained: bool,
-    /// Why, for people; at most 256 bytes.
+    /// A human-readable reason, up to 256 bytes.
     pub reason: String,
 }
 
@@ -86,29 +86,29 @@ pub struct DrainRequest {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "PruneRequest"))]
 pub struct PruneRequest {
-    /// For how long they were silent: at least 25 hours.
+    /// How long a node must have been unreachable to be pruned. The minimum is 25 hours.
     pub silent_seconds: u64,
-    /// Only says which these are.
+    /// Lists the nodes without removing them.
     pub dry_run: bool,
 }
 
-/// The nodes that a write was about.
+/// The nodes affected by a write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "NodesWritten"))]
 pub struct NodesWritten {
-    /// In order.
+    /// The nodes, sorted by name.
     pub nodes: Vec<NodeName>,
-    /// The state from which the write can be read.
+    /// The revision at which the write is visible.
     pub revision: Revision,
 }
 
-/// `GET /v1/scrape`: one target of Prometheus, in the form of its `http_sd_configs`.
+/// An item of `GET /v1/scrape`: one Prometheus target, in the `http_sd_configs` format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ScrapeGroup"))]
 pub struct ScrapeGroup {
-    /// One, as `host:port`.
+    /// A single target, as `host:port`.
     pub targets: Vec<String>,
-    /// `__metrics_path__`, and `node` with its `zone`, or `server`.
+    /// `__metrics_path__`, plus either `node` and `zone`, or `server`.
     pub labels: BTreeMap<String, String>,
 }

@@ -11,23 +11,23 @@ use crate::time::UnixMillis;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "PolicyList"))]
 pub struct PolicyList {
-    /// The version in force.
+    /// The active version.
     pub version: u64,
-    /// The objects, in id order.
+    /// The objects, sorted by ID.
     pub objects: Vec<PolicyEntry>,
 }
 
-/// One object of policy.
+/// A policy object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "PolicyEntry"))]
 pub struct PolicyEntry {
-    /// `service.orders`, `allow.orders/readers`.
+    /// The object's ID, such as `service.orders` or `allow.orders/readers`.
     pub id: String,
-    /// Where it stands.
+    /// Where the object is defined.
     pub origin: Origin,
     /// The version of its file.
     pub version: u64,
-    /// In one line.
+    /// A one-line summary.
     pub summary: String,
 }
 
@@ -35,11 +35,11 @@ pub struct PolicyEntry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "PolicyText"))]
 pub struct PolicyText {
-    /// What was asked.
+    /// The requested object ID.
     pub id: String,
-    /// As TOML.
+    /// The object as TOML.
     pub text: String,
-    /// The version in force.
+    /// The active version.
     pub version: u64,
 }
 
@@ -48,19 +48,19 @@ pub struct PolicyText {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ApplyRequest"))]
 pub struct ApplyRequest {
-    /// Refuse unless this is the version in force.
+    /// If set, the request is rejected unless this is the active version.
     #[cfg_attr(feature = "schema", schemars(default))]
     pub expected: Option<u64>,
-    /// The files: name and text.
+    /// The files, as pairs of name and contents.
     #[cfg_attr(feature = "schema", schemars(with = "Vec<crate::schema::PolicyFilePair>"))]
     pub files: Vec<(String, String)>,
-    /// Remove files that are in force and not given here.
+    /// Removes active files that are not in this request.
     pub prune: bool,
-    /// Only check and say what would change.
+    /// Validates the files and reports the changes without applying them.
     pub dry_run: bool,
-    /// For people, at most 1,024 bytes.
+    /// A description of the change, up to 1,024 bytes.
     pub message: String,
-    /// Take the version back after so many seconds (1 to 86,400) unless it is confirmed.
+    /// Rolls the version back after this many seconds (1 to 86,400) unless it is confirmed.
     #[serde(default)]
     pub confirm_seconds: Option<u64>,
 }
@@ -70,30 +70,30 @@ pub struct ApplyRequest {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "DeleteRequest"))]
 pub struct DeleteRequest {
-    /// Refuse unless this is the version in force.
+    /// If set, the request is rejected unless this is the active version.
     #[cfg_attr(feature = "schema", schemars(default))]
     pub expected: Option<u64>,
-    /// Object ids, or names of files.
+    /// Object IDs or file names.
     pub ids: Vec<String>,
 }
 
-/// What an apply did.
+/// The result of a policy change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ApplyAnswer"))]
 pub struct ApplyAnswer {
-    /// The version in force.
+    /// The active version.
     pub version: u64,
-    /// The state from which it can be read.
+    /// The revision at which the change is visible.
     pub revision: Revision,
-    /// Ids that are new.
+    /// IDs of added objects.
     pub added: Vec<String>,
-    /// Ids whose content changed.
+    /// IDs of changed objects.
     pub changed: Vec<String>,
-    /// Ids that are gone.
+    /// IDs of removed objects.
     pub removed: Vec<String>,
-    /// Allowed, but perhaps not meant.
+    /// Warnings about settings that are valid but may be unintended.
     pub warnings: Vec<String>,
-    /// From then on the version is taken back unless it is confirmed.
+    /// The time at which the version is rolled back unless it has been confirmed.
     #[serde(default)]
     pub confirm_until: Option<UnixMillis>,
 }
@@ -103,10 +103,10 @@ pub struct ApplyAnswer {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ConfirmRequest"))]
 pub struct ConfirmRequest {
-    /// The version on trial; without, the one in force.
+    /// The version that is pending confirmation. Defaults to the active version.
     #[serde(default)]
     pub version: Option<u64>,
-    /// Whether it stays; if not, what it replaced comes back at once.
+    /// Whether to keep the version. If false, it is rolled back immediately.
     pub keep: bool,
 }
 
@@ -115,16 +115,16 @@ pub struct ConfirmRequest {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "RollbackRequest"))]
 pub struct RollbackRequest {
-    /// The version whose files come back, as a new version.
+    /// The version whose files are restored, as a new version.
     pub version: u64,
-    /// Refuse unless this is the version in force.
+    /// If set, the request is rejected unless this is the active version.
     #[serde(default)]
     pub expected: Option<u64>,
-    /// Only say what would change.
+    /// Reports the changes without applying them.
     pub dry_run: bool,
-    /// For people, at most 1,024 bytes.
+    /// A description of the change, up to 1,024 bytes.
     pub message: String,
-    /// As of an apply.
+    /// Reverts the rollback after this many seconds (1 to 86,400) unless it is confirmed.
     #[serde(default)]
     pub confirm_seconds: Option<u64>,
 }
@@ -133,35 +133,36 @@ pub struct RollbackRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "PolicyHistory"))]
 pub struct PolicyHistory {
-    /// The version in force.
+    /// The active version.
     pub version: u64,
-    /// Until when it may be confirmed, if it is on trial.
+    /// The confirmation deadline, if the active version is pending confirmation.
     pub confirm_until: Option<UnixMillis>,
-    /// What is known of versions, the newest first, at most a hundred.
+    /// Up to 100 retained versions, newest first.
     pub versions: Vec<VersionInfo>,
 }
 
-/// One version of policy, and how it differs from the one before.
+/// A policy version and how it differs from the previous one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "VersionInfo"))]
 pub struct VersionInfo {
-    /// Its number.
+    /// The version number.
     pub version: u64,
-    /// The version before it: further back than by one if it stands for several, all of operators.
+    /// The previous version. It is more than one lower if this entry merges several versions, all
+    /// made by operators.
     pub since: u64,
-    /// When it came into force.
+    /// When the version became active.
     pub at: UnixMillis,
-    /// The state that it made.
+    /// The revision that the change produced.
     pub revision: Revision,
-    /// Who made it.
+    /// Who made the change.
     pub by: String,
-    /// Why, for people.
+    /// The description of the change.
     pub message: String,
-    /// Files that were new.
+    /// Added files.
     pub added: Vec<String>,
-    /// Files whose text changed.
+    /// Changed files.
     pub changed: Vec<String>,
-    /// Files that went.
+    /// Removed files.
     pub removed: Vec<String>,
 }
 
@@ -169,9 +170,9 @@ pub struct VersionInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "VersionTexts"))]
 pub struct VersionTexts {
-    /// Its number.
+    /// The version number.
     pub version: u64,
-    /// All files that were in force: name and text.
+    /// All files of this version, as pairs of name and contents.
     #[cfg_attr(feature = "schema", schemars(with = "Vec<crate::schema::PolicyFilePair>"))]
     pub files: Vec<(String, String)>,
 }
@@ -181,21 +182,21 @@ pub struct VersionTexts {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "SetAccessRequest"))]
 pub struct SetAccessRequest {
-    /// What happens to calls that no rule allows, unless a service says otherwise.
+    /// How to handle requests that no rule allows, unless a service overrides it.
     pub mode: AccessMode,
-    /// Changes nothing, and only says how it is.
+    /// Reports the current state without changing anything.
     pub dry_run: bool,
 }
 
-/// The answer to it.
+/// The response to `PUT /v1/access`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "SetAccessAnswer"))]
 pub struct SetAccessAnswer {
-    /// The mode in force.
+    /// The active mode.
     pub mode: AccessMode,
-    /// The services that go by it and have no allow in force, in order: nobody may call them while
-    /// the mesh enforces.
+    /// Services that use the mesh-wide mode and have no enforced allow rule, sorted by name. All
+    /// requests to them are denied while the mode is `enforce`.
     pub without_allow: Vec<ServiceName>,
-    /// The state from which the mode can be read.
+    /// The revision at which the mode is visible.
     pub revision: Revision,
 }

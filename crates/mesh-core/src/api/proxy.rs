@@ -1,4 +1,4 @@
-//! What the proxy of one host does right now, as its agent tells it.
+//! API types for the live state of one host's proxy, as reported by its agent.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -9,147 +9,148 @@ use crate::policy::{LimitId, Rate};
 use crate::resource::{Endpoint, ServiceRoutes};
 use crate::revision::Revision;
 
-/// The answer to `mesh proxy`.
+/// The proxy state that `mesh proxy` shows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ProxyView"))]
 pub struct ProxyView {
     /// The host.
     pub node: NodeName,
-    /// What is in force.
+    /// The revision of the active config.
     pub revision: Revision,
-    /// Threads that carry calls.
+    /// The number of worker threads.
     pub workers: u64,
-    /// Connections and exchanges open now, of both sides.
+    /// The number of open connections and in-flight requests, inbound and outbound.
     pub open: u64,
-    /// How the services are called that this host may call.
+    /// The routes of the services that this host may call.
     #[cfg_attr(feature = "schema", schemars(with = "Vec<crate::schema::OpaqueObject>"))]
     pub routes: Vec<ServiceRoutes>,
-    /// Where they are.
+    /// The endpoints of those services.
     pub endpoints: Vec<SeenEndpoint>,
-    /// The limits of the services that it runs.
+    /// The rate limits of the services that run on this host.
     pub limits: Vec<HeldLimit>,
-    /// What is left for retries, of services that policy has any for.
+    /// The remaining retry budget of each service that has a retry policy.
     pub retries: Vec<RetriesLeft>,
-    /// How services fare as a whole, of those that policy counts calls of.
+    /// The circuit breaker state of each service whose policy tracks requests.
     #[serde(default)]
     pub circuits: Vec<SeenCircuit>,
-    /// The services that are called by name there.
+    /// The services that are reachable by name on this host.
     pub names: Vec<SeenName>,
 }
 
-/// The TCP sockets of a host that say who calls whom.
+/// The TCP sockets of a host, from which service dependencies can be inferred.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "HostSockets"))]
 pub struct HostSockets {
-    /// Those that listen.
+    /// Listening sockets.
     pub listening: Vec<OwnedSocket>,
-    /// Connections, without the port of the end that nobody listens on.
+    /// Established connections, with the ephemeral port omitted.
     pub connected: Vec<OwnedSocket>,
 }
 
-/// A socket, and whose it is.
+/// A socket and the systemd unit that owns it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "OwnedSocket"))]
 pub struct OwnedSocket {
-    /// The cgroup path of the unit whose process made it, such as `/system.slice/web.service`; `None`
-    /// if it is in none.
+    /// The cgroup path of the unit whose process created the socket, such as
+    /// `/system.slice/web.service`. Absent if the process is in no unit.
     pub unit: Option<String>,
-    /// Its own end.
+    /// The local address.
     pub local: SocketAddr,
-    /// The other end; port 0 of a listener.
+    /// The remote address. The port is 0 for a listener.
     pub remote: SocketAddr,
 }
 
-/// A service that is called by name, and where that leads on this host.
+/// A service that is reachable by name, and the state of its virtual IP on this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "SeenName"))]
 pub struct SeenName {
     /// The service.
     pub service: ServiceName,
-    /// Its address, the same on every host.
+    /// The service's virtual IP, which is the same on every host.
     pub address: Ipv4Addr,
-    /// The ports that are open there.
+    /// The ports that are open on that address.
     pub ports: Vec<u16>,
-    /// Which ports are not, and why.
+    /// The ports that could not be opened, and why.
     pub problem: Option<String>,
 }
 
-/// An endpoint, and what this host learned of it.
+/// An endpoint and this host's statistics for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "SeenEndpoint"))]
 pub struct SeenEndpoint {
     /// The service.
     pub service: ServiceName,
-    /// The endpoint, as servers tell it.
+    /// The endpoint as the servers report it.
     pub endpoint: Endpoint,
-    /// Its weight as it counts now: less than the endpoint's own in a slow start, by the worker that
-    /// gives it the least. `None` from agents that do not tell.
+    /// The effective weight, which is below the configured weight during slow start. This is the
+    /// lowest value among the workers. Absent if the agent does not report it.
     #[serde(default)]
     pub weight_now: Option<u32>,
-    /// Calls that are on their way there, of all workers.
+    /// Requests in flight to the endpoint, summed over all workers.
     pub in_flight: u64,
-    /// Its latency as it counts now, in microseconds: that of the worker with the highest. None
-    /// went there yet if there is none.
+    /// The current latency estimate in microseconds, as the highest value among the workers. Absent
+    /// if no request has been sent to the endpoint yet.
     pub latency_us: Option<u64>,
-    /// For how many more milliseconds this host leaves it out, since it failed more than others.
+    /// The remaining ejection time in milliseconds, if this host ejected the endpoint as an
+    /// outlier.
     pub ejected_ms: Option<u64>,
-    /// What it did to be left out.
+    /// The reason for the ejection.
     pub ejected_for: Option<String>,
 }
 
-/// What this host may still send again to a service. Each call earns a part of a retry.
+/// This host's retry budget for a service. Each request adds a fraction of a retry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "RetriesLeft"))]
 pub struct RetriesLeft {
     /// The service.
     pub service: ServiceName,
-    /// How many retries.
+    /// The number of retries available.
     pub left: u32,
-    /// How many can be saved up.
+    /// The maximum number of retries that can accumulate.
     pub most: u32,
 }
 
-/// A service, and what this host asks of it at once.
+/// This host's circuit breaker for a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "SeenCircuit"))]
 pub struct SeenCircuit {
     /// The service.
     pub service: ServiceName,
-    /// Whether calls pass.
+    /// The state of the circuit.
     pub state: CircuitState,
-    /// If none do, for how many more milliseconds.
+    /// The remaining time in milliseconds, if the circuit is open.
     pub open_ms: Option<u64>,
-    /// Calls under way.
+    /// The number of requests in flight.
     pub under_way: u32,
-    /// The most there may be.
+    /// The maximum number of requests in flight.
     pub most: u32,
 }
 
-/// Whether calls of a service pass.
+/// The state of a circuit breaker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "CircuitState"))]
 pub enum CircuitState {
-    /// They do.
+    /// Requests are allowed.
     Closed,
-    /// None does: too many failed.
+    /// Requests are rejected because too many failed.
     Open,
-    /// A few do, to see how they fare.
+    /// A few probe requests are allowed, to test for recovery.
     HalfOpen,
 }
 
-/// A limit, as this host counts it.
+/// The state of a rate limit on this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "HeldLimit"))]
 pub struct HeldLimit {
-    /// Its id.
+    /// The limit's ID.
     pub id: LimitId,
-    /// How often.
+    /// The configured rate.
     pub rate: Rate,
-    /// For one over the mesh: this host's share of it, in parts of [`crate::share::WHOLE`].
+    /// For a mesh-wide limit, this host's share, as a fraction of `WHOLE`.
     pub share: Option<u32>,
-    /// Whether that comes from a server, and its time is not over; always for a limit of this host.
+    /// Whether the share is an unexpired lease from a server. Always true for a per-host limit.
     pub leased: bool,
-    /// How many keys are counted apart.
+    /// The number of keys that are counted separately.
     pub keys: u64,
 }

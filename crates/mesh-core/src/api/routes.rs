@@ -1,53 +1,54 @@
-//! The table of routes: the server builds its router and its OpenAPI document from it, and a
-//! route that is not here does not exist. Every route declares its permission.
+//! The API route table. The server builds its router and its OpenAPI document from this table, so
+//! no other routes exist. Every route declares the permission that it requires.
 
 use crate::trust::Permission::{
     self, Admin, Login, Metrics, Node, Public, Read, Renew, Tap, Tokens, WritePolicy,
 };
 
-/// What kind of body a request has.
+/// The type of a request or response body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Body {
-    /// None.
+    /// No body.
     None,
     /// JSON of this type.
     Json(&'static str),
     /// A checkpoint file.
     Binary,
-    /// Messages of the agents' stream, both ways.
+    /// Messages of the agent stream, in both directions.
     Stream,
-    /// JSON of this type, an object on each line, as they come.
+    /// Streamed JSON of this type, one object per line.
     Lines(&'static str),
 }
 
 /// One route.
 #[derive(Clone, Copy, Debug)]
 pub struct RouteSpec {
-    /// Names the handler.
+    /// Identifies the handler.
     pub id: RouteId,
     /// The HTTP method.
     pub method: &'static str,
-    /// The path, with `{name}` for a segment.
+    /// The path, with `{name}` for a variable segment.
     pub path: &'static str,
-    /// What the caller needs.
+    /// The permission that the caller needs.
     pub permission: Permission,
-    /// Whether it blocks on `index` and `wait`, and knows `stale` and `consistent`.
+    /// Whether the route supports blocking queries (`index` and `wait`) and the `stale` and
+    /// `consistent` read modes.
     pub watch: bool,
-    /// The request's body.
+    /// The request body.
     pub request: Body,
-    /// The answer's body.
+    /// The response body.
     pub response: Body,
-    /// One line for people.
+    /// A one-line description.
     pub summary: &'static str,
 }
 
 macro_rules! routes {
     ($($id:ident $method:literal $path:literal $permission:ident $watch:literal $request:expr, $response:expr, $summary:literal;)*) => {
-        /// Every handler.
+        /// Identifies the handler of a route.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum RouteId { $(#[doc = $summary] $id,)* }
 
-        /// Every route.
+        /// All routes.
         pub const ROUTES: &[RouteSpec] = &[$(RouteSpec {
             id: RouteId::$id,
             method: $method,

@@ -14,7 +14,7 @@ use crate::time::UnixMillis;
 pub struct Ready {
     /// Whether this server has caught up and can serve.
     pub ready: bool,
-    /// Why not, if not.
+    /// The reason, if the server is not ready.
     pub reason: Option<String>,
 }
 
@@ -22,55 +22,55 @@ pub struct Ready {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ServerStatus"))]
 pub struct ServerStatus {
-    /// Who answers.
+    /// The responding server.
     pub server: ServerName,
     /// Its Raft id.
     pub id: u64,
-    /// The leader it knows.
+    /// The leader, if this server knows one.
     pub leader: Option<ServerName>,
     /// Its Raft term.
     pub term: u64,
     /// Its Raft role: `leader`, `follower`, `candidate` or `learner`.
     pub role: String,
-    /// The state it serves from.
+    /// The revision that this server serves.
     pub revision: Revision,
     /// The last log index applied.
     pub applied_index: u64,
-    /// SHA-256 of the state, as hex: equal on all servers at one revision.
+    /// The SHA-256 of the state, in hex. It is equal on all servers at the same revision.
     pub state_hash: String,
     /// The trust domain.
     pub trust_domain: TrustDomain,
     /// The datacenter.
     pub datacenter: Datacenter,
-    /// What happens to calls that no rule allows.
+    /// The default handling of requests that no rule allows.
     pub access: AccessMode,
-    /// The policy version in force.
+    /// The active policy version.
     pub policy_version: u64,
-    /// What the servers can all speak.
+    /// The feature level that all servers support.
     pub feature_level: u32,
     /// Software version.
     pub version: String,
-    /// Counts of nodes, services and instances.
+    /// The number of nodes.
     pub nodes: u64,
-    /// See `nodes`.
+    /// The number of services.
     pub services: u64,
-    /// See `nodes`.
+    /// The number of instances.
     pub instances: u64,
-    /// When its own certificate ends.
+    /// When this server's certificate expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate_ends: Option<UnixMillis>,
-    /// What autopilot goes by while this server leads.
+    /// The autopilot settings that apply while this server is the leader.
     #[serde(default)]
     pub autopilot: Option<AutopilotInfo>,
-    /// Its scheduled backups, if it makes any.
+    /// This server's scheduled backups, if they are configured.
     #[serde(default)]
     pub backups: Option<BackupInfo>,
-    /// Which tokens end soon, for people.
+    /// Human-readable warnings about tokens that expire soon.
     #[serde(default)]
     pub warnings: Vec<String>,
 }
 
-/// One of `GET /v1/servers`.
+/// An item of `GET /v1/servers`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ServerInfo"))]
 pub struct ServerInfo {
@@ -78,17 +78,17 @@ pub struct ServerInfo {
     pub name: ServerName,
     /// Its Raft id.
     pub id: u64,
-    /// Its API, as `host:port`.
+    /// Its API address, as `host:port`.
     pub api_address: String,
-    /// Its Raft port, as `host:port`.
+    /// Its Raft address, as `host:port`.
     pub raft_address: String,
-    /// Whether it votes.
+    /// Whether it is a voter.
     pub voter: bool,
-    /// Whether it leads, as far as the answering server knows.
+    /// Whether it is the leader, as far as the responding server knows.
     pub leader: bool,
-    /// The highest feature level it speaks.
+    /// The highest feature level that it supports.
     pub feature_level: u32,
-    /// How it fares, by the leader's word; none while the leader does not say.
+    /// Its health as reported by the leader. Absent if the leader has not reported it.
     #[serde(default)]
     pub health: Option<ServerHealth>,
 }
@@ -106,21 +106,21 @@ pub struct JoinServerRequest {
     pub token: TokenId,
     /// The join token's secret, as hex.
     pub secret: String,
-    /// The name wanted.
+    /// The requested server name.
     pub name: ServerName,
-    /// Where its API will be reached.
+    /// The address at which its API will be reachable.
     pub api_address: String,
-    /// Where its Raft port will be reached.
+    /// The address at which its Raft port will be reachable.
     pub raft_address: String,
-    /// A certificate request (PKCS#10 in PEM) by its new key.
+    /// A CSR (PKCS#10 in PEM) for the server's new key.
     pub csr_pem: String,
     /// An X25519 public key, as hex, to which the key-encryption key is wrapped.
     pub wrap_key: String,
-    /// The highest feature level it speaks.
+    /// The highest feature level that it supports.
     pub feature_level: u32,
 }
 
-/// The answer: everything a server needs to start as a member.
+/// The response to a join: everything that a server needs to start as a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "JoinServerAnswer"))]
 pub struct JoinServerAnswer {
@@ -128,7 +128,7 @@ pub struct JoinServerAnswer {
     pub id: u64,
     /// Its certificate and the intermediate, as PEM.
     pub chain_pem: String,
-    /// The bundle.
+    /// The trust bundle, in PEM.
     pub roots_pem: String,
     /// The trust domain.
     pub trust_domain: TrustDomain,
@@ -136,9 +136,9 @@ pub struct JoinServerAnswer {
     pub datacenter: Datacenter,
     /// The key-encryption key, sealed to `wrap_key`, as hex: ephemeral key, nonce, ciphertext.
     pub wrapped_kek: String,
-    /// The members.
+    /// The current members.
     pub servers: Vec<ServerInfo>,
-    /// The state afterwards.
+    /// The revision after the write.
     pub revision: Revision,
 }
 
@@ -152,35 +152,35 @@ pub struct TransferRequest {
     pub to: Option<ServerName>,
 }
 
-/// How a server fares, by the leader's word.
+/// A server's health, as the leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ServerHealth"))]
 pub struct ServerHealth {
-    /// Whether it answers, keeps up, and speaks the feature level in force.
+    /// Whether the server responds, keeps up with the log and supports the active feature level.
     pub well: bool,
-    /// For how long that is so, in milliseconds, as far as this leader knows.
+    /// How long the server has been in this state, in milliseconds, as far as this leader knows.
     pub for_ms: u64,
-    /// How long ago it answered last, in milliseconds.
+    /// The time since the server last responded, in milliseconds.
     pub silent_ms: u64,
-    /// How many entries of the log it lacks.
+    /// The number of log entries by which the server lags.
     pub behind: u64,
-    /// Whether its state is the leader's after the same entry; none while that is not known.
+    /// Whether the server's state matches the leader's at the same log entry. Absent if unknown.
     pub same_state: Option<bool>,
-    /// How far its clock is off, in milliseconds, positive if it is ahead; none while that is not
-    /// known.
+    /// The server's clock skew in milliseconds, positive if it is ahead. Absent if unknown.
     #[serde(default)]
     pub clock_off_ms: Option<i64>,
 }
 
-/// What autopilot goes by while this server leads.
+/// The autopilot settings that apply while this server is the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "AutopilotInfo"))]
 pub struct AutopilotInfo {
-    /// After how many seconds of silence a server is removed; none never.
+    /// Seconds without a response after which a server is removed. If absent, servers are never
+    /// removed.
     pub dead_after_seconds: Option<u64>,
-    /// For how many seconds a newcomer keeps up before it votes.
+    /// Seconds for which a new server must keep up before it becomes a voter.
     pub stable_after_seconds: u64,
-    /// No dead server is removed that would leave fewer voters.
+    /// A dead server is not removed if that would leave fewer voters than this.
     pub voters_min: u64,
 }
 
@@ -188,28 +188,28 @@ pub struct AutopilotInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "BackupInfo"))]
 pub struct BackupInfo {
-    /// Where they lie, on that server.
+    /// The backup directory on that server.
     pub folder: String,
-    /// How many seconds apart.
+    /// The interval between backups, in seconds.
     pub every_seconds: u64,
-    /// How many are kept.
+    /// The number of backups to retain.
     pub keep: u64,
-    /// The newest that this server made.
+    /// The latest backup that this server made.
     pub last: Option<BackupDone>,
-    /// Why the last try failed, if it did.
+    /// The error from the last attempt, if it failed.
     pub error: Option<String>,
 }
 
-/// A backup that was made.
+/// A completed backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "BackupDone"))]
 pub struct BackupDone {
-    /// When.
+    /// When the backup was made.
     pub at: UnixMillis,
-    /// Its file.
+    /// The backup file.
     pub file: String,
-    /// Bytes of the file.
+    /// The size of the file, in bytes.
     pub bytes: u64,
-    /// The state that it holds, if this process made it.
+    /// The revision in the backup. Known only if the current server process made it.
     pub revision: Option<Revision>,
 }

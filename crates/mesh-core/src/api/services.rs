@@ -9,38 +9,39 @@ use crate::policy::{AccessMode, Protocol};
 use crate::resource::Endpoint;
 use crate::revision::Revision;
 
-/// One of `GET /v1/services`.
+/// An item of `GET /v1/services`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ServiceSummary"))]
 pub struct ServiceSummary {
     /// The service.
     pub service: ServiceName,
-    /// What it speaks; `None` is undeclared.
+    /// The service's protocol, if declared.
     pub protocol: Option<Protocol>,
-    /// What happens to calls that no rule allows.
+    /// The handling of requests that no rule allows.
     pub access: AccessMode,
-    /// Instances that may be used.
+    /// The number of instances that can receive traffic.
     pub healthy: u64,
-    /// All instances.
+    /// The total number of instances.
     pub instances: u64,
-    /// Rules about it.
+    /// The number of access rules for the service.
     pub rules: u64,
-    /// The last change.
+    /// The revision of the last change.
     pub modified: Revision,
-    /// Instances that their hosts took out of service: by people, or because they stop.
+    /// Instances that their hosts took out of service, at an operator's request or because they are
+    /// stopping.
     #[serde(default)]
     pub out: Vec<OutOfService>,
 }
 
-/// An instance that takes no new calls though it may work.
+/// An instance that receives no new requests, even though it may be healthy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "OutOfService"))]
 pub struct OutOfService {
-    /// Where it runs.
+    /// The node that runs the instance.
     pub node: NodeName,
-    /// Its name there.
+    /// The instance's ID on that node.
     pub instance: InstanceId,
-    /// Why, such as `maintenance: a disk`.
+    /// The reason, such as `maintenance: a disk`.
     pub reason: String,
 }
 
@@ -48,11 +49,11 @@ pub struct OutOfService {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ServiceAnswer"))]
 pub struct ServiceAnswer {
-    /// In short.
+    /// A summary of the service.
     pub summary: ServiceSummary,
     /// Its identity.
     pub id: SpiffeId,
-    /// Its instances as peers reach them.
+    /// Its endpoints, as other agents reach them.
     pub endpoints: Vec<Endpoint>,
     /// Its instances as registered.
     pub instances: Vec<Instance>,
@@ -60,12 +61,12 @@ pub struct ServiceAnswer {
     pub policy: String,
 }
 
-/// One of `GET /v1/health/{service}`.
+/// An item of `GET /v1/health/{service}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "InstanceHealth"))]
 pub struct InstanceHealth {
     /// The instance as registered.
     pub instance: Instance,
-    /// As peers reach it.
+    /// The endpoint at which other agents reach the instance.
     pub endpoint: Endpoint,
 }

@@ -1,4 +1,4 @@
-//! Whatever is done to a log, it is found.
+//! Tests that any tampering with an audit log is detected.
 
 use proptest::prelude::*;
 
@@ -24,12 +24,12 @@ fn log(changes: u64) -> AuditLog {
     log
 }
 
-/// The entries of `log`, to be tampered with.
+/// Returns copies of the entries of `log`, for tampering.
 fn entries(log: &AuditLog) -> Vec<AuditEntry> {
     log.entries.values().map(|entry| AuditEntry::clone(entry)).collect()
 }
 
-/// Changes one field of `entry`, and says which.
+/// Modifies one field of `entry` and returns the field's name.
 fn change(entry: &mut AuditEntry, field: u8) -> &'static str {
     match field % 11 {
         0 => (entry.number += 1, "number").1,
@@ -50,7 +50,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_tampering_is_found(len in 2..30u64, at: prop::sample::Index, other: prop::sample::Index, how in 0..5u8, field: u8) {
+    fn any_tampering_is_detected(len in 2..30u64, at: prop::sample::Index, other: prop::sample::Index, how in 0..5u8, field: u8) {
         let log = log(len);
         prop_assert_eq!(verify(log.dropped, &entries(&log), log.head), Ok(()));
         let mut bad = entries(&log);
@@ -61,7 +61,7 @@ proptest! {
             1 => drop(bad.remove(at)),
             2 => bad.swap(at, other),
             3 => bad.insert(at, bad[other].clone()),
-            // written anew from there on, as by somebody who knows how
+            // Rewrite the rest of the log with valid hashes, as an informed attacker would.
             _ => {
                 bad.truncate(at);
                 let mut anew = AuditLog { dropped: log.dropped, head: bad.last().map_or(log.dropped, AuditEntry::mark), entries: OrdMap::new() };
@@ -80,7 +80,7 @@ proptest! {
 }
 
 #[test]
-fn what_is_wrong_is_named() {
+fn error_names_the_kind_of_tampering() {
     let log = log(5);
     type Tamper = fn(&mut Vec<AuditEntry>);
     let cases: [(&str, Tamper, Broken); 6] = [
@@ -117,7 +117,7 @@ fn what_is_wrong_is_named() {
 }
 
 #[test]
-fn the_oldest_go_and_the_rest_is_a_chain() {
+fn chain_verifies_after_dropping_oldest() {
     let max = AUDIT_ENTRIES_MAX as u64;
     let mut all = log(max);
     assert_eq!((all.dropped, all.entries.len() as u64), (Mark::BEGIN, max));
@@ -130,12 +130,12 @@ fn the_oldest_go_and_the_rest_is_a_chain() {
 }
 
 #[test]
-fn texts_have_a_bound() {
+fn long_texts_are_truncated() {
     let mut log = AuditLog::default();
     for letters in [1024, 1025] {
         log.push(asker(1), Said { after: "x".repeat(letters), ..Said::default() });
     }
-    // a letter of two bytes lies over the end
+    // A two-byte character straddles the limit.
     log.push(asker(1), Said { after: "é".repeat(600), ..Said::default() });
     let texts: Vec<_> = entries(&log).into_iter().map(|entry| entry.after).collect();
     assert_eq!(texts[0], "x".repeat(1024));
@@ -145,7 +145,7 @@ fn texts_have_a_bound() {
 }
 
 #[test]
-fn marks_are_read_as_they_print() {
+fn chain_position_round_trips() {
     let mark = log(3).head;
     assert_eq!(mark.to_string().parse(), Ok(mark));
     for text in ["", "3", "3:", "3:ab", "x:00", &format!("-1:{}", mark.hash)] {

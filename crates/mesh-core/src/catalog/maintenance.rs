@@ -1,4 +1,4 @@
-//! [`Out`]: why a person, or a unit that stops, took an instance out of service.
+//! The reasons for which an operator, or a stopping unit, takes an instance out of service.
 
 use std::collections::BTreeMap;
 
@@ -6,29 +6,30 @@ use serde::{Deserialize, Serialize};
 
 use super::{CheckStatus, Health, InstanceSpec};
 
-/// The check by which an agent says that an instance is under maintenance.
+/// The name of the check by which an agent reports that an instance is under maintenance.
 pub const MAINTENANCE: &str = "maintenance";
-/// The check by which it says that an instance is drained.
+/// The name of the check by which an agent reports that an instance is drained.
 pub const DRAINED: &str = "drained";
 
-/// Why an instance takes no new calls though it may work. The two are apart: a unit that starts again is
-/// back from being drained, and stays under the maintenance that a person wants.
+/// Why an instance receives no new requests even though it may be healthy. The two reasons are
+/// independent: restarting a unit ends its drain, but not maintenance that an operator set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Out {
-    /// By `mesh service maintenance`, with the reason.
+    /// The reason given to `mesh service maintenance`.
     pub maintenance: Option<String>,
-    /// By `mesh service drain`, with the reason.
+    /// The reason given to `mesh service drain`.
     pub drained: Option<String>,
 }
 
 impl Out {
-    /// Whether it is in service.
+    /// Returns whether the instance is in service.
     pub fn is_none(&self) -> bool {
         self.maintenance.is_none() && self.drained.is_none()
     }
 
-    /// In a few words, such as `maintenance: a disk`; `None` if it is in service.
+    /// Returns a short description such as `maintenance: a disk`, or `None` if the instance is in
+    /// service.
     pub fn reason(&self) -> Option<String> {
         let said = |what: &str, why: &Option<String>| match why.as_deref()? {
             "" => Some(what.to_owned()),
@@ -37,8 +38,9 @@ impl Out {
         said(MAINTENANCE, &self.maintenance).or_else(|| said(DRAINED, &self.drained))
     }
 
-    /// The health of an instance whose checks come to `health`, and what is added to `checks`: who calls
-    /// elsewhere is told why. What fails stays failing.
+    /// Returns the instance's effective health, given the `health` from its checks. Each reason is
+    /// added to `checks` as a failing check, so that other hosts can see it. A critical instance
+    /// stays critical.
     pub fn cover(&self, health: Health, checks: &mut BTreeMap<String, CheckStatus>) -> Health {
         for (name, why) in [(MAINTENANCE, &self.maintenance), (DRAINED, &self.drained)] {
             if let Some(why) = why {
@@ -54,7 +56,8 @@ impl Out {
 }
 
 impl InstanceSpec {
-    /// Why its host took it out of service, as its agent said by [`Out::cover`].
+    /// Returns why the instance is out of service, from the checks that `OutOfServiceReason::cover`
+    /// added.
     pub fn out(&self) -> Out {
         let why = |name| self.checks.get(name).map(|status: &CheckStatus| status.output.clone());
         Out { maintenance: why(MAINTENANCE), drained: why(DRAINED) }
@@ -66,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_out_takes_no_new_calls_and_says_why() {
+    fn out_of_service_instance_drains_and_reports_reason() {
         let out = |maintenance: Option<&str>, drained: Option<&str>| Out {
             maintenance: maintenance.map(str::to_owned),
             drained: drained.map(str::to_owned),

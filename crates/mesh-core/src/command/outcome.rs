@@ -8,35 +8,35 @@ use crate::name::{NodeName, ServerName};
 use crate::revision::Revision;
 use crate::time::UnixMillis;
 
-/// What a command did, the same on every replica.
+/// The result of a command. It is the same on every replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum Outcome {
-    /// Done, or nothing to do; the state is at `revision` afterwards.
+    /// The command succeeded or had nothing to do. Holds the resulting revision.
     Done(Revision),
-    /// A server was taken in under this Raft id.
+    /// A server was enrolled.
     Server {
         /// The state's revision afterwards.
         revision: Revision,
         /// The server's Raft id.
         id: u64,
     },
-    /// Policy is at `version` now.
+    /// Policy was applied.
     Policy {
         /// The state's revision afterwards.
         revision: Revision,
-        /// The version in force.
+        /// The active policy version.
         version: u64,
     },
-    /// Nothing changed, and why.
+    /// The command was rejected and changed nothing.
     Rejected(Rejected),
 }
 
 impl Outcome {
-    /// The revision after a command that did something, or why it did nothing.
+    /// Returns the revision after the command.
     ///
     /// # Errors
-    /// [`Rejected`] as it is.
+    /// Returns the reason if the command was rejected.
     pub fn revision(self) -> Result<Revision, Rejected> {
         match self {
             Self::Done(revision)
@@ -47,20 +47,20 @@ impl Outcome {
     }
 }
 
-/// Why a command changed nothing.
+/// Why a command was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum Rejected {
-    /// The mesh has been initialised.
+    /// The mesh is already initialized.
     #[error("the mesh is initialised already, trust domain {0}")]
     Initialised(TrustDomain),
-    /// It has not.
+    /// The mesh is not initialized yet.
     #[error("the mesh is not initialised, run `mesh init` on its first server")]
     NotInitialised,
-    /// No such thing.
+    /// The object does not exist.
     #[error("{what} {name:?} does not exist")]
     NotFound {
-        /// What kind of thing.
+        /// The kind of object.
         what: String,
         /// Its name.
         name: String,
@@ -68,28 +68,28 @@ pub enum Rejected {
     /// The name is in use.
     #[error("{what} {name:?} exists already")]
     Exists {
-        /// What kind of thing.
+        /// The kind of object.
         what: String,
         /// Its name.
         name: String,
     },
-    /// The token's id or secret is not known. One message for both, on purpose.
+    /// The token's ID or secret is wrong. The two cases deliberately share one message.
     #[error("the token is not valid, ask an operator for a new one (`mesh token create`)")]
     TokenInvalid,
-    /// Too late.
+    /// The token has expired.
     #[error("the token expired at {0}, ask an operator for a new one (`mesh token create`)")]
     TokenExpired(UnixMillis),
-    /// Used up.
+    /// The token has already been used.
     #[error(
         "the token was used at {0} already, ask an operator for a new one (`mesh token create`)"
     )]
     TokenUsed(UnixMillis),
-    /// For something or somebody else.
+    /// The token was issued for another purpose or name.
     #[error("the token is for {expected}, found {found}")]
     TokenScope {
-        /// What it is for.
+        /// What the token is for.
         expected: String,
-        /// What was asked.
+        /// What it was used for.
         found: String,
     },
     /// The node's policy does not allow the service.
@@ -104,70 +104,71 @@ pub enum Rejected {
         /// What the policy allows.
         allowed: String,
     },
-    /// The instance breaks a bound.
+    /// The instance is invalid.
     #[error(transparent)]
     Instance(#[from] InvalidInstance),
-    /// Somebody else wrote first.
+    /// Another write changed the policy first.
     #[error(
         "policy is at version {now}, expected {expected}; look at the difference and apply again"
     )]
     Conflict {
-        /// The version in force.
+        /// The active version.
         now: u64,
         /// The version expected.
         expected: u64,
     },
-    /// Another version is on trial.
+    /// Another version is pending confirmation.
     #[error(
         "policy v{version} is taken back at {until} unless it is confirmed, and nothing changes until then: `mesh confirm` keeps it, `mesh confirm --undo` takes it back now"
     )]
     OnTrial {
-        /// The version in force.
+        /// The active version.
         version: u64,
-        /// Until when it may be confirmed.
+        /// The confirmation deadline.
         until: UnixMillis,
     },
-    /// The whole set of policy files does not fit together.
+    /// The policy files are inconsistent as a set.
     #[error("{}", .0.join("\n"))]
     Policy(Vec<String>),
-    /// A bound of the state.
+    /// The command would exceed a limit of the state.
     #[error("{what} would be {found}, expected at most {max}")]
     TooMany {
-        /// Of what.
+        /// What is limited.
         what: String,
-        /// How many.
+        /// The resulting count.
         found: u64,
-        /// How many there may be.
+        /// The maximum count.
         max: u64,
     },
-    /// A restore into an epoch that is not higher, or of another mesh.
+    /// The backup is from another mesh, or the new epoch is not higher.
     #[error("the backup cannot be restored: {0}")]
     Restore(String),
-    /// The CA is not where this would take it on from.
+    /// The CA is not in a state that allows this step.
     #[error("the CA: {0}")]
     Rotation(String),
-    /// The proposer may not.
+    /// The principal lacks permission.
     #[error("{by} may not do this")]
     Forbidden {
-        /// Who asked.
+        /// The principal.
         by: String,
     },
-    /// Feature levels only rise, and a server must speak the one in force.
+    /// The level is below the active one. Feature levels only increase, and every server must
+    /// support the active one.
     #[error("feature level {found} does not do, the mesh speaks {now} already")]
     FeatureLevel {
-        /// The level in force.
+        /// The active level.
         now: u32,
-        /// The level asked.
+        /// The requested level.
         found: u32,
     },
-    /// A server could not read what would be written.
+    /// A server would be unable to decode the command.
     #[error("server {server} speaks feature level {speaks}, expected {level}; upgrade it first")]
     ServerBehind {
         /// The server.
         server: ServerName,
-        /// The level it speaks.
+        /// The level that it supports.
         speaks: u32,
-        /// The level wanted.
+        /// The required level.
         level: u32,
     },
 }

@@ -1,21 +1,23 @@
-//! [`Touched`]: whose resources may differ between two states, in the time of what differs.
+//! Finds the services whose resources may differ between two states, in time proportional to the
+//! difference.
 
 use std::collections::BTreeSet;
 
 use crate::name::ServiceName;
 use crate::state::MeshState;
 
-/// Whose resources may be others after a change. It may name too many, never too few.
+/// The services whose resources a change may have affected. It may include too many, but never too
+/// few.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Touched {
-    /// The bundle, or those of any service.
+    /// The bundle or any service may be affected.
     All,
-    /// Those of these services.
+    /// Only these services may be affected.
     Services(BTreeSet<ServiceName>),
 }
 
-/// For which resources [`modified`](super::modified) may say something else of `after` than of
-/// `before`. A service whose hosts changed is among them.
+/// Returns the services for which `modified` may differ between `before` and `after`. This includes
+/// services whose hosts changed.
 pub fn touched(before: &MeshState, after: &MeshState) -> Touched {
     let common = |state: &MeshState| {
         (

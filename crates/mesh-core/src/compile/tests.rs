@@ -1,4 +1,4 @@
-//! States of endpoints; whole resources are in `tests/golden`.
+//! Tests of endpoint states. Complete resources are covered by the golden tests.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use super::*;
@@ -7,7 +7,7 @@ use crate::policy::AccessMode;
 use crate::testing::{World, admin, agent, drain, name, server, set_health, set_liveness};
 
 #[test]
-fn endpoints_are_as_their_node_and_checks() {
+fn endpoint_state_follows_liveness_and_health() {
     use EndpointState as S;
     let (alive, suspect, gone) = (Liveness::Alive, Liveness::Suspect, Liveness::Gone);
     let cases = [
@@ -35,7 +35,7 @@ fn endpoints_are_as_their_node_and_checks() {
 }
 
 #[test]
-fn a_drained_node_is_not_missing_once_its_lease_is_over() {
+fn drained_node_stays_draining_after_lease_expiry() {
     let mut world = World::new();
     world.level(2);
     world.node("n-1", &["*"], 1);
@@ -47,7 +47,7 @@ fn a_drained_node_is_not_missing_once_its_lease_is_over() {
 }
 
 #[test]
-fn subsets_need_every_pair() {
+fn subset_requires_all_meta_pairs() {
     let mut world = World::new();
     world.node("n-1", &["*"], 1);
     world.policy(
@@ -68,7 +68,7 @@ fn subsets_need_every_pair() {
 }
 
 #[test]
-fn a_new_mode_of_the_mesh_reaches_every_service() {
+fn mesh_mode_change_updates_every_service() {
     let mut world = World::with_access(AccessMode::Audit);
     world.level(3);
     world.node("n-1", &["*"], 1);

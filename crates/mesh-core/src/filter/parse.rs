@@ -1,20 +1,20 @@
-//! From text to tests. Every error says at which column what was found, and what is expected.
+//! The filter parser. Every error gives the column, what was found and what was expected.
 
 use super::{Order, Pattern, Test, UNITS};
 use crate::attribute::{Attribute, Kind};
 use crate::limits::{FILTER_BYTES_MAX, FILTER_DEPTH_MAX};
 
-/// Why a text is no filter.
+/// A syntax error in a filter.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("column {column}: {message}")]
 pub struct FilterError {
-    /// Where, in characters from 1.
+    /// The column in characters, starting at 1.
     pub column: usize,
-    /// What was found, and what is expected.
+    /// What was found and what was expected.
     pub message: String,
 }
 
-/// Reads a filter:
+/// Parses a filter:
 ///
 /// ```text
 /// or   = and { "or" and }
@@ -36,7 +36,7 @@ pub(super) fn parse(text: &str) -> Result<Test, FilterError> {
 
 struct Reader<'t> {
     text: &'t str,
-    /// How much of it is read.
+    /// The number of bytes consumed.
     at: usize,
     depth: usize,
 }
@@ -125,7 +125,7 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// A text in quotes; a `*` at its end stands for any rest.
+    /// Parses a quoted string. A trailing `*` makes it a prefix.
     fn pattern(&mut self) -> Result<Pattern, FilterError> {
         let found = self.peek();
         let Some(inner) = found.strip_prefix('"') else {
@@ -137,7 +137,7 @@ impl<'t> Reader<'t> {
         };
         let (mut text, mut characters) = (String::new(), inner.chars());
         while let Some(next) = characters.next() {
-            // a quote has it before itself, and so has itself
+            // A backslash escapes the next character, such as a quote or another backslash.
             text.extend(if next == '\\' { characters.next() } else { Some(next) });
         }
         self.take(found);
@@ -167,7 +167,8 @@ impl<'t> Reader<'t> {
         Ok(number)
     }
 
-    /// The next word, text in quotes or sign; nothing at the end.
+    /// Skips whitespace and returns the next word, quoted string or operator. Returns an empty
+    /// string at the end.
     fn peek(&mut self) -> &'t str {
         let rest = &self.text[self.at..];
         let next = rest.trim_start();
@@ -183,7 +184,7 @@ impl<'t> Reader<'t> {
         &next[..len]
     }
 
-    /// Takes what [`Self::peek`] found.
+    /// Consumes the token that `peek` returned.
     fn take(&mut self, found: &str) {
         self.at += found.len();
     }
@@ -196,14 +197,15 @@ impl<'t> Reader<'t> {
         is_next
     }
 
-    /// That something is wrong with what comes next.
+    /// Creates an error at the column of the next token.
     fn wrong(&mut self, message: String) -> FilterError {
         self.peek();
         FilterError { column: self.text[..self.at].chars().count() + 1, message }
     }
 }
 
-/// How long the text in quotes is with which `text` begins, or all if it does not end.
+/// Returns the length of the quoted string at the start of `text`, or of all of `text` if it is
+/// unterminated.
 fn quoted(text: &str) -> usize {
     let mut is_escaped = false;
     for (at, character) in text.char_indices().skip(1) {
@@ -217,7 +219,7 @@ fn quoted(text: &str) -> usize {
     text.len()
 }
 
-/// Whether the last character of a text in quotes is its other quote.
+/// Returns whether a quoted string ends with an unescaped closing quote.
 fn is_closed(text: &str) -> bool {
     let inner = text.strip_suffix('"').unwrap_or_default();
     let escapes = inner.len() - inner.trim_end_matches('\\').len();

@@ -5,7 +5,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::limits::{FILTER_BYTES_MAX, FILTER_DEPTH_MAX};
 
-/// A call with these texts, and a status if its code is one.
+/// A request with these string attributes and this duration. It has a status if its code is
+/// numeric.
 struct Known(&'static [(Attribute, &'static str)], u64);
 
 impl Call for Known {
@@ -34,7 +35,7 @@ const CONNECTION: Known =
     Known(&[(Attribute::Src, "web"), (Attribute::Dst, "db"), (Attribute::Code, "done")], 2_000_000);
 
 #[test]
-fn filters_match_what_they_say() {
+fn filters_match_expected_calls() {
     let cases = [
         ("status >= 500", [true, false]),
         ("status < 500", [false, false]),
@@ -68,7 +69,7 @@ fn filters_match_what_they_say() {
 }
 
 #[test]
-fn errors_say_where_and_what_is_expected() {
+fn errors_give_column_and_expectation() {
     let cases = [
         ("", "column 1: \"\", expected an attribute such as status"),
         ("stauts >= 500", "column 1: unknown attribute \"stauts\", expected \"status\""),
@@ -97,7 +98,7 @@ fn errors_say_where_and_what_is_expected() {
 }
 
 #[test]
-fn filters_are_bounded() {
+fn filter_depth_and_length_are_limited() {
     let nested = |depth: usize| format!("{}flags{}", "(".repeat(depth), ")".repeat(depth));
     assert!(nested(FILTER_DEPTH_MAX - 1).parse::<Filter>().is_ok());
     let error = nested(FILTER_DEPTH_MAX).parse::<Filter>().unwrap_err();
@@ -133,7 +134,7 @@ fn tests() -> impl Strategy<Value = Test> {
 
 proptest! {
     #[test]
-    fn what_is_printed_is_read_again(test in tests()) {
+    fn printed_filter_parses_back(test in tests()) {
         let filter = Filter(test);
         let text = filter.to_string();
         prop_assume!(text.len() <= FILTER_BYTES_MAX);
@@ -141,7 +142,7 @@ proptest! {
     }
 
     #[test]
-    fn no_text_breaks_the_parser(text in "\\PC{0,40}|[a-z\"\\\\()=<>!* 0-9]{0,40}") {
+    fn parser_never_panics(text in "\\PC{0,40}|[a-z\"\\\\()=<>!* 0-9]{0,40}") {
         if let Ok(filter) = text.parse::<Filter>() {
             prop_assert_eq!(filter.to_string().parse::<Filter>(), Ok(filter));
         }

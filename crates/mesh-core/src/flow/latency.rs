@@ -1,13 +1,13 @@
-//! [`Latency`]: how long calls took, by a few buckets that are the same everywhere, so that sums of
-//! any hosts and times add up.
+//! A latency histogram with fixed buckets, so that histograms from any hosts and periods can be
+//! merged.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// How many calls took how long: by the bucket's upper end in microseconds, which is not in it.
+/// Request counts, keyed by each bucket's exclusive upper bound in microseconds.
 ///
-/// Each doubling has two buckets, from 64 µs to 8.4 s; the last one ends at [`u32::MAX`].
+/// There are two buckets per power of two from 64 µs to 8.4 s. The last bucket ends at `u32::MAX`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
@@ -19,27 +19,27 @@ pub struct Latency(
 const FIRST: u32 = 6;
 
 impl Latency {
-    /// How many buckets there are.
+    /// The number of buckets.
     pub const BUCKETS: usize = 36;
 
-    /// The number of the bucket that `us` microseconds are in.
+    /// Returns the index of the bucket that contains `us` microseconds.
     pub fn bucket(us: u64) -> usize {
         let Some(log) = us.checked_ilog2().filter(|log| *log >= FIRST) else { return 0 };
         let half = usize::from((us >> (log - 1)) & 1 == 1);
         (1 + 2 * (log - FIRST) as usize + half).min(Self::BUCKETS - 1)
     }
 
-    /// Where bucket number `bucket` ends, in microseconds.
+    /// Returns the exclusive upper bound of `bucket`, in microseconds.
     fn end(bucket: usize) -> u32 {
         if bucket >= Self::BUCKETS - 1 {
             return u32::MAX;
         }
-        // whole doublings, and half of one more
+        // Even buckets end at a power of two, and odd ones halfway to the next.
         let whole = 1u32 << (FIRST as usize + bucket / 2);
         whole + u32::from(bucket % 2 == 1) * (whole / 2)
     }
 
-    /// What was counted by bucket number.
+    /// Creates a histogram from counts indexed by bucket.
     pub fn of(counts: &[u32]) -> Self {
         let counts = counts.iter().take(Self::BUCKETS).enumerate().filter(|(_, count)| **count > 0);
         Self(counts.map(|(bucket, count)| (Self::end(bucket), u64::from(*count))).collect())
@@ -53,13 +53,13 @@ impl Latency {
         }
     }
 
-    /// How many calls were timed.
+    /// Returns the number of samples.
     pub fn calls(&self) -> u64 {
         self.0.values().fold(0, |sum, count| sum.saturating_add(*count))
     }
 
-    /// The time that `percent` of the calls stayed below, in microseconds, as if those of one
-    /// bucket were spread evenly; `None` if there were none.
+    /// Returns the given percentile in microseconds, interpolating linearly within a bucket, or
+    /// `None` if there are no samples.
     pub fn percentile(&self, percent: u8) -> Option<u64> {
         let rank = (u128::from(self.calls()) * u128::from(percent)).div_ceil(100).max(1);
         let mut before = 0;
@@ -67,7 +67,7 @@ impl Latency {
             let count = u128::from(*count);
             if before + count >= rank {
                 let from = Self::begin(*end);
-                // nobody knows how long the slowest took
+                // The last bucket has no real upper bound, so report its lower bound.
                 let width = if *end == u32::MAX { 0 } else { end.saturating_sub(from) };
                 let part = u128::from(width) * (rank - before) / count.max(1);
                 return Some(u64::from(from) + u64::try_from(part).unwrap_or(u64::MAX));
@@ -77,7 +77,7 @@ impl Latency {
         None
     }
 
-    /// Where the bucket that ends at `end` begins.
+    /// Returns the lower bound of the bucket that ends at `end`.
     fn begin(end: u32) -> u32 {
         match Self::bucket(u64::from(end.saturating_sub(1))) {
             0 => 0,
@@ -85,7 +85,7 @@ impl Latency {
         }
     }
 
-    /// Whether it has no buckets but those that there are.
+    /// Returns whether every key is a valid bucket bound.
     pub fn is_sound(&self) -> bool {
         self.0.keys().all(|end| (0..Self::BUCKETS).any(|bucket| Self::end(bucket) == *end))
     }
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn buckets_meet_and_every_time_is_in_its_own() {
+    fn buckets_are_contiguous() {
         let mut begin = 0;
         for bucket in 0..Latency::BUCKETS {
             let end = Latency::end(bucket);
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_near_what_was_timed() {
+    fn percentiles_approximate_samples() {
         assert_eq!(of(&[]).percentile(50), None);
         let times: Vec<u64> = (1..=10_000).collect();
         let latency = of(&times);
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_buckets_are_noticed() {
+    fn unknown_buckets_are_invalid() {
         assert!(of(&[1, 100, 10_000, u64::MAX]).is_sound());
         assert!(!Latency(BTreeMap::from([(100, 1)])).is_sound());
         let far = Latency(BTreeMap::from([(0, 1), (u32::MAX - 1, u64::MAX), (u32::MAX, u64::MAX)]));

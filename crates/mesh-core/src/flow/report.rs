@@ -1,4 +1,4 @@
-//! What agents tell servers of flows. Messages of [`crate::stream`].
+//! The flow report messages of the agent stream.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,38 +6,38 @@ use super::{FlowKey, Sums};
 use crate::limits::{FLOW_GAPS_MAX, FLOWS_PER_REPORT_MAX};
 use crate::time::UnixMillis;
 
-/// What an agent counted since its last report.
+/// The flows that an agent counted since its previous report.
 ///
-/// `process` and `number`, with the node, name a report for good: whoever has one knows it when it
-/// comes again, by any way.
+/// The node, `process` and `number` identify a report permanently, so a duplicate is recognized no
+/// matter how it arrives.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FlowReport1 {
-    /// The process of the agent that counted: its generation.
+    /// The generation of the agent process that counted the flows.
     pub process: u64,
-    /// Rises by one with each report of that process, from 1 on.
+    /// The sequence number of the report within that process, starting at 1.
     pub number: u64,
-    /// When it was counted.
+    /// When the flows were counted.
     pub at: UnixMillis,
-    /// Each flow once; at most [`FLOWS_PER_REPORT_MAX`].
+    /// Up to `FLOWS_PER_REPORT_MAX` distinct flows.
     pub flows: Vec<(FlowKey, Sums)>,
-    /// Times of which less is known than happened; at most [`FLOW_GAPS_MAX`].
+    /// Up to `FLOW_GAPS_MAX` periods with incomplete data.
     pub gaps: Vec<Gap>,
 }
 
-/// A time in which a host counted calls that it then lost.
+/// A period for which a host lost flow data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Gap"))]
 pub struct Gap {
-    /// What was counted before is known.
+    /// The start of the gap.
     pub from: UnixMillis,
-    /// As is what was counted from here on.
+    /// The end of the gap.
     pub to: UnixMillis,
 }
 
 impl FlowReport1 {
-    /// Whether it keeps to the bounds.
+    /// Returns whether the report is within all limits.
     pub fn is_sound(&self) -> bool {
         self.flows.len() <= FLOWS_PER_REPORT_MAX
             && self.gaps.len() <= FLOW_GAPS_MAX
@@ -45,12 +45,13 @@ impl FlowReport1 {
     }
 }
 
-/// A report is kept by servers, also if the one that says so is lost: the agent may forget it.
+/// Acknowledges that servers have stored a report and will keep it even if the acknowledging server
+/// is lost. The agent can discard it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FlowsTaken1 {
-    /// As in the report.
+    /// The report's `process`.
     pub process: u64,
-    /// As in the report.
+    /// The report's `number`.
     pub number: u64,
 }

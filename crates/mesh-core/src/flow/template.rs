@@ -1,14 +1,14 @@
-//! [`template`]: what paths of one kind have in common.
+//! Reduces request paths to low-cardinality templates.
 
 use crate::limits::FLOW_PATH_BYTES_MAX;
 use crate::policy::PathMatch;
 use crate::resource::ServiceRoutes;
 
-/// Appends the template of `path`, which is canonical and has no query, to `out`.
+/// Appends the template of `path` to `out`. The path must be canonical and have no query.
 ///
-/// The first route of the service that takes such a path says how it is called: an exact path by
-/// itself, a pattern by the pattern, and what a prefix holds is kept as it is. In the rest, segments
-/// that look like the name of one thing (numbers, ids, hashes) become `*`.
+/// The first route that matches the path determines the template: an exact match yields the path, a
+/// regex yields the pattern, and a prefix is kept literally. In the remainder, segments that look
+/// like identifiers (numbers, IDs, hashes) become `*`.
 pub fn template(path: &str, routes: Option<&ServiceRoutes>, out: &mut String) {
     let begin = out.len();
     let mut kept = 0;
@@ -41,7 +41,7 @@ pub fn template(path: &str, routes: Option<&ServiceRoutes>, out: &mut String) {
     cut(out, begin);
 }
 
-/// Whether a segment is likely to name one thing of many.
+/// Returns whether a path segment is probably an identifier.
 fn names_one(segment: &str) -> bool {
     let digits = segment.bytes().filter(u8::is_ascii_digit).count();
     let is_hex = || segment.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
@@ -52,7 +52,8 @@ fn names_one(segment: &str) -> bool {
         || segment.len() >= TOKEN_BYTES && is_mixed(segment)
 }
 
-/// Whether capitals stand between small letters again and again, as in no word but in tokens.
+/// Returns whether the case switches from lower to upper repeatedly, which is typical of tokens but
+/// not of words.
 fn is_mixed(segment: &str) -> bool {
     let pairs = segment.as_bytes().windows(2);
     let rises =
@@ -60,7 +61,7 @@ fn is_mixed(segment: &str) -> bool {
     pairs.filter(rises).count() > 2
 }
 
-/// Keeps what `out` has from `begin` on within the bound.
+/// Truncates the part of `out` that starts at `begin` to `FLOW_PATH_BYTES_MAX` bytes.
 fn cut(out: &mut String, begin: usize) {
     let mut end = out.len().min(begin + FLOW_PATH_BYTES_MAX);
     while !out.is_char_boundary(end) {
@@ -69,7 +70,7 @@ fn cut(out: &mut String, begin: usize) {
     out.truncate(end);
 }
 
-/// Shorter ones are no tokens.
+/// The minimum length at which a mixed-case segment is treated as a token.
 const TOKEN_BYTES: usize = 16;
-/// Longer ones are no words.
+/// Longer segments are always treated as identifiers.
 const SEGMENT_BYTES: usize = 40;

@@ -6,7 +6,7 @@ use super::*;
 use crate::limits::FLOWS_PER_REPORT_MAX;
 use crate::policy::text;
 
-/// A call of `orders` by `src` that was answered.
+/// Returns the key of a successful request from `src` to `orders`.
 fn key(src: &str, method: &str, path: &str) -> FlowKey {
     FlowKey {
         src: src.to_owned(),
@@ -40,7 +40,7 @@ fn total(flows: &Flows) -> Sums {
 }
 
 #[test]
-fn paths_of_one_kind_have_one_template() {
+fn templates_replace_identifiers() {
     let cases = [
         ("/", "/"),
         ("/v2/list", "/v2/list"),
@@ -62,7 +62,7 @@ fn paths_of_one_kind_have_one_template() {
 }
 
 #[test]
-fn routes_name_what_they_take() {
+fn routes_determine_templates() {
     let policy = r#"
 [service.orders]
 protocol = "http"
@@ -95,7 +95,7 @@ to = [{ service = "orders" }]
 }
 
 #[test]
-fn what_is_rare_is_summed_up_by_who_calls_whom() {
+fn rare_flows_fold_into_their_edge() {
     let mut flows = Flows::new();
     for number in 0..100 {
         flows.insert(Arc::new(key("web", "GET", &format!("/{number}"))), sums(number));
@@ -111,7 +111,7 @@ fn what_is_rare_is_summed_up_by_who_calls_whom() {
 }
 
 #[test]
-fn calls_count_by_what_became_of_them() {
+fn traffic_counts_by_outcome() {
     let cases = [
         (Verdict::Allowed, Class::Success, "", Outcome::Done),
         (Verdict::Allowed, Class::Client, "", Outcome::Done),
@@ -142,7 +142,7 @@ fn calls_count_by_what_became_of_them() {
 }
 
 #[test]
-fn reports_beyond_the_bounds_are_noticed() {
+fn oversized_reports_are_invalid() {
     let report = |key: FlowKey, count| FlowReport1 {
         flows: vec![(key, sums(1)); count],
         ..FlowReport1::default()
@@ -154,7 +154,7 @@ fn reports_beyond_the_bounds_are_noticed() {
 
 proptest! {
     #[test]
-    fn folding_keeps_the_sums_and_the_bound(
+    fn folding_preserves_totals_and_limit(
         all in prop::collection::vec((0..9u8, 0..200u16, 0..50u64), 0..300), max in 4..60usize
     ) {
         let mut flows = Flows::new();

@@ -1,4 +1,4 @@
-//! [`Traffic`]: the calls between two services, or any others, in numbers for people.
+//! Traffic totals for display, such as those between two services.
 
 use std::collections::BTreeMap;
 
@@ -6,34 +6,33 @@ use serde::{Deserialize, Serialize};
 
 use super::{FlowKey, Latency, Outcome, Sums, Verdict, Wire};
 
-/// Sums of calls, by what became of them.
+/// Request and connection counts by outcome.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Traffic"))]
 pub struct Traffic {
-    /// All of them.
+    /// The total number of requests and connections.
     pub calls: u64,
-    /// Those that nobody answered, or not to the end, or with a status by which the service is at
-    /// fault.
+    /// Those that got no response, an aborted response or a server error.
     pub failed: u64,
-    /// Those that no rule let pass.
+    /// Those that authorization denied.
     pub denied: u64,
-    /// Those over a limit.
+    /// Those that exceeded a rate limit.
     pub limited: u64,
-    /// Those that passed because the service only audits.
+    /// Those that were allowed only because the service is in audit mode.
     pub audited: u64,
-    /// Bytes of bodies and connections, from callers.
+    /// Body and connection bytes from callers.
     pub sent: u64,
-    /// The same to callers.
+    /// Body and connection bytes to callers.
     pub received: u64,
-    /// How long it took until those were answered that the mesh did not refuse.
+    /// The latency of those that the mesh did not reject or fail.
     pub latency: Latency,
-    /// How those came that were answered.
+    /// The number that reached the service, by transport.
     pub wires: BTreeMap<Wire, u64>,
 }
 
 impl Traffic {
-    /// Counts the calls of one flow in.
+    /// Adds the counters of one flow.
     pub fn count(&mut self, key: &FlowKey, sums: &Sums) {
         let Sums { calls, failed, sent, received, ref latency } = *sums;
         add(&mut self.calls, calls);
@@ -54,7 +53,7 @@ impl Traffic {
         }
     }
 
-    /// Whether there was none.
+    /// Returns whether there was no traffic.
     pub fn is_none(&self) -> bool {
         [self.calls, self.failed, self.sent, self.received] == [0; 4]
     }

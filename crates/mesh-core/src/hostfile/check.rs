@@ -1,4 +1,4 @@
-//! Reads `[[instance.NAME.check]]`.
+//! Parses `[[instance.NAME.check]]`.
 
 use super::{CheckFile, CheckKind};
 use crate::limits::{CHECKS_PER_INSTANCE_MAX, EXEC_WORDS_MAX};
@@ -29,7 +29,7 @@ const GRPC_NAME_BYTES_MAX: usize = 255;
 const TTL_MS_MIN: u64 = 1_000;
 const TTL_MS_MAX: u64 = 24 * 3_600_000;
 
-/// Reads the checks of an instance.
+/// Parses the checks of an instance.
 pub(super) fn checks(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> Vec<CheckFile> {
     let expected = format!("checks, each written [[{what}.check]]");
     let Some(items) = walk.array("check", value, &expected, CHECKS_PER_INSTANCE_MAX) else {
@@ -63,7 +63,7 @@ fn check(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Option<CheckFile> {
     Some(CheckFile { kind: kind?, interval_ms, timeout_ms, rise, fall })
 }
 
-/// A check whose one word decides at once: there is nothing to be tried or counted.
+/// Parses a check that is not probed, and rejects the keys that configure probing.
 fn untried(walk: &mut Walk<'_>, table: &Table<'_, '_>, kind: CheckKind) -> CheckFile {
     for key in ["interval", "timeout", "rise", "fall"] {
         if let Some(value) = table.get(key) {
@@ -74,7 +74,7 @@ fn untried(walk: &mut Walk<'_>, table: &Table<'_, '_>, kind: CheckKind) -> Check
     CheckFile { kind, interval_ms: INTERVAL_MS, timeout_ms: TIMEOUT_MS, rise: 1, fall: 1 }
 }
 
-/// What a check without `timeout` waits: never longer than its interval.
+/// Returns the default timeout, which never exceeds the interval.
 pub(super) fn default_timeout(interval_ms: u64) -> u64 {
     TIMEOUT_MS.min(interval_ms)
 }
@@ -118,7 +118,7 @@ fn kind(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Option<CheckKind> {
     }
 }
 
-/// A check that needs no more than `true`.
+/// Parses a check whose only valid value is `true`.
 fn plain(walk: &mut Walk<'_>, key: &str, value: &Value<'_>, kind: CheckKind) -> Option<CheckKind> {
     match value.get_ref().as_bool() {
         Some(true) => Some(kind),
@@ -145,7 +145,7 @@ fn http(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<CheckKind> {
     path(walk, "http", value).map(CheckKind::Http)
 }
 
-/// A path, with a query if there is one, as `key` has it.
+/// Parses the value of `key` as a path with an optional query.
 pub(super) fn path(walk: &mut Walk<'_>, key: &str, value: &Value<'_>) -> Option<String> {
     let expected = "a path such as \"/health\"";
     let path = walk.string(key, value, expected)?;

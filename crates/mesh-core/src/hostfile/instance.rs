@@ -1,4 +1,4 @@
-//! Reads `[instance.NAME]` and its upstreams.
+//! Parses `[instance.NAME]` and its upstreams.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -41,7 +41,7 @@ const UNIT_TEXT: &str =
     "a unit such as \"web.service\", or its path such as \"/system.slice/web.service\"";
 const USER_TEXT: &str = "a user's name such as \"web\"";
 
-/// Reads the tables below `instance`, in the order of the text.
+/// Parses the tables under `instance`, in source order.
 pub(super) fn instances(walk: &mut Walk<'_>, value: &Value<'_>) -> Vec<InstanceFile> {
     let expected = "a table for each instance, written [instance.NAME]";
     let Some(tables) = walk.table("instance", value, expected) else { return Vec::new() };
@@ -105,7 +105,7 @@ fn instance(
     })
 }
 
-/// Where metrics are shown: the port if one is given, and the path.
+/// Parses `metrics` into an optional port and a path.
 fn metrics(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<(Option<u16>, String)> {
     let table = walk.table("metrics", value, "such as { port = 9100, path = \"/metrics\" }")?;
     walk.keys(&table, &METRICS);
@@ -115,7 +115,7 @@ fn metrics(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<(Option<u16>, Strin
     Some((port.and_then(|port| u16::try_from(port).ok()), path))
 }
 
-/// Whether the checks go with the rest of the instance.
+/// Validates the checks against the rest of the instance.
 fn fitting(
     walk: &mut Walk<'_>, what: &str, table: &Table<'_, '_>, id: Option<&InstanceId>,
     checks: &[CheckFile],
@@ -172,13 +172,14 @@ fn text(
     if good(text) { Some(text.to_owned()) } else { walk.mismatch(what, value, expected) }
 }
 
-/// A unit's name, or its path, of which each part is a unit: with another one nobody would be recognised.
+/// Returns whether `text` is a unit name, or a path in which every part is a unit. Any other value
+/// would never match a caller.
 fn is_unit(text: &str) -> bool {
     let is_kind = |part: &str| [".service", ".scope", ".slice"].iter().any(|k| part.ends_with(k));
     text.parse::<UnitPath>().is_ok() && text.trim_start_matches('/').split('/').all(is_kind)
 }
 
-/// Which upstream took a listen address, over the whole file.
+/// The listen addresses used so far in the file, with the line of each first use.
 #[derive(Default)]
 struct Listens(BTreeMap<SocketAddr, u32>);
 
@@ -223,7 +224,7 @@ fn fixed(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<SocketAddr> {
     let expected = "the address that the application dials such as \"10.0.0.5:5432\"";
     let text = walk.string("at", value, expected)?;
     match text.parse::<SocketAddr>() {
-        // what goes to loopback is never redirected
+        // Loopback traffic is never redirected.
         Ok(found) if !found.ip().is_loopback() && found.port() != 0 => {
             Some(SocketAddr::new(found.ip().to_canonical(), found.port()))
         }
@@ -235,7 +236,7 @@ fn listen(walk: &mut Walk<'_>, value: &Value<'_>, listens: &mut Listens) -> Opti
     let expected = "a loopback address and port such as \"127.0.0.1:9001\"";
     let text = walk.string("listen", value, expected)?;
     let address = match text.parse::<SocketAddr>() {
-        // Anew, without the scope that the text of an IPv6 address may hold.
+        // Rebuild the address to drop any IPv6 scope ID.
         Ok(found) if found.ip().is_loopback() && found.port() != 0 => {
             SocketAddr::new(found.ip(), found.port())
         }

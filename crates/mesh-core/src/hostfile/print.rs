@@ -1,4 +1,4 @@
-//! Writes instances as the text of a host file.
+//! Serializes instances as a host file.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -8,9 +8,9 @@ use super::{CheckFile, CheckKind, InstanceFile, UpstreamFile};
 use crate::catalog::InstanceSpec;
 use crate::tomltext::{format_duration, inline, list, string};
 
-/// `instances` as the text of a host file, in their order; what has its default is left out.
+/// Serializes `instances` in order, omitting default values.
 ///
-/// Deterministic; [`parse`](super::parse) gives the same instances but for their origin.
+/// The output is deterministic, and parsing it gives the same instances apart from their origin.
 pub fn print(instances: &[InstanceFile]) -> String {
     let texts: Vec<String> = instances.iter().map(print_instance).collect();
     texts.join("\n")

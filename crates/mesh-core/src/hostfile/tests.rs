@@ -94,7 +94,7 @@ port = 1
 }
 
 #[test]
-fn metrics_are_at_the_instances_own_port_unless_said() {
+fn metrics_port_defaults_to_instance_port() {
     let text = "[instance.a]\nservice = \"a\"\nport = 8080\nmetrics = {}\n";
     let instances = parse("a", text).unwrap();
     let want = MetricsFile { port: 8080, path: "/metrics".to_owned() };
@@ -133,7 +133,8 @@ fn a_short_interval_shortens_the_default_timeout() {
     assert_eq!(unplaced(parse("a", &print(&instances)).unwrap()), unplaced(instances));
 }
 
-/// What follows `[instance.a]`, `service` and `port`, and what it is told first.
+/// Pairs of the text that follows `[instance.a]`, `service` and `port`, and the first expected
+/// error.
 const CASES: &[(&str, &str)] = &[
     ("metrics = { path = \"x\" }", "4:20: path is \"x\", expected a path such as \"/health\""),
     (
@@ -307,7 +308,7 @@ const CASES: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn errors_say_where_what_and_what_is_expected() {
+fn errors_give_position_and_expectation() {
     for (tail, want) in CASES {
         let text = format!("[instance.a]\nservice = \"a\"\nport = 1\n{tail}\n");
         let errors = parse("a", &text).expect_err(tail);
@@ -317,7 +318,7 @@ fn errors_say_where_what_and_what_is_expected() {
 }
 
 #[test]
-fn policy_in_a_host_file_is_told_where_it_belongs() {
+fn policy_in_host_file_gets_a_hint() {
     let errors = parse("web.toml", "[service.web]\n").unwrap_err();
     let want = "web.toml:1:2: service tables belong in policy, not in a host's file\n    \
                 [service.web]\n     ^^^^^^^\n    hint: move them to a policy file and run \"mesh apply\"";
@@ -325,7 +326,7 @@ fn policy_in_a_host_file_is_told_where_it_belongs() {
 }
 
 #[test]
-fn good_units_and_users_are_taken() {
+fn valid_units_and_users_are_accepted() {
     for (key, value) in [
         ("unit", "web.service"),
         ("unit", "web@2.service"),
@@ -345,7 +346,7 @@ fn good_units_and_users_are_taken() {
 }
 
 #[test]
-fn bounds_are_kept() {
+fn limits_are_enforced() {
     let instances = |n: usize| -> String {
         (0..n).map(|i| format!("[instance.i{i}]\nservice = \"a\"\nport = 1\n")).collect()
     };
@@ -363,14 +364,14 @@ fn bounds_are_kept() {
 
 proptest! {
     #[test]
-    fn any_text_parses_or_is_refused(text in "(?s).{0,200}") {
+    fn arbitrary_text_never_panics(text in "(?s).{0,200}") {
         if let Err(errors) = parse("a", &text) {
             prop_assert!(!errors.is_empty());
         }
     }
 
     #[test]
-    fn mutated_files_parse_or_are_refused(
+    fn mutated_files_fail_or_round_trip(
         edits in prop::collection::vec((any::<prop::sample::Index>(), any::<bool>(), any::<char>()), 1..4)
     ) {
         let mut chars: Vec<char> = FULL.chars().collect();
@@ -391,7 +392,7 @@ proptest! {
 }
 
 #[test]
-fn plain_callers_and_fixed_addresses_are_read_and_printed() {
+fn plaintext_and_at_round_trip() {
     let text = "[instance.a]\nservice = \"a\"\nport = 1\n\
                 upstreams = [{ service = \"db\", at = \"10.0.0.100:5432\" }]\nplaintext = \"strict\"\n";
     let instances = parse("a", text).unwrap();

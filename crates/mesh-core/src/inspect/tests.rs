@@ -1,4 +1,4 @@
-//! What reaches an application, from policy text to the forwarded path.
+//! Tests from policy text to the path that reaches the application.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use proptest::prelude::*;
@@ -162,11 +162,11 @@ fn drop_parameters(path: &str) -> String {
     path.split('/').map(|segment| segment.split(';').next().unwrap()).collect::<Vec<_>>().join("/")
 }
 
-/// The paths that several kinds of application route `path` by.
+/// Returns the paths that various kinds of application would route `path` by.
 fn as_applications_read(path: &str) -> [String; 8] {
     let lenient_utf8 = |path: String| path.replace("\u{c0}\u{ae}", ".");
     [
-        // Express and Go's routers: as it came.
+        // Express and Go routers use the path unchanged.
         path.to_owned(),
         // WSGI servers.
         decode(path),
@@ -225,7 +225,7 @@ fn targets() -> impl Strategy<Value = String> {
 }
 
 #[test]
-fn no_spelling_gets_around_a_rule() {
+fn no_spelling_bypasses_a_rule() {
     let services = ["", ALL_ESCAPES]
         .map(|settings| (Service::new(settings, DENY), Service::new(settings, ALLOW)));
     proptest!(ProptestConfig::with_cases(20_000), |(target in targets())| {

@@ -1,4 +1,4 @@
-//! Networks and ports, as settings name them.
+//! CIDR networks and port ranges for the interception settings.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -6,42 +6,43 @@ use std::str::FromStr;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-/// A network such as `10.0.0.0/8`, or one address. Its bits beyond the prefix are zero.
+/// A network such as `10.0.0.0/8`, or a single address. Its host bits are always zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Net(IpNet);
 
-/// A text that is no network.
+/// Why a string is not a valid network.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidNet {
-    /// It is none at all.
+    /// The syntax is invalid.
     #[error("network is {0:?}, expected one such as \"10.0.0.0/8\", or an address")]
     Text(String),
-    /// It has bits beyond its prefix: a typing error, or another network than meant.
+    /// Host bits are set, which suggests a typo or an unintended network.
     #[error("network is {found:?}, whose address has bits beyond its prefix, expected \"{meant}\"")]
     Bits {
-        /// The text.
+        /// The input.
         found: String,
-        /// The network that the address is in.
+        /// The network that contains the address.
         meant: Net,
     },
 }
 
 impl Net {
-    /// What goes there stays on the host: 127.0.0.0/8 and ::1.
+    /// The loopback networks: 127.0.0.0/8 and ::1.
     pub const LOOPBACK: [Self; 2] = [
         Self(IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8))),
         Self(IpNet::V6(Ipv6Net::new_assert(Ipv6Addr::LOCALHOST, 128))),
     ];
 
-    /// Where the names of services lead: 127.64.0.0/10, of which the last address is nobody's.
+    /// The range of service virtual IPs: 127.64.0.0/10. Its last address is never assigned.
     pub const NAMES: Self = Self(IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 64, 0, 0), 10)));
 
-    /// Whether `address` is in it; one of IPv4 is never in a network of IPv6.
+    /// Returns whether the network contains `address`. An IPv6 network never contains an IPv4
+    /// address.
     pub fn contains(&self, address: IpAddr) -> bool {
         self.0.contains(&address)
     }
 
-    /// `nets` without those that lie in another of them, in order.
+    /// Sorts `nets` and removes those that are contained in another.
     pub(super) fn merged(nets: &[Self]) -> Vec<Self> {
         let mut all = nets.to_vec();
         all.sort();
@@ -51,7 +52,7 @@ impl Net {
         kept.copied().collect()
     }
 
-    /// Whether it is one of IPv4.
+    /// Returns whether this is an IPv4 network.
     pub fn is_ipv4(&self) -> bool {
         self.0.addr().is_ipv4()
     }
@@ -93,43 +94,43 @@ impl fmt::Display for Net {
     }
 }
 
-/// One port, or all from the first to the last. Never 0.
+/// A single port or an inclusive port range. It never includes 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ports {
     first: u16,
     last: u16,
 }
 
-/// A text that is no range of ports.
+/// The error for a string that is not a port or port range.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("ports are {0:?}, expected a port such as 5432, or a range such as \"8000-8099\"")]
 pub struct InvalidPorts(String);
 
 impl Ports {
-    /// Where the agent takes connections, unless its settings say otherwise.
+    /// The default ports on which the agent accepts redirected connections.
     pub const USUAL: Self = Self { first: super::PORT, last: super::PORT + super::PORTS - 1 };
 
-    /// The one port `port`; `None` for 0.
+    /// Creates a range of one port, or returns `None` for 0.
     pub fn one(port: u16) -> Option<Self> {
         (port != 0).then_some(Self { first: port, last: port })
     }
 
-    /// Those from `first` to `last`; `None` if that is none, or begins with 0.
+    /// Creates an inclusive range, or returns `None` if it is empty or starts at 0.
     pub(super) fn range(first: u16, last: u16) -> Option<Self> {
         (first != 0 && first <= last).then_some(Self { first, last })
     }
 
-    /// The first of them.
+    /// Returns the first port.
     pub fn first(&self) -> u16 {
         self.first
     }
 
-    /// Each of them.
+    /// Iterates over the ports.
     pub fn iter(&self) -> impl Iterator<Item = u16> + use<> {
         self.first..=self.last
     }
 
-    /// `ports` in order, those that overlap or touch as one.
+    /// Sorts `ports` and merges overlapping and adjacent ranges.
     pub(super) fn merged(ports: &[Self]) -> Vec<Self> {
         let mut all = ports.to_vec();
         all.sort();
@@ -145,7 +146,7 @@ impl Ports {
         merged
     }
 
-    /// Whether `port` is one of them.
+    /// Returns whether the range contains `port`.
     pub fn contains(&self, port: u16) -> bool {
         (self.first..=self.last).contains(&port)
     }

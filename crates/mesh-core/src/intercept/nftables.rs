@@ -1,7 +1,7 @@
-//! The table as nftables reads it (`nft -f`).
+//! Generates the nftables script (`nft -f`).
 //!
-//! Only packets that open a connection are looked at: a connection that is older than the rules goes
-//! on as it was, for connection tracking may see it only now and take it for new.
+//! The rules examine only SYN packets. A connection that predates the rules is left alone, because
+//! connection tracking may see it for the first time mid-stream and treat it as new.
 
 use std::fmt::Display;
 
@@ -10,10 +10,11 @@ use super::{Door, Net, Plaintext, Ports, Table};
 use crate::hash::fnv1a;
 use crate::unit::UnitPath;
 
-/// The one table that is ours.
+/// The only nftables table that the mesh owns.
 pub const TABLE: &str = "inet mesh";
 
-/// Who called a door, by family: bounded, and forgotten after a day.
+/// Sets that record the plaintext callers of service ports, one per address family. They are
+/// limited in size, and entries expire after a day.
 const CALLERS: &str = "\
 \tset callers4 {
 \t\ttype ipv4_addr . inet_service
@@ -29,9 +30,9 @@ const CALLERS: &str = "\
 \t}
 ";
 
-/// What is a call of this host itself: on loopback, or from an outer address of its own. Who comes over
-/// loopback from 127.0.0.1 to an outer address is held for another host, so that the agent can try
-/// whether others are refused.
+/// Rules that accept connections from this host, whether to a loopback address or from one of its
+/// external addresses. A connection from 127.0.0.1 to an external address is treated as remote, so
+/// that the agent can test whether other hosts are rejected.
 const OWN: [&str; 4] = [
     "iif lo ip daddr 127.0.0.0/8 accept",
     "iif lo ip saddr != 127.0.0.0/8 accept",
@@ -39,13 +40,14 @@ const OWN: [&str; 4] = [
     "iif lo ip6 saddr != ::1 accept",
 ];
 
-/// Begins what the kernel's log says of a connection whose caller cannot be told.
+/// The kernel log prefix for a connection whose caller cannot be identified.
 const CHANGED: &str = "mesh: refused, as its source was changed: ";
 
 const NOT_OPENING: &str = "tcp flags & (fin | syn | rst | ack) != syn";
 
 impl Table {
-    /// What replaces the table in one step, and touches no other. An empty one is only taken away.
+    /// Returns a script that replaces the table atomically and touches no other table. For an empty
+    /// table, the script only deletes it.
     pub fn script(&self) -> String {
         let mut out = Self::removal();
         if self.is_empty() {
@@ -70,14 +72,15 @@ impl Table {
         out
     }
 
-    /// What takes the table away, if it is there.
+    /// Returns a script that deletes the table if it exists.
     pub fn removal() -> String {
-        // it must be there to be deleted
+        // Declare the table first, because deleting a missing table fails.
         format!("table {TABLE}\ndelete table {TABLE}\n")
     }
 
-    /// What stands before the agent: who calls is found by the port that the caller has. If the kernel
-    /// gave the connection another one, somebody else may have that, and would be taken for the caller.
+    /// Returns the chain that protects the agent's ports. The agent identifies a caller by its
+    /// source port. If the kernel rewrote that port, another process could own it and be mistaken
+    /// for the caller, so such connections are rejected.
     fn arriving(&self) -> Vec<String> {
         let changed = format!("tcp dport {} ct status snat", self.agent_ports);
         vec![
@@ -120,19 +123,19 @@ impl Table {
     }
 }
 
-/// What tells nftables that `unit` runs: the cgroup that systemd made for it now, at `path` below
-/// /sys/fs/cgroup. A cgroup is known by its number, and each start of a unit makes another one.
+/// Returns a script that registers the current cgroup of `unit`, at `path` under /sys/fs/cgroup.
+/// nftables identifies a cgroup by its ID, which changes each time the unit starts.
 pub fn join(unit: &UnitPath, path: &str) -> String {
     let set = unit_set(unit);
     format!("flush set {TABLE} {set}\nadd element {TABLE} {set} {{ \"{path}\" }}\n")
 }
 
-/// The name of the set that holds the cgroup of `unit`.
+/// Returns the name of the set that holds the cgroup of `unit`.
 pub fn unit_set(unit: &UnitPath) -> String {
     format!("unit_{:016x}", fnv1a(unit.as_str().as_bytes()))
 }
 
-/// The units that `script` takes connections of: what was confirmed is kept as its text alone.
+/// Extracts the intercepted units from `script`. A confirmed table is stored only as its script.
 pub fn units_of(script: &str) -> Vec<UnitPath> {
     let comments = script.lines().filter_map(|line| line.strip_prefix("\t\tcomment \""));
     comments.filter_map(|text| text.strip_suffix('"')?.parse().ok()).collect()
@@ -147,7 +150,7 @@ fn chain(name: &str, lines: &[String]) -> String {
     format!("\tchain {name} {{\n{lines}\t}}\n")
 }
 
-/// A rule as nftables has it: one for each family of addresses that it names.
+/// Renders a rule as nftables lines, one for each address family that it names.
 fn lines_of(rule: &Rule, to_agent: Ports) -> Vec<String> {
     let who = match &rule.who {
         Who::Everyone => String::new(),
@@ -159,7 +162,7 @@ fn lines_of(rule: &Rule, to_agent: Ports) -> Vec<String> {
     };
     let ports = match set(Ports::merged(&rule.ports)) {
         Some(ports) => format!("tcp dport {ports} "),
-        // redirecting needs to know that there are ports
+        // A redirect to a port requires a protocol match.
         None if rule.taken => "meta l4proto tcp ".to_owned(),
         None => String::new(),
     };
@@ -171,12 +174,13 @@ fn lines_of(rule: &Rule, to_agent: Ports) -> Vec<String> {
     by_family(&rule.to).map(|(of, nets)| line(format!("{of} daddr {nets} "))).collect()
 }
 
-/// Comments have 127 bytes at most.
+/// Truncates `text` to fit an nftables comment, which is limited to 127 bytes.
 fn short(text: &str) -> &str {
     text.get(..100).unwrap_or(text)
 }
 
-/// The networks of each family that has some, behind the name that nftables has for it.
+/// Groups networks by address family, as pairs of the nftables family name and a set. Empty
+/// families are skipped.
 fn by_family(nets: &[Net]) -> impl Iterator<Item = (&'static str, String)> {
     let all = Net::merged(nets);
     [("ip", true), ("ip6", false)].into_iter().filter_map(move |(of, is_ipv4)| {
@@ -184,7 +188,7 @@ fn by_family(nets: &[Net]) -> impl Iterator<Item = (&'static str, String)> {
     })
 }
 
-/// `{ a, b }`; `None` of nothing.
+/// Formats items as `{ a, b }`, or returns `None` if there are none.
 fn set<T: Display>(items: impl IntoIterator<Item = T>) -> Option<String> {
     let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
     (!items.is_empty()).then(|| format!("{{ {} }}", items.join(", ")))

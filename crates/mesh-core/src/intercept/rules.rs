@@ -1,5 +1,5 @@
-//! What becomes of one connection that a process of this host opens: a list of rules, of which the
-//! first that matches decides. nftables is told the same list.
+//! The rules that decide whether an outbound connection is intercepted. The first matching rule
+//! wins, and the nftables script is generated from the same list.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -7,25 +7,25 @@ use std::net::SocketAddr;
 use super::{Net, Ports, Table};
 use crate::unit::UnitPath;
 
-/// Who opens a connection.
+/// The process that opens a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Caller<'a> {
-    /// The number of the user who makes the socket.
+    /// The uid that created the socket.
     pub uid: u32,
-    /// The path of the cgroup that its maker is in.
+    /// The cgroup path of the process.
     pub cgroup: &'a str,
 }
 
-/// What becomes of a connection, and why.
+/// Whether a connection is intercepted, and why.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verdict {
-    /// Whether the agent takes it.
+    /// Whether the connection is redirected to the agent.
     pub taken: bool,
-    /// Which rule says so, for people.
+    /// A human-readable name of the deciding rule.
     pub why: String,
 }
 
-/// Whom a rule is about.
+/// The processes that a rule applies to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Who {
     Everyone,
@@ -33,13 +33,13 @@ pub(super) enum Who {
     Unit(UnitPath),
 }
 
-/// One rule: all that it gives must match.
+/// An interception rule. All of its conditions must match.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Rule {
     pub(super) who: Who,
-    /// Any of these; empty is every address.
+    /// The destination networks. Empty matches every address.
     pub(super) to: Vec<Net>,
-    /// Any of these; empty is every port.
+    /// The destination ports. Empty matches every port.
     pub(super) ports: Vec<Ports>,
     pub(super) taken: bool,
     pub(super) why: String,
@@ -58,7 +58,7 @@ impl Rule {
 }
 
 impl Table {
-    /// What becomes of a TCP connection that `caller` opens to `to`.
+    /// Returns the verdict for a TCP connection from `caller` to `to`.
     pub fn taken(&self, caller: Caller<'_>, to: SocketAddr) -> Verdict {
         let to = SocketAddr::new(to.ip().to_canonical(), to.port());
         let rule = self.rules().into_iter().find(|rule| rule.matches(caller, to));
@@ -68,7 +68,8 @@ impl Table {
         }
     }
 
-    /// The rules in order. What is never taken stands before all that takes, but for names of services.
+    /// Returns the rules in order. All exemptions precede the redirects, except that the redirect
+    /// for service virtual IPs comes right after SSH.
     pub(super) fn rules(&self) -> Vec<Rule> {
         let spare = |to: Vec<Net>, ports: Vec<Ports>, why: &str| Rule {
             who: Who::Everyone,
@@ -81,7 +82,8 @@ impl Table {
         let ssh = Ports::one(super::SSH_PORT).into_iter().collect();
         let mut rules = vec![spare(Vec::new(), ssh, "ssh")];
         if self.names {
-            // the agent's own too: by one of them it looks whether this rule is there
+            // This includes the agent's own connections, because it makes one to probe whether the
+            // rule is installed.
             let names = spare(vec![Net::NAMES], Vec::new(), "names");
             rules.push(Rule { taken: true, ..names });
         }

@@ -62,7 +62,7 @@ fn every_key_is_read() {
 }
 
 #[test]
-fn what_is_wrong_is_told_with_its_place() {
+fn errors_give_position_and_expectation() {
     let cases = [
         ("user = [\"a\"]", "1:1: unknown key \"user\", expected \"users\""),
         (
@@ -106,9 +106,9 @@ fn what_is_wrong_is_told_with_its_place() {
     }
 }
 
-/// The text that nftables is told: look at every difference as if your own login hung on it.
+/// Review any change to this script carefully, because a mistake can lock operators out of a host.
 #[test]
-fn the_table_keeps_its_text() {
+fn script_matches_expected_text() {
     let want = r#"table inet mesh
 delete table inet mesh
 table inet mesh {
@@ -179,17 +179,17 @@ table inet mesh {
 }
 
 #[test]
-fn a_table_that_does_nothing_is_only_taken_away() {
+fn empty_table_only_deletes() {
     let mut table = table(&Settings::default());
     table.users.clear();
-    // of a port of the mesh itself nothing is made
+    // SSH and the mesh's own ports generate no rules.
     table.doors = [(22, table.doors[&8080].clone()), (7443, table.doors[&8080].clone())].into();
     assert!(table.is_empty());
     assert_eq!(table.script(), "table inet mesh\ndelete table inet mesh\n");
 }
 
 #[test]
-fn the_first_rule_that_matches_decides() {
+fn first_matching_rule_decides() {
     let table = full();
     let cases = [
         (1000, "/", "10.1.2.3:5432", true, "users"),
@@ -225,7 +225,7 @@ fn the_first_rule_that_matches_decides() {
 }
 
 #[test]
-fn names_need_one_rule_whoever_calls_them() {
+fn virtual_ips_are_intercepted_for_every_user() {
     let settings = parse("intercept.toml", "names = true\n").unwrap();
     let table = Table { users: [].into(), doors: [].into(), ..table(&settings) };
     let rule =
@@ -282,10 +282,10 @@ fn any_table() -> impl Strategy<Value = Table> {
 }
 
 proptest! {
-    /// Whatever the settings are: nobody loses their login by them, and the agent never meets itself but
-    /// by a name, where it refuses that.
+    /// No settings can lock out SSH. The agent's own connections are redirected only when they go
+    /// to a virtual IP, and the agent rejects those.
     #[test]
-    fn ssh_and_the_agent_itself_are_never_taken(
+    fn ssh_and_agent_are_never_intercepted(
         table in any_table(), uid in 0..4u32, ip in any::<u32>(), port in 1..=u16::MAX
     ) {
         let ip = std::net::IpAddr::from(std::net::Ipv4Addr::from(ip));
@@ -299,9 +299,9 @@ proptest! {
         prop_assert_eq!(taken(table.agent, port), is_name && port != 22);
     }
 
-    /// The same of the text: what spares stands before all that takes, and SSH is no door.
+    /// The same property for the script: exemptions precede redirects, and SSH is never rejected.
     #[test]
-    fn the_text_spares_first(table in any_table()) {
+    fn script_lists_exemptions_first(table in any_table()) {
         let script = table.script();
         let lines: Vec<&str> = script.lines().map(str::trim).collect();
         let at = |text: &str| lines.iter().position(|line| line.contains(text));
@@ -314,7 +314,7 @@ proptest! {
             let own = at("return comment \"the agent's own\"");
             prop_assert!(own.is_some_and(|at| at < first), "{script}");
         }
-        // not what stands before the agent
+        // Skip the chain that protects the agent's ports.
         let doors = lines.iter().skip(at("chain inbound").unwrap_or(lines.len()));
         for line in doors.filter(|line| line.contains("reject")) {
             let ports = line.split(['{', '}']).nth(1).unwrap().split(", ").map(str::trim);
@@ -326,7 +326,7 @@ proptest! {
     }
 
     #[test]
-    fn merged_places_are_the_same_places(
+    fn merging_preserves_nets_and_ports(
         nets in nets(), ports in ports(), ip in any::<u32>(), port in any::<u16>()
     ) {
         let ip = std::net::IpAddr::from(std::net::Ipv4Addr::from(ip));

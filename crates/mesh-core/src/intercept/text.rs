@@ -1,4 +1,4 @@
-//! Reads `intercept.toml`.
+//! Parses `intercept.toml`.
 
 use toml::de::DeValue;
 
@@ -26,10 +26,10 @@ const UNIT_TEXT: &str = "a unit such as \"web.service\", or its path";
 const NET_TEXT: &str = "a network such as \"10.0.0.0/8\"";
 const PORT_TEXT: &str = "a port such as 5432, or a range such as \"8000-8099\"";
 
-/// Reads the settings file `name`.
+/// Parses the settings file `name`.
 ///
 /// # Errors
-/// All that is wrong, in the order of the text.
+/// Returns all diagnostics, in source order.
 pub fn parse(name: &str, text: &str) -> Result<Settings, Vec<Diagnostic>> {
     Walk::read(name, text, read)
 }
@@ -64,7 +64,7 @@ fn read(walk: &mut Walk<'_>, root: &Table<'_, '_>) -> Settings {
     settings
 }
 
-/// The items of the list `key`, each by `item`; none if it is not there.
+/// Parses each item of the list `key` with `item`. A missing key gives an empty list.
 fn list<T>(
     walk: &mut Walk<'_>, root: &Table<'_, '_>, key: &str, expected: &str,
     item: impl Fn(&mut Walk<'_>, &str, &Value<'_>) -> Option<T>,
@@ -80,10 +80,10 @@ fn user(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> Option<String> {
     if is_user(text) { Some(text.to_owned()) } else { walk.mismatch(what, value, USER_TEXT) }
 }
 
-/// A unit whose path can stand in a script of nftables as it is, and as a comment there.
+/// Parses a unit whose path is safe to embed in an nftables script and in a comment.
 fn unit(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> Option<UnitPath> {
     let unit: UnitPath = walk.parsed(what, value, UNIT_TEXT)?;
-    // only services tell the rules when they start
+    // Only service units register their cgroup with the rules when they start.
     if unit.as_str().ends_with(".slice") || unit.as_str().ends_with(".scope") {
         return walk.mismatch(what, value, "the unit of a service, such as \"web.service\"");
     }

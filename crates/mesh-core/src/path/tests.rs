@@ -7,7 +7,7 @@ use super::*;
 const PATHS: &str = include_str!("tests/paths.txt");
 const HOSTS: &str = include_str!("tests/hosts.txt");
 
-/// The rows of such a table: what comes, and its canonical form if it has one.
+/// Parses a test table into pairs of an input and its canonical form, if it has one.
 fn rows(table: &str) -> impl Iterator<Item = (String, Option<&str>)> {
     let lines = table.lines().filter(|line| !line.is_empty() && !line.starts_with("# "));
     lines.map(|line| {
@@ -16,7 +16,7 @@ fn rows(table: &str) -> impl Iterator<Item = (String, Option<&str>)> {
     })
 }
 
-/// The character that a control picture stands for.
+/// Maps a Unicode control picture to the control character that it represents.
 fn pictured(c: char) -> char {
     match u32::from(c) {
         0x2421 => '\x7f',
@@ -26,7 +26,7 @@ fn pictured(c: char) -> char {
 }
 
 #[test]
-fn b_path_every_path_has_one_form_or_none() {
+fn path_table_matches_and_is_idempotent() {
     let (mut good, mut bad) = (0, 0);
     for (path, want) in rows(PATHS) {
         let got = canonical(&path);
@@ -42,7 +42,7 @@ fn b_path_every_path_has_one_form_or_none() {
 }
 
 #[test]
-fn b_path_a_form_is_shared_by_every_spelling_and_by_nothing_else() {
+fn equivalent_paths_share_one_canonical_form() {
     let decoded = |path: &str| {
         let mut bytes = Vec::new();
         let mut at = 0;
@@ -69,7 +69,7 @@ fn b_path_a_form_is_shared_by_every_spelling_and_by_nothing_else() {
 }
 
 #[test]
-fn b_host_every_host_has_one_form_or_none() {
+fn host_table_matches_and_is_idempotent() {
     let (mut good, mut bad) = (0, 0);
     for (host, want) in rows(HOSTS) {
         let got = canonical_host(&host);
@@ -88,7 +88,7 @@ fn b_host_every_host_has_one_form_or_none() {
 }
 
 #[test]
-fn b_host_ports_stand_beside() {
+fn host_port_is_returned_separately() {
     let port = |host| host_and_port(host).map(|(_, port)| port.map(NonZeroU16::get));
     assert_eq!(port("orders"), Ok(None));
     assert_eq!(port("orders.:0080"), Ok(Some(80)));
@@ -97,7 +97,7 @@ fn b_host_ports_stand_beside() {
 }
 
 #[test]
-fn refusals_say_what_and_where() {
+fn path_errors_give_cause_and_offset() {
     let byte = |found, at| PathError::Byte { found, at };
     let escaped = |found, at| PathError::Escaped { found, at };
     let twice = |text: &str| PathError::Twice(text.to_owned());
@@ -129,7 +129,7 @@ fn refusals_say_what_and_where() {
 }
 
 #[test]
-fn paths_are_bounded_before_and_after() {
+fn path_length_is_limited_before_and_after() {
     let longest = format!("/{}", "a".repeat(PATH_LEN_MAX - 1));
     assert_eq!(canonical(&longest).as_deref(), Ok(&*longest));
     assert!(canonical(&format!("{longest}a")).is_err());
@@ -138,14 +138,14 @@ fn paths_are_bounded_before_and_after() {
 }
 
 #[test]
-fn errors_say_what_and_where() {
+fn path_error_messages() {
     let text = |path| canonical(path).unwrap_err().to_string();
     assert_eq!(text("/a%2fb"), "path has '%2F' at byte 2, which is refused in paths");
     assert_eq!(text("/a\\b"), "path has '\\\\' at byte 2, which is refused in paths");
     assert_eq!(text("/%252e"), "path is encoded twice: \"%252e\"");
 }
 
-/// Texts dense in what matters to a path.
+/// Generates paths that are dense in special characters and escapes.
 fn pathlike() -> impl Strategy<Value = String> {
     let piece = prop_oneof![
         Just("/"),
@@ -179,8 +179,8 @@ fn pathlike() -> impl Strategy<Value = String> {
 
 proptest! {
     #[test]
-    fn a_host_that_is_taken_at_a_glance_is_what_the_long_way_gives(host in "[a-cx0-2.-]{1,70}") {
-        // a port has it go the long way
+    fn host_fast_path_matches_slow_path(host in "[a-cx0-2.-]{1,70}") {
+        // Adding a port forces the slow path.
         let with_port = format!("{host}:1");
         let slow = host_and_port(&with_port).map(|(name, _)| name);
         if is_canonical_name(&host) {
@@ -192,12 +192,12 @@ proptest! {
     fn canonical_is_idempotent_and_clean(path in prop_oneof![pathlike(), "(?s)/.{0,40}", ".*"]) {
         if let Ok(once) = canonical(&path) {
             prop_assert_eq!(canonical(&once), Ok(once.clone()));
-            // what is taken at a glance is what the long way gives
+            // The fast path must agree with the slow path.
             if is_surely_canonical(path.as_bytes()) {
                 let slow = decode(path.as_bytes(), &Spellings::NONE.into()).and_then(|decoded| resolve(&decoded));
                 prop_assert_eq!(slow, Ok(path.clone()));
             }
-            // that is how the agent tells a canonical path
+            // The agent relies on a canonical path being returned borrowed.
             prop_assert!(matches!(canonical(&once), Ok(Cow::Borrowed(_))));
             prop_assert!(once.starts_with('/') && !once.contains("//"));
             prop_assert!(once.split('/').all(|s| s != "." && s != ".."));
@@ -211,7 +211,7 @@ proptest! {
     }
 
     #[test]
-    fn escaping_any_of_it_changes_nothing(
+    fn escaping_does_not_change_canonical_form(
         text in "(/[a-z!\"$&-.:<=>@\\[\\]^_`{|}~ é]{1,6}){1,4}",
         draws in prop::collection::vec(any::<bool>(), 64),
     ) {
@@ -242,7 +242,7 @@ proptest! {
 }
 
 #[test]
-fn b_path_odd_spellings_pass_where_a_service_takes_them_and_hide_nothing() {
+fn allowed_spellings_pass_but_cannot_hide_segments() {
     let slash = Spellings { slash: true, ..Spellings::NONE };
     let semicolon = Spellings { semicolon: true, ..Spellings::NONE };
     for (path, takes, want) in [
@@ -254,7 +254,8 @@ fn b_path_odd_spellings_pass_where_a_service_takes_them_and_hide_nothing() {
         ("/a%2fb", semicolon, None),
         ("/a;b", slash, None),
         ("/a%3bb", semicolon, None),
-        // to who decodes, or drops parameters, these lead elsewhere
+        // These resolve to another path in an application that decodes escapes or strips
+        // parameters.
         ("/a%2f../admin", slash, None),
         ("/a%2f%2e%2e%2fadmin", slash, None),
         ("/a/..%2fadmin", slash, None),

@@ -1,70 +1,71 @@
-//! `balance`: how a service's endpoints are chosen among.
+//! `balance`: the load balancing settings of a service.
 
 use serde::{Deserialize, Serialize};
 
-/// How callers choose among a service's endpoints. The default is what holds without policy.
+/// How callers choose among a service's endpoints.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Balance {
-    /// By what.
+    /// The load balancing algorithm.
     pub by: Balancer,
-    /// Over how long an endpoint that is new comes to its whole share, in milliseconds (1,000 to
-    /// 3,600,000); `None` is at once.
+    /// The time over which a new endpoint ramps up to its full weight, in milliseconds (1,000 to
+    /// 3,600,000). `None` disables slow start.
     pub slow_start_ms: Option<u64>,
-    /// Below this percentage of endpoints that callers trust, they use the others too (0 to 100).
+    /// The panic threshold (0 to 100). If a lower percentage of endpoints is usable, callers also
+    /// use the others.
     pub panic_percent: u32,
-    /// Whether near endpoints come first.
+    /// Zone-aware routing, if enabled.
     pub locality: Option<Locality>,
 }
 
-/// By what an endpoint is chosen.
+/// A load balancing algorithm.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "snake_case")]
 pub enum Balancer {
-    /// Of two random ones, the one with the lower expected wait.
+    /// Power of two choices, by lower expected latency.
     #[default]
     Ewma,
-    /// In turn, by weight.
+    /// Weighted round robin.
     RoundRobin,
-    /// Of two random ones, the one with fewer calls in flight.
+    /// Power of two choices, by fewer requests in flight.
     LeastRequest,
-    /// At random, by weight.
+    /// Weighted random.
     Random,
-    /// By a key, on a ring.
+    /// Consistent hashing on a ring.
     RingHash(HashKey),
-    /// By a key, in a table that is filled evenly.
+    /// Consistent hashing with a Maglev lookup table.
     Maglev(HashKey),
 }
 
-/// What calls must share to reach the same endpoint.
+/// The key for consistent hashing. Requests with the same key reach the same endpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "snake_case")]
 pub enum HashKey {
-    /// The calling service, on its host.
+    /// The calling service and its host.
     #[default]
     Caller,
-    /// The value of this header, by its name in lower case.
+    /// The value of this header, whose name is lowercase.
     Header(String),
-    /// The value of a cookie, which the proxy gives to who has none.
+    /// The value of a cookie, which the proxy sets if the client has none.
     Cookie {
-        /// Its name.
+        /// The cookie's name.
         name: String,
-        /// How long it lasts, in milliseconds; `None` is as long as the client's session.
+        /// The cookie's lifetime in milliseconds. `None` makes it a session cookie.
         ttl_ms: Option<u64>,
     },
 }
 
-/// Endpoints in the caller's zone come first.
+/// Prefers endpoints in the caller's zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Locality {
-    /// Below this percentage of usable endpoints in the zone, calls leave it in proportion (1 to
-    /// 100).
+    /// If a lower percentage of the zone's endpoints is usable, requests spill to other zones in
+    /// proportion (1 to 100).
     pub spill_percent: u32,
 }
 
 impl Balance {
-    /// What holds without policy.
+    /// The settings that apply without policy.
     pub const USUAL: Self =
         Self { by: Balancer::Ewma, slow_start_ms: None, panic_percent: 50, locality: None };
 }
@@ -76,7 +77,7 @@ impl Default for Balance {
 }
 
 impl Balancer {
-    /// What it looks at of a call, if anything.
+    /// Returns the hash key, if the algorithm uses one.
     pub fn key(&self) -> Option<&HashKey> {
         match self {
             Self::RingHash(key) | Self::Maglev(key) => Some(key),
@@ -86,7 +87,8 @@ impl Balancer {
 }
 
 impl HashKey {
-    /// Whether it is a part of a request, which an opaque connection does not show.
+    /// Returns whether the key is part of an HTTP request, and so unavailable on an opaque
+    /// connection.
     pub fn needs_http(&self) -> bool {
         match self {
             Self::Caller => false,

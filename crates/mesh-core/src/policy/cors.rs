@@ -1,4 +1,4 @@
-//! [`Cors`]: which pages of other origins may ask, and read the answers (Fetch standard §3.2).
+//! CORS policy: which origins may send requests and read the responses (Fetch standard §3.2).
 
 use serde::{Deserialize, Serialize};
 
@@ -9,21 +9,21 @@ use crate::path::host_and_port;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Cors {
-    /// Such as `https://shop.example`; `*` is any. Never empty.
+    /// The allowed origins, such as `https://shop.example`, or `*` for any. Never empty.
     pub origins: Vec<String>,
-    /// Besides `GET`, `HEAD` and `POST`, which need no leave.
+    /// The allowed methods besides `GET`, `HEAD` and `POST`, which are always allowed.
     pub methods: Vec<Method>,
-    /// Names of request headers in lower case, or `*`.
+    /// The allowed request headers in lowercase, or `*`.
     pub headers: Vec<String>,
-    /// Names of answers' headers in lower case, or `*`.
+    /// The exposed response headers in lowercase, or `*`.
     pub expose: Vec<String>,
-    /// Whether cookies and the like may come along.
+    /// Whether credentials such as cookies are allowed.
     pub credentials: bool,
-    /// How long a browser may keep the leave, in seconds.
+    /// How long a browser may cache the preflight response, in seconds.
     pub max_age_s: Option<u32>,
 }
 
-/// The method that a browser asks leave for, if `request` does (§3.2.2).
+/// Returns the requested method if `request` is a CORS preflight request (§3.2.2).
 pub fn preflight<'a>(request: &HttpRequest<'a>) -> Option<&'a str> {
     let get = |wanted| request.headers.iter().find(|(name, _)| *name == wanted);
     if request.method != "OPTIONS" || get("origin").is_none() {
@@ -33,13 +33,13 @@ pub fn preflight<'a>(request: &HttpRequest<'a>) -> Option<&'a str> {
     std::str::from_utf8(method).ok()
 }
 
-/// What is no origin of a page.
+/// The error for an invalid CORS origin.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("origin is {0:?}, expected \"*\" or such as \"https://shop.example\", as browsers send it")]
 pub struct InvalidOrigin(String);
 
-/// `text`, if it is `*` or an origin as browsers send it: in lower case, without a path, and without
-/// the port that is usual for its scheme.
+/// Validates that `text` is `*` or an origin as browsers send it: lowercase, with no path and no
+/// default port.
 pub(crate) fn origin(text: &str) -> Result<String, InvalidOrigin> {
     let is_origin = || {
         let (scheme, host) = text.split_once("://")?;
@@ -62,17 +62,18 @@ pub(crate) fn origin(text: &str) -> Result<String, InvalidOrigin> {
 }
 
 impl Cors {
-    /// What an answer to a page of `origin` says of it; `preflight` is one that was asked for leave.
+    /// Returns the CORS headers for a response to `origin`. `preflight` selects those of a
+    /// preflight response.
     ///
-    /// Nothing else in the answer may speak of it. Without leave only `vary` is said: to a browser
-    /// that is a no.
+    /// The response must contain no other CORS headers. If the origin is not allowed, only `vary`
+    /// is returned, which a browser treats as a denial.
     pub fn fields(&self, origin: Option<&[u8]>, preflight: bool) -> Vec<(&'static str, String)> {
         let mut fields = Vec::new();
         let anybody = self.origins.iter().any(|allowed| allowed == "*");
         let allowed = if anybody {
             Some("*")
         } else {
-            // the answer is another for each: caches must know
+            // The response depends on the origin, which caches need to know.
             fields.push(("vary", "origin".to_owned()));
             let named = self.origins.iter().find(|allowed| Some(allowed.as_bytes()) == origin);
             named.map(String::as_str)
@@ -124,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn only_named_origins_get_leave_and_caches_know() {
+    fn only_listed_origins_are_allowed_and_vary_is_set() {
         let named = Cors { credentials: true, ..cors(&["https://a.example", "http://b:81"]) };
         let b = said(&named, Some("http://b:81"), false);
         assert_eq!(
@@ -142,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn origins_are_written_as_browsers_send_them() {
+    fn origins_must_be_in_browser_form() {
         for good in ["*", "https://a.example", "http://localhost:3000", "http://[::1]:81"] {
             assert!(origin(good).is_ok(), "{good}");
         }
@@ -163,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_preflight_names_the_method_that_it_asks_for() {
+    fn preflight_returns_requested_method() {
         let origin: (&str, &[u8]) = ("origin", b"https://a");
         let wants: (&str, &[u8]) = ("access-control-request-method", b"PUT");
         let ask = |method, headers: &[(&'static str, &'static [u8])]| {

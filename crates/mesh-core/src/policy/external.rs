@@ -1,5 +1,5 @@
-//! `[external.NAME]`: where a service is that runs outside of the mesh. How it is called stands in
-//! `[service.NAME]`, and who may call it in `[[allow.NAME]]`, as of any other.
+//! `[external.NAME]`: the addresses of a service outside the mesh. As for any other service,
+//! `[service.NAME]` configures how it is called and `[[allow.NAME]]` who may call it.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,7 +10,7 @@ use super::Origin;
 use crate::name::ServiceName;
 use crate::path::host_and_port;
 
-/// A host outside of the mesh, with its port: `api.example.com:443`, `192.0.2.7:25` or `[::1]:80`.
+/// An external host and port, such as `api.example.com:443`, `192.0.2.7:25` or `[::1]:80`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
@@ -19,7 +19,7 @@ pub struct OutsideHost {
     port: u16,
 }
 
-/// A text that is no such host.
+/// The error for an invalid external host.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "host is {found:?}, expected a name or address and a port such as \"api.example.com:443\"{why}"
@@ -30,7 +30,7 @@ pub struct InvalidOutsideHost {
 }
 
 impl OutsideHost {
-    /// The name or address; one of IPv6 without brackets.
+    /// Returns the name or address. An IPv6 address is returned without brackets.
     pub fn name(&self) -> &str {
         self.name.trim_start_matches('[').trim_end_matches(']')
     }
@@ -48,7 +48,8 @@ impl FromStr for OutsideHost {
         let invalid = |why: String| InvalidOutsideHost { found: text.to_owned(), why };
         let (name, port) = host_and_port(text).map_err(|why| invalid(format!(" ({why})")))?;
         if name.contains('_') {
-            // requests may name such a host, but older servers cannot read it from the log, and halt
+            // Requests may name such a host, but older servers would fail to decode it from the log
+            // and halt.
             return Err(invalid(" (names of hosts have no '_')".to_owned()));
         }
         let port = port.ok_or_else(|| invalid(String::new()))?;
@@ -76,28 +77,29 @@ impl From<OutsideHost> for String {
     }
 }
 
-/// How a host outside is spoken to by TLS. It is always verified.
+/// The TLS settings for an external host. Its certificate is always verified.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "OutsideTls"))]
 pub struct OutsideTls {
-    /// The name that its certificate must have; `None` is the host's own.
+    /// The name that the certificate must have. `None` uses the host name.
     pub name: Option<String>,
-    /// A file of CA certificates on the calling host; `None` is the one of the agent's settings.
+    /// A file of CA certificates on the calling host. `None` uses the file from the agent's
+    /// settings.
     pub ca: Option<String>,
 }
 
-/// One service outside.
+/// An external service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct External {
     /// Its name in the mesh.
     pub service: ServiceName,
-    /// Any of these. Never empty.
+    /// The hosts, any of which may be used. Never empty.
     pub hosts: Vec<OutsideHost>,
-    /// `None` speaks in plain.
+    /// The TLS settings. `None` means plaintext.
     pub tls: Option<OutsideTls>,
-    /// Where it stands.
+    /// Where it is defined.
     pub origin: Origin,
 }
 
@@ -107,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_outside_have_a_name_and_a_port() {
+    fn external_hosts_need_name_and_port() {
         for (text, name, port) in [
             ("api.example.com:443", "api.example.com", 443),
             ("192.0.2.7:25", "192.0.2.7", 25),

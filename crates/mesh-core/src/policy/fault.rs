@@ -1,4 +1,4 @@
-//! [`Fault`]: failures on purpose, to see how callers bear them.
+//! Fault injection, for testing how callers handle failures.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,35 +11,35 @@ use super::Source;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Fault {
-    /// Some are refused.
+    /// Rejects a percentage of requests.
     pub abort: Option<Abort>,
-    /// Some wait first.
+    /// Delays a percentage of requests.
     pub delay: Option<Delay>,
-    /// Some are slow, in each direction.
+    /// Throttles a percentage of requests, in each direction.
     pub bandwidth: Option<Throttle>,
-    /// Only of these callers; empty is all.
+    /// The affected callers. Empty means all.
     pub from: Vec<Source>,
 }
 
-/// `abort = { status, grpc, percent }`. A connection is closed.
+/// `abort = { status, grpc, percent }`. A TCP connection is closed instead of getting a status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Abort {
-    /// The status of HTTP that requests get, 200 to 599; `None` is 503.
+    /// The HTTP status to return (200 to 599, default 503).
     pub status: Option<u16>,
-    /// The status that calls of gRPC get, 1 to 16; `None` is 14, unavailable.
+    /// The gRPC status to return (1 to 16, default 14, `UNAVAILABLE`).
     pub grpc: Option<u16>,
-    /// How many.
+    /// The percentage of requests to abort.
     pub percent: Percent,
 }
 
 impl Abort {
-    /// The status of HTTP.
+    /// Returns the HTTP status.
     pub fn status(&self) -> u16 {
         self.status.unwrap_or(503)
     }
 
-    /// The status of gRPC.
+    /// Returns the gRPC status.
     pub fn grpc(&self) -> u16 {
         self.grpc.unwrap_or(14)
     }
@@ -49,9 +49,9 @@ impl Abort {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Delay {
-    /// How long, in milliseconds.
+    /// The delay, in milliseconds.
     pub time_ms: u64,
-    /// How many.
+    /// The percentage of requests to delay.
     pub percent: Percent,
 }
 
@@ -59,13 +59,14 @@ pub struct Delay {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "WrittenThrottle", into = "WrittenThrottle")]
 pub struct Throttle {
-    /// What passes at most.
+    /// The maximum rate.
     pub rate: Bandwidth,
-    /// How many.
+    /// The percentage of requests to throttle.
     pub percent: Percent,
 }
 
-/// As commands and files have it: as before where it befalls all.
+/// The serialized form of `Throttle`. At 100% it is the bare rate, which earlier releases can
+/// decode.
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 enum WrittenThrottle {
@@ -88,17 +89,17 @@ impl From<Throttle> for WrittenThrottle {
     }
 }
 
-/// A share of calls: 0 to 100 percent, in steps of a millionth.
+/// A percentage from 0 to 100, stored in millionths.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "u32", into = "u32")]
 pub struct Percent(u32);
 
-/// Bytes a second, at least one.
+/// A rate of at least one byte per second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "u64", into = "u64")]
 pub struct Bandwidth(u64);
 
-/// What is no percentage, or no bandwidth.
+/// The error for an invalid percentage or bandwidth.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidShare {
     /// Not a percentage.
@@ -112,10 +113,10 @@ pub enum InvalidShare {
 const MILLION: u32 = 1_000_000;
 
 impl Percent {
-    /// All.
+    /// 100%.
     pub const ALL: Self = Self(MILLION);
 
-    /// Whether a call is among them, by a number that is drawn evenly from all of `u64`.
+    /// Returns whether a request is selected, given a uniformly distributed `draw`.
     pub fn takes(self, draw: u64) -> bool {
         let at = (u128::from(draw) * u128::from(MILLION)) >> 64;
         at < u128::from(self.0)
@@ -125,7 +126,7 @@ impl Percent {
 impl FromStr for Percent {
     type Err = InvalidShare;
 
-    /// Reads a decimal as it is written: no way by binary fractions.
+    /// Parses the decimal exactly, without going through floating point.
     fn from_str(text: &str) -> Result<Self, InvalidShare> {
         let parse = || {
             let (whole, part) = text.split_once('.').unwrap_or((text, "0"));
@@ -173,7 +174,7 @@ const UNITS: [(&str, u64); 4] =
     [("GiB/s", 1 << 30), ("MiB/s", 1 << 20), ("KiB/s", 1 << 10), ("B/s", 1)];
 
 impl Bandwidth {
-    /// Bytes a second, at least one.
+    /// Returns the rate in bytes per second, which is at least one.
     pub fn bytes_per_second(self) -> u64 {
         self.0
     }
@@ -244,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_takes_its_part_of_all_draws() {
+    fn percent_selects_its_fraction_of_draws() {
         let half: Percent = "50".parse().unwrap();
         assert!(half.takes(0) && half.takes(u64::MAX / 2) && !half.takes(u64::MAX / 2 + 1));
         let least: Percent = "0.0001".parse().unwrap();

@@ -1,4 +1,4 @@
-//! Changes to the header fields of requests and answers.
+//! Header changes for requests and responses.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,14 +7,14 @@ use serde::{Deserialize, Serialize};
 
 use super::matcher::{header_name, is_header_value};
 
-/// The name of a field that policy may change, in lower case.
+/// The lowercase name of a header that policy may change.
 ///
-/// Not one of those that frame a message, end at one connection, or say what only the mesh knows.
+/// Framing headers, hop-by-hop headers and headers that the mesh sets are excluded.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct FieldName(String);
 
-/// A field that policy puts into a message.
+/// A header that policy adds to a message.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "(String, String)", into = "(String, String)")]
 pub struct Field {
@@ -22,18 +22,18 @@ pub struct Field {
     value: String,
 }
 
-/// Why a field may not be changed so.
+/// Why a header change is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidField {
     /// Not a header name.
     #[error("header name is {0:?}, expected lower case letters, digits and '-'")]
     Name(String),
-    /// It has a meaning to the mesh, or to one connection.
+    /// The header is reserved for the mesh or for a single connection.
     #[error("header {name:?} may not be changed: {why}")]
     Reserved {
         /// The name.
         name: String,
-        /// What it is for.
+        /// Why it is reserved.
         why: &'static str,
     },
     /// Not a header value.
@@ -60,8 +60,8 @@ impl FromStr for FieldName {
     }
 }
 
-/// Whether the field `name` is of one connection, and ends at the next hop (RFC 9110 §7.6.1). `connection`
-/// and `upgrade` are too, but rules see them where another protocol is asked for.
+/// Returns whether `name` is a hop-by-hop header (RFC 9110 §7.6.1). `connection` and `upgrade` are
+/// hop-by-hop too, but are excluded because rules see them on upgrade requests.
 pub(super) fn ends_at_a_hop(name: &str) -> bool {
     matches!(
         name,
@@ -74,7 +74,7 @@ pub(super) fn ends_at_a_hop(name: &str) -> bool {
     )
 }
 
-/// Why nobody but the proxy may say `name`.
+/// Returns why only the proxy may set `name`, if it is reserved.
 fn reserved(name: &str) -> Option<&'static str> {
     match name {
         "connection" | "upgrade" => Some("it is of one connection"),
@@ -107,10 +107,10 @@ impl From<FieldName> for String {
 }
 
 impl Field {
-    /// The field `name` with `value`.
+    /// Creates the header `name` with `value`.
     ///
     /// # Errors
-    /// [`InvalidField`] if policy may not say so.
+    /// Returns `InvalidField` if the name is invalid or reserved, or the value is invalid.
     pub fn new(name: &str, value: &str) -> Result<Self, InvalidField> {
         let name = name.parse()?;
         if !is_header_value(value) {
@@ -150,31 +150,32 @@ impl fmt::Display for Field {
     }
 }
 
-/// `{ set, add, remove }`: what is removed or set goes first, then comes what is set and added.
+/// `{ set, add, remove }`. Existing headers named in `remove` or `set` are dropped first, and then
+/// `set` and `add` are appended.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FieldChanges {
-    /// These are there once, with this value.
+    /// Headers that replace all existing values.
     pub set: Vec<Field>,
-    /// These are there too.
+    /// Headers that are added alongside existing values.
     pub add: Vec<Field>,
-    /// These are gone.
+    /// Headers to remove.
     pub remove: Vec<FieldName>,
 }
 
 impl FieldChanges {
-    /// Whether it changes nothing.
+    /// Returns whether there are no changes.
     pub fn is_empty(&self) -> bool {
         self.set.is_empty() && self.add.is_empty() && self.remove.is_empty()
     }
 
-    /// Whether a field `name` that a message came with is taken out of it.
+    /// Returns whether an existing header `name` is dropped.
     pub fn drops(&self, name: &[u8]) -> bool {
         self.remove.iter().any(|removed| removed.as_str().as_bytes() == name)
             || self.set.iter().any(|set| set.name().as_bytes() == name)
     }
 
-    /// What is put in then, in this order.
+    /// Returns the headers to append, in order.
     pub fn fields(&self) -> impl Iterator<Item = &Field> {
         self.set.iter().chain(&self.add)
     }
@@ -185,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_frames_a_message_or_says_who_calls_is_not_changed() {
+    fn reserved_and_invalid_headers_are_rejected() {
         let refused = [
             "connection",
             "te",
@@ -218,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_is_checked_wherever_it_comes_from() {
+    fn deserialization_validates_fields() {
         let read = |text: &str| serde_json::from_str::<Field>(text).map_err(|why| why.to_string());
         assert_eq!(read("[\"x-a\",\"1\"]").map(|field| field.to_string()), Ok("x-a: 1".to_owned()));
         assert!(read("[\"host\",\"1\"]").is_err_and(|why| why.contains("may not be changed")));

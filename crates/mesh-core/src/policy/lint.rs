@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use super::stripped_headers::unseen_except;
 use super::{HttpMatch, PathMatch, PolicyObject, RuleKind, is_forwarding_header, unused_settings};
 
-/// The warnings about `objects`, each a sentence with its place. `context` is all known policy.
+/// Returns warnings about `objects`, each starting with its location. `context` is all known
+/// policy.
 pub fn lint<'a>(
     objects: impl Iterator<Item = &'a PolicyObject>,
     context: impl Iterator<Item = &'a PolicyObject>,
@@ -45,7 +46,7 @@ fn get_without_head(object: &PolicyObject) -> Option<String> {
     })
 }
 
-/// A deny covers every case of a path, unless its pattern asks for capital letters.
+/// A deny rule matches a path in any case, unless its regex requires capital letters.
 fn case_sensitive(object: &PolicyObject) -> Option<String> {
     let PolicyObject::Rule(rule) = object else { return None };
     let has_capitals = |one: &HttpMatch| {
@@ -71,7 +72,7 @@ mod tests {
     use crate::testing::file;
 
     #[test]
-    fn a_deny_that_another_method_or_case_gets_around_is_reported() {
+    fn deny_bypassable_by_method_or_case_is_reported() {
         let cases = [
             ("methods = ['GET']", Some("but not HEAD")),
             ("methods = ['GET', 'HEAD']", None),

@@ -1,4 +1,4 @@
-//! Matches on HTTP requests, shared by rules and routes. All compare bytes.
+//! HTTP request matchers, shared by rules and routes. All comparisons are on bytes.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -8,14 +8,14 @@ use serde::{Deserialize, Serialize};
 
 use super::Pattern;
 
-/// The parts of a request that rules and routes look at.
+/// The parts of an HTTP request that rules and routes match on.
 #[derive(Clone, Copy, Debug)]
 pub struct HttpRequest<'a> {
-    /// Upper case as received.
+    /// The method as received. It is compared case-sensitively.
     pub method: &'a str,
-    /// In canonical form ([`crate::path`]), without the query.
+    /// The path in canonical form (see the `path` module), without the query.
     pub path: &'a str,
-    /// All headers, names in lower case, a name once per value.
+    /// All headers, with lowercase names and one entry per value.
     pub headers: &'a [(&'a str, &'a [u8])],
 }
 
@@ -33,7 +33,7 @@ pub enum InvalidMatch {
     /// Not a canonical path.
     #[error("path is {found:?}, expected {expected}")]
     Path {
-        /// The text.
+        /// The input.
         found: String,
         /// What is expected.
         expected: String,
@@ -47,10 +47,10 @@ pub enum InvalidMatch {
     /// Not the name of a parameter.
     #[error("parameter is {0:?}, expected 1 to 128 visible ASCII characters")]
     Parameter(String),
-    /// Not a regular expression within bounds.
+    /// Not a valid regular expression, or one that exceeds the limits.
     #[error("{found:?} is no pattern that is taken here: {why}")]
     Pattern {
-        /// The text.
+        /// The input.
         found: String,
         /// What is wrong.
         why: String,
@@ -58,7 +58,7 @@ pub enum InvalidMatch {
 }
 
 impl Method {
-    /// The method as text.
+    /// Returns the method as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -96,19 +96,19 @@ impl fmt::Display for Method {
     }
 }
 
-/// Which canonical paths match (see [`crate::path`]).
+/// A matcher for canonical paths (see the `path` module).
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum PathMatch {
     /// Every path.
     #[default]
     Any,
-    /// This path and no other.
+    /// Exactly this path.
     Exact(String),
     /// Paths below this one, by whole segments: `/v2/` or `/v2` matches `/v2` and `/v2/x` but
     /// never `/v20`.
     Prefix(String),
-    /// Paths that all of the pattern matches.
+    /// Paths that the regex matches in full.
     Regex(Pattern),
 }
 
@@ -129,12 +129,12 @@ impl PathMatch {
         canonical(path).map(Self::Prefix)
     }
 
-    /// Whether `path`, in canonical form, matches; not where that cannot be told.
+    /// Returns whether the canonical `path` matches. A regex that does not compile never matches.
     pub fn matches(&self, path: &str) -> bool {
         self.decides(path).unwrap_or(false)
     }
 
-    /// Whether `path`, in canonical form, matches; `None` if that cannot be told.
+    /// Returns whether the canonical `path` matches, or `None` if the regex does not compile.
     pub fn decides(&self, path: &str) -> Option<bool> {
         Some(match self {
             Self::Any => true,
@@ -145,7 +145,8 @@ impl PathMatch {
     }
 }
 
-/// What follows `prefix` in `path`, by whole segments: nothing, or what begins with a slash.
+/// Strips `prefix` from `path` at a segment boundary. The remainder is empty or starts with a
+/// slash.
 pub(crate) fn below<'a>(prefix: &str, path: &'a str) -> Option<&'a str> {
     let stem = prefix.strip_suffix('/').unwrap_or(prefix);
     path.strip_prefix(stem).filter(|rest| rest.is_empty() || rest.starts_with('/'))
@@ -165,37 +166,37 @@ fn canonical(path: &str) -> Result<String, InvalidMatch> {
     }
 }
 
-/// What a value must be.
+/// A matcher for a header or query parameter value.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum ValueMatch {
-    /// Anything, as long as it is there.
+    /// Any value.
     Present,
-    /// This text and no other.
+    /// Exactly this string.
     Exact {
         /// The text.
         text: String,
-        /// Whether `a` and `A` are one.
+        /// Whether to ignore ASCII case.
         ignore_case: bool,
     },
-    /// What begins with this text.
+    /// Any value with this prefix.
     Prefix {
         /// The text.
         text: String,
-        /// Whether `a` and `A` are one.
+        /// Whether to ignore ASCII case.
         ignore_case: bool,
     },
-    /// What all of the pattern matches.
+    /// Any value that the regex matches in full.
     Regex(Pattern),
 }
 
 impl ValueMatch {
-    /// Exactly `text`.
+    /// Creates a case-sensitive exact match.
     pub fn exact(text: &str) -> Self {
         Self::Exact { text: text.to_owned(), ignore_case: false }
     }
 
-    /// Whether `value` matches; `None` if that cannot be told.
+    /// Returns whether `value` matches, or `None` if the regex does not compile.
     pub fn decides(&self, value: &[u8]) -> Option<bool> {
         Some(match self {
             Self::Present => true,
@@ -223,29 +224,30 @@ fn same(text: &str, value: &[u8], ignore_case: bool) -> bool {
     }
 }
 
-/// A header whose values must match: all of them for an allow, any for a deny and for a route.
+/// A header matcher. An allow rule requires all values to match, while a deny rule or a route
+/// requires any one.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HeaderMatch {
     /// Lower-case name.
     pub name: String,
-    /// What its values must be.
+    /// The matcher for its values.
     pub value: ValueMatch,
 }
 
 impl HeaderMatch {
-    /// A match on the header `name` with exactly `value`.
+    /// Creates an exact match on the header `name`.
     ///
     /// # Errors
-    /// [`InvalidMatch`] if either cannot stand in a header.
+    /// Returns `InvalidMatch` if the name or value is not valid in a header.
     pub fn new(name: &str, value: &str) -> Result<Self, InvalidMatch> {
         Self::of(name, ValueMatch::exact(value))
     }
 
-    /// A match on the header `name` by `value`.
+    /// Creates a match on the header `name`.
     ///
     /// # Errors
-    /// [`InvalidMatch`] if either cannot stand in a header.
+    /// Returns `InvalidMatch` if the name or value is not valid in a header.
     pub fn of(name: &str, value: ValueMatch) -> Result<Self, InvalidMatch> {
         let name = header_name(name)?;
         if let Some(text) = value.text().filter(|text| !is_header_value(text)) {
@@ -255,7 +257,7 @@ impl HeaderMatch {
     }
 }
 
-/// `name`, if it is a header's in lower case.
+/// Validates a lowercase header name.
 pub(crate) fn header_name(name: &str) -> Result<String, InvalidMatch> {
     let token = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
     if name.is_empty() || name.len() > 128 || !name.bytes().all(token) {
@@ -264,27 +266,28 @@ pub(crate) fn header_name(name: &str) -> Result<String, InvalidMatch> {
     Ok(name.to_owned())
 }
 
-/// Whether policy may name `value` as a header's.
+/// Returns whether `value` is allowed as a header value in policy.
 pub(super) fn is_header_value(value: &str) -> bool {
     let visible = |b: u8| (0x20..0x7f).contains(&b);
     value.len() <= 1024 && value.bytes().all(visible) && value.trim() == value
 }
 
-/// A parameter of the query that must be there with a value that matches, both decoded.
+/// A query parameter matcher. The name and value are compared after decoding.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct QueryMatch {
     /// Its name.
     pub name: String,
-    /// What one of its values must be.
+    /// The matcher that at least one of its values must satisfy.
     pub value: ValueMatch,
 }
 
 impl QueryMatch {
-    /// A match on the parameter `name` by `value`.
+    /// Creates a match on the parameter `name`.
     ///
     /// # Errors
-    /// [`InvalidMatch`] if `name` is none, or too long.
+    /// Returns `InvalidMatch` if the name is empty, or if the name or value is too long or not
+    /// visible ASCII.
     pub fn of(name: &str, value: ValueMatch) -> Result<Self, InvalidMatch> {
         let visible = |text: &str| text.bytes().all(|b| (0x20..0x7f).contains(&b));
         if name.is_empty() || name.len() > 128 || !visible(name) {
@@ -296,7 +299,7 @@ impl QueryMatch {
         Ok(Self { name: name.to_owned(), value })
     }
 
-    /// Whether `query`, as it stands behind the `?`, has such a parameter.
+    /// Returns whether `query`, the part after the `?`, has a matching parameter.
     pub fn matches(&self, query: &str) -> bool {
         query.split('&').any(|pair| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -306,7 +309,8 @@ impl QueryMatch {
     }
 }
 
-/// `text` as forms are read: `+` is a space, an escape its byte, and a broken one itself.
+/// Decodes `text` as form data: `+` becomes a space and escapes become bytes. Malformed escapes are
+/// kept.
 fn decoded(text: &str) -> Cow<'_, [u8]> {
     let bytes = text.as_bytes();
     if !bytes.iter().any(|byte| matches!(byte, b'+' | b'%')) {
@@ -378,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn values_match_in_each_way() {
+    fn value_matchers_match_as_specified() {
         let exact = |text: &str, ignore_case| ValueMatch::Exact { text: text.into(), ignore_case };
         let prefix =
             |text: &str, ignore_case| ValueMatch::Prefix { text: text.into(), ignore_case };

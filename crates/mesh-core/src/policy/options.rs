@@ -1,4 +1,4 @@
-//! [`ServiceOptions`]: the keys of `[service.NAME]` that say how messages pass through the proxy.
+//! The keys of `[service.NAME]` that control how the proxy forwards messages.
 
 use std::collections::BTreeSet;
 
@@ -90,8 +90,9 @@ impl ServiceOptions {
     }
 }
 
-/// Whether `protocol`, a token of an `Upgrade` header, would go on as HTTP or TLS. The proxy never
-/// tunnels those: the requests inside would bypass its rules and could forge `x-mesh-caller`.
+/// Returns whether `protocol`, a token of an `Upgrade` header, would continue as HTTP or TLS. The
+/// proxy never tunnels those, because the requests inside would bypass its rules and could forge
+/// `x-mesh-caller`.
 pub fn is_http_upgrade(protocol: &str) -> bool {
     let name = protocol.split('/').next().unwrap_or_default();
     ["h2c", "h2", "http", "tls"].iter().any(|known| name.eq_ignore_ascii_case(known))

@@ -1,4 +1,4 @@
-//! [`Pattern`]: a regular expression that all of a text must match.
+//! Regular expressions that must match a whole string.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 use super::InvalidMatch;
 use crate::limits::{PATTERN_BYTES_MAX, PATTERN_CACHE_BYTES_MAX, PATTERN_SIZE_MAX};
 
-/// A regular expression over bytes, matched in linear time against all of a text.
+/// A regular expression over bytes that must match the whole input. Matching takes linear time.
 ///
-/// What is replicated and sent is its text. It is compiled where it is first used, so that two
-/// versions of the library cannot part replicas; where one cannot compile it, no match can be
-/// told, and whoever asks fails closed.
+/// Only the source text is replicated and sent. It is compiled on first use, so that different
+/// versions of the regex library cannot make replicas diverge. If compilation fails, the match
+/// result is unknown and callers fail closed.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
 pub struct Pattern {
@@ -23,21 +23,21 @@ pub struct Pattern {
 }
 
 impl Pattern {
-    /// The pattern `text`, if it compiles within bounds.
+    /// Creates a pattern, checking that it compiles within the limits.
     ///
     /// # Errors
-    /// [`InvalidMatch::Pattern`], with what is wrong.
+    /// Returns `InvalidMatch::Pattern` with the reason.
     pub fn new(text: &str) -> Result<Self, InvalidMatch> {
         compile(text).map_err(|why| InvalidMatch::Pattern { found: text.to_owned(), why })?;
         Ok(Self::from(text.to_owned()))
     }
 
-    /// As written.
+    /// Returns the source text.
     pub fn as_str(&self) -> &str {
         &self.text
     }
 
-    /// Whether all of `text` matches; `None` if that cannot be told.
+    /// Returns whether all of `text` matches, or `None` if the pattern does not compile.
     pub fn decides(&self, text: &[u8]) -> Option<bool> {
         let compiled = self.compiled.get_or_init(|| compile(&self.text).ok());
         compiled.as_ref().map(|regex| regex.is_match(text))
@@ -55,13 +55,13 @@ fn compile(text: &str) -> Result<Regex, String> {
         let mut builder = RegexBuilder::new(text);
         builder.unicode(false).size_limit(PATTERN_SIZE_MAX).dfa_size_limit(PATTERN_CACHE_BYTES_MAX);
         builder.build().map_err(|why| {
-            // the library draws the place over several lines; the last says what it is
+            // The library's error spans several lines, and the last one holds the message.
             let why = why.to_string();
             let last = why.trim_end().lines().last().unwrap_or_default();
             last.trim_start_matches("error: ").to_owned()
         })
     };
-    // by itself first: `a)|(b` must not get out of the anchors
+    // Compile it unanchored first, so that `a)|(b` cannot escape the anchors.
     build(text)?;
     build(&format!("^(?:{text})$"))
 }
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_of_a_text_must_match() {
+    fn pattern_must_match_whole_input() {
         let cases: [(&str, &[u8], bool); 12] = [
             ("/v[0-9]+/x", b"/v2/x", true),
             ("/v[0-9]+/x", b"/v2/xy", false),
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_compile_or_is_too_large_is_refused() {
+    fn invalid_or_oversized_patterns_are_rejected() {
         let cases = [
             ("", "it has 0 bytes, expected 1 to 512"),
             ("(", "unclosed group"),
@@ -152,13 +152,13 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_compiled_tells_nothing() {
+    fn uncompilable_pattern_gives_no_result() {
         assert_eq!(Pattern::from("(".to_owned()).decides(b"("), None);
     }
 
-    /// A classic of engines that go back: linear here.
+    /// This pattern takes exponential time in a backtracking engine.
     #[test]
-    fn no_text_takes_long() {
+    fn matching_takes_linear_time() {
         let pattern = Pattern::from("(a+)+b".to_owned());
         assert_eq!(pattern.decides(&[b'a'; 60_000]), Some(false));
     }

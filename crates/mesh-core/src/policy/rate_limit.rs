@@ -1,4 +1,4 @@
-//! `[[limit.NAME]]`: how often a service may be called.
+//! `[[limit.NAME]]`: the rate limits of a service.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,12 +9,13 @@ use super::{HeaderMatch, HttpMatch, Origin};
 use crate::limits::RATE_COUNT_MAX;
 use crate::name::{RuleName, ServiceName};
 
-/// The stable id of a limit: `limit.orders/api`. Unnamed ones are named as rules are.
+/// The stable ID of a rate limit, such as `limit.orders/api`. Unnamed limits get a generated name,
+/// as rules do.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
 pub struct LimitId {
-    /// The service called.
+    /// The destination service.
     pub service: ServiceName,
     /// The limit's name within the service.
     pub name: RuleName,
@@ -26,7 +27,7 @@ impl fmt::Display for LimitId {
     }
 }
 
-/// How many calls in which time, such as `100/s`: 1 to 1,000,000 in a second, minute or hour.
+/// A request rate such as `100/s`: 1 to 1,000,000 per second, minute or hour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
@@ -35,7 +36,7 @@ pub struct Rate {
     seconds: u32,
 }
 
-/// A text that is no id, rate or key of a limit.
+/// The error for an invalid rate limit ID, rate or key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidLimit {
     /// Not an id.
@@ -66,17 +67,17 @@ impl FromStr for LimitId {
 const TIMES: [(&str, u32); 3] = [("s", 1), ("m", 60), ("h", 3600)];
 
 impl Rate {
-    /// How many calls ...
+    /// Returns the number of requests per period.
     pub fn count(self) -> u32 {
         self.count
     }
 
-    /// ... in how many seconds.
+    /// Returns the length of the period, in seconds.
     pub fn seconds(self) -> u32 {
         self.seconds
     }
 
-    /// Calls in one second.
+    /// Returns the rate in requests per second.
     pub fn per_second(self) -> f64 {
         f64::from(self.count) / f64::from(self.seconds)
     }
@@ -89,7 +90,7 @@ impl FromStr for Rate {
         let parse = || {
             let (count, time) = text.split_once('/')?;
             let (_, seconds) = TIMES.iter().find(|(name, _)| *name == time)?;
-            // `+1` is a number to the parser
+            // The integer parser would accept `+1`.
             let digits = count.bytes().all(|byte| byte.is_ascii_digit());
             let count = count.parse().ok().filter(|_| digits)?;
             let rate = Self { count, seconds: *seconds };
@@ -106,16 +107,16 @@ impl fmt::Display for Rate {
     }
 }
 
-/// What calls are counted apart by.
+/// A key by which a rate limit counts requests separately.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
 pub enum LimitKey {
     /// The caller's identity.
     Identity,
-    /// The service's own route that takes the request as it arrives.
+    /// The service's own route that matches the request as it arrives.
     Route,
-    /// All values of a request header; its name in lower case.
+    /// All values of a request header, whose name is lowercase.
     Header(String),
 }
 
@@ -165,34 +166,34 @@ macro_rules! as_text {
 
 as_text!(LimitId, Rate, LimitKey);
 
-/// Over what a limit holds.
+/// The scope of a rate limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "LimitScope"))]
 pub enum LimitScope {
-    /// Each host that runs the service, by itself.
+    /// Each host that runs the service has its own limit.
     #[default]
     Host,
-    /// All hosts that run the service together.
+    /// All hosts that run the service share one limit.
     Mesh(OnLoss),
 }
 
-/// What holds on a host that no server gave a share of a limit for some time.
+/// What a host does when its lease on a share of a mesh-wide limit expires.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
 pub enum OnLoss {
-    /// Its last share goes on.
+    /// It keeps its last share.
     #[default]
     Share,
-    /// There is no limit.
+    /// It stops limiting.
     Open,
-    /// Every call is refused.
+    /// It rejects every request.
     Closed,
 }
 
 impl OnLoss {
-    /// As written in policy.
+    /// Returns the name used in policy files.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Share => "share",
@@ -202,7 +203,7 @@ impl OnLoss {
     }
 }
 
-/// One limit.
+/// A rate limit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Limit {
@@ -210,22 +211,22 @@ pub struct Limit {
     pub id: LimitId,
     /// Whether the user named it; an unnamed limit prints without a name.
     pub named: bool,
-    /// How often.
+    /// The sustained rate.
     pub rate: Rate,
-    /// How many calls may come at once (1 to 1,000,000); `None` is as many as the rate counts.
+    /// The burst size (1 to 1,000,000). Defaults to the rate's count.
     pub burst: Option<u32>,
-    /// Over what it holds.
+    /// Whether the limit is per host or mesh-wide.
     pub scope: LimitScope,
-    /// What calls are counted apart by; empty counts all together.
+    /// The keys by which requests are counted separately. If empty, all are counted together.
     pub key: Vec<LimitKey>,
-    /// Any of these requests; empty is every request and every connection.
+    /// The requests that the limit applies to. Empty means every request and every connection.
     pub http: Vec<HttpMatch>,
-    /// Where it stands.
+    /// Where it is defined.
     pub origin: Origin,
 }
 
 impl Limit {
-    /// Whether it looks at requests, and so needs a service whose requests can be told apart.
+    /// Returns whether the limit inspects requests, and so requires an HTTP service.
     pub fn needs_http(&self) -> bool {
         let looks = |key: &LimitKey| match key {
             LimitKey::Identity => false,
@@ -241,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_are_a_number_and_a_time() {
+    fn rates_parse_count_and_unit() {
         for (text, per_second) in [("1/s", 1.0), ("1000000/s", 1e6), ("30/m", 0.5), ("36/h", 0.01)]
         {
             let rate: Rate = text.parse().unwrap();
@@ -256,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_and_ids_come_back_as_written() {
+    fn keys_and_ids_round_trip() {
         for text in ["identity", "route", "header:x-user"] {
             assert_eq!(text.parse::<LimitKey>().unwrap().to_string(), text);
         }

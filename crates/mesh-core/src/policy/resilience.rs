@@ -1,4 +1,4 @@
-//! What callers do about a service that is slow, failing or busy.
+//! Timeouts, retries, hedging, outlier detection and circuit breaking.
 
 use std::collections::BTreeSet;
 
@@ -7,44 +7,44 @@ use serde::{Deserialize, Serialize};
 use super::Respond;
 use crate::name::ServiceName;
 
-/// How long callers wait, when they try again, and when they leave off. The default is what holds
-/// without policy: what surely nobody saw is tried elsewhere, and nothing else is.
+/// How callers handle a slow, failing or overloaded service. By default, only requests that never
+/// reached the application are retried on another endpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Resilience"))]
 pub struct Resilience {
-    /// Longest time for one try of a request, in milliseconds; `None` is that of the request.
+    /// The timeout of one attempt, in milliseconds. Defaults to the request timeout.
     pub per_try_timeout_ms: Option<u64>,
-    /// Longest time in which nothing moves on a connection, or on an exchange once its answer
-    /// began, in milliseconds; `None` is the agent's own.
+    /// The idle timeout of a connection, or of a request once its response has started, in
+    /// milliseconds. Defaults to the agent's setting.
     pub idle_timeout_ms: Option<u64>,
-    /// Longest time that a connection, or an exchange once its answer began, lasts at all, in
-    /// milliseconds; `None` is without end.
+    /// The maximum duration of a connection, or of a request once its response has started, in
+    /// milliseconds. `None` is unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stream_timeout_ms: Option<u64>,
-    /// When a request is sent again.
+    /// The retry policy.
     #[cfg_attr(feature = "schema", schemars(with = "Option<crate::schema::PolicyKeys>"))]
     pub retry: Option<Box<Retry>>,
-    /// When a request is sent a second time while the first is under way.
+    /// The hedging policy.
     #[cfg_attr(feature = "schema", schemars(with = "Option<crate::schema::PolicyKeys>"))]
     pub hedge: Option<Hedge>,
-    /// When an endpoint is left out for a while.
+    /// The outlier detection policy.
     #[cfg_attr(feature = "schema", schemars(with = "Option<crate::schema::PolicyKeys>"))]
     pub outlier: Option<Box<Outlier>>,
-    /// When the service is left alone.
+    /// The circuit breaker policy.
     #[cfg_attr(feature = "schema", schemars(with = "Option<crate::schema::PolicyKeys>"))]
     pub circuit: Option<Box<Circuit>>,
-    /// Whether the number of requests at once follows what the service bears.
+    /// Whether the concurrency limit adapts to what the service can sustain.
     pub adaptive: bool,
 }
 
 impl Resilience {
-    /// Whether it says how long an exchange may last once its answer began.
+    /// Returns whether an idle timeout or a stream timeout is set.
     pub fn is_bounded(&self) -> bool {
         self.idle_timeout_ms.or(self.stream_timeout_ms).is_some()
     }
 
-    /// The keys that mean something to requests only, and whether each is given.
+    /// Returns the keys that apply only to HTTP requests, and whether each is set.
     pub(crate) fn for_requests(&self) -> [(&'static str, bool); 3] {
         let Self { per_try_timeout_ms, retry, hedge, .. } = self;
         let sees = |on: &RetryOn| *on != RetryOn::Connect;
@@ -55,7 +55,7 @@ impl Resilience {
         ]
     }
 
-    /// What holds for a route that says this, of a service that says `service`: key by key.
+    /// Merges these route settings over those of `service`, key by key.
     #[must_use]
     pub fn over(&self, service: &Self) -> Self {
         let Self { per_try_timeout_ms, idle_timeout_ms, stream_timeout_ms, retry, hedge, .. } =
@@ -74,30 +74,30 @@ impl Resilience {
     }
 }
 
-/// `retry`: which failures are tried again, how often and how soon.
+/// `retry`: which failures are retried, how often and with what backoff.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Retry {
-    /// Tries after the first, 0 to 10.
+    /// The number of retries after the first attempt (0 to 10).
     pub attempts: u32,
-    /// Any of these; [`RetryOn::Connect`] is always among them.
+    /// The failures to retry. Always includes `RetryOn::Connect`.
     pub on: BTreeSet<RetryOn>,
-    /// The longest pause before the first of them, in milliseconds; it doubles with each.
+    /// The maximum backoff before the first retry, in milliseconds. It doubles with each retry.
     pub backoff_ms: u64,
-    /// The longest pause of all, in milliseconds.
+    /// The cap on the backoff, in milliseconds.
     pub max_backoff_ms: u64,
-    /// How many of a host's requests to the service may be retries, in percent of the others.
+    /// The retry budget of each host, as a percentage of its other requests to the service.
     pub budget_percent: u32,
-    /// Whether requests are sent again whose method may have an effect each time.
+    /// Whether to retry requests with non-idempotent methods.
     pub unsafe_methods: bool,
-    /// How much of a request's body is kept to be sent again, in KiB.
+    /// How much of a request body is buffered for retries, in KiB.
     pub replay_kib: u32,
 }
 
 impl Retry {
-    /// [`Self::budget_percent`] where policy says nothing.
+    /// The default for `budget_percent`.
     pub const BUDGET_PERCENT: u32 = 20;
-    /// [`Self::replay_kib`] where policy says nothing.
+    /// The default for `replay_kib`.
     pub const REPLAY_KIB: u32 = 64;
 }
 
@@ -115,25 +115,25 @@ impl Default for Retry {
     }
 }
 
-/// A failure that may be tried again.
+/// A retryable failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum RetryOn {
-    /// Surely nobody saw the request.
+    /// The request never reached the application.
     Connect,
-    /// The connection broke before an answer came.
+    /// The connection was reset before a response arrived.
     Reset,
-    /// A try took too long.
+    /// An attempt timed out.
     Timeout,
-    /// Any answer from 500 to 599.
+    /// Any 5xx response.
     ServerError,
-    /// An answer with this status.
+    /// A response with this status.
     Status(u16),
-    /// A gRPC call that ended at once with this status.
+    /// A gRPC call that failed immediately with this status.
     Grpc(u8),
 }
 
 impl RetryOn {
-    /// Those with a name, as written in policy; statuses are written as their number.
+    /// The conditions that have a name in policy files. HTTP statuses are written as numbers.
     pub const NAMED: [(&str, Self); 11] = [
         ("connect", Self::Connect),
         ("reset", Self::Reset),
@@ -149,38 +149,38 @@ impl RetryOn {
     ];
 }
 
-/// `hedge`: a request without an answer is sent to another endpoint too, and the first answer
-/// counts.
+/// `hedge`: a request with no response yet is also sent to another endpoint, and the first response
+/// wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Hedge {
-    /// After this, in milliseconds.
+    /// The delay before hedging, in milliseconds.
     pub after_ms: u64,
-    /// How many more are sent, 1 to 3.
+    /// The maximum number of hedged attempts (1 to 3).
     pub max: u32,
 }
 
-/// `outlier`: an endpoint that fails more than others is left out for a while.
+/// `outlier`: temporarily ejects endpoints that fail more than others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Outlier {
-    /// After so many answers from 500 to 599 in a row; 0 is never.
+    /// Ejects after this many consecutive 5xx responses. 0 disables the check.
     pub consecutive_5xx: u32,
-    /// After so many answers 502, 503 or 504 in a row; 0 is never.
+    /// Ejects after this many consecutive 502, 503 or 504 responses. 0 disables the check.
     pub consecutive_gateway: u32,
-    /// After so many calls in a row that got no answer; 0 is never.
+    /// Ejects after this many consecutive requests with no response. 0 disables the check.
     pub consecutive_local: u32,
-    /// If fewer of its calls than this end well, in percent; 0 is never.
+    /// Ejects if the success rate is below this percentage. 0 disables the check.
     pub success_percent: u32,
-    /// Calls in an interval below which that is not asked.
+    /// The minimum number of requests in an interval for the success rate to be checked.
     pub success_calls: u32,
     /// The interval, in milliseconds.
     pub interval_ms: u64,
-    /// How long it is out the first time, in milliseconds; as much longer each time after.
+    /// The base ejection time, in milliseconds. Each further ejection adds this much.
     pub eject_ms: u64,
-    /// The longest it is out at once, in milliseconds.
+    /// The maximum ejection time, in milliseconds.
     pub max_eject_ms: u64,
-    /// The most endpoints of a service that are out at once, in percent.
+    /// The maximum percentage of a service's endpoints that can be ejected at once.
     pub max_ejected_percent: u32,
 }
 
@@ -200,25 +200,26 @@ impl Default for Outlier {
     }
 }
 
-/// `circuit`: how much one agent asks of the service at once, and when it leaves it alone.
+/// `circuit`: the concurrency limits and circuit breaker that each calling agent applies to the
+/// service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Circuit {
-    /// Requests at once.
+    /// The maximum number of requests in flight.
     pub max_requests: u32,
-    /// Requests that wait for one of those to end.
+    /// The maximum number of requests waiting for a permit.
     pub max_pending: u32,
-    /// Connections at once, if the service speaks no HTTP.
+    /// The maximum number of connections to a non-HTTP service.
     pub max_connections: u32,
-    /// The circuit opens when so many calls fail, in percent; 0 is never.
+    /// The failure percentage at which the circuit opens. 0 means never.
     pub open_percent: u32,
-    /// Calls within ten seconds below which it stays closed.
+    /// The minimum number of requests within ten seconds for the circuit to open.
     pub open_calls: u32,
-    /// How long it is open, in milliseconds.
+    /// How long the circuit stays open, in milliseconds.
     pub open_ms: u64,
-    /// Calls that must end well before it is closed again.
+    /// The number of probe requests that must succeed for the circuit to close.
     pub probes: u32,
-    /// What callers get instead of a refusal.
+    /// What callers get instead of an error.
     pub fallback: Option<Fallback>,
 }
 
@@ -241,9 +242,9 @@ impl Default for Circuit {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum Fallback {
-    /// This answer.
+    /// This fixed response.
     Answer(Respond),
-    /// The answer of another service.
+    /// The response of another service.
     Service(ServiceName),
 }
 

@@ -1,4 +1,4 @@
-//! What a route does to a request besides choosing where it goes.
+//! Route actions: what a route does to a request besides choosing its destination.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,29 +6,30 @@ use super::{Cors, Fault, Field, FieldChanges, InvalidField, PathMatch, Percent, 
 use crate::name::{ServiceName, SubsetName};
 use crate::path::{self, Escapes, PathError};
 
-/// What is done to the requests of a route on their way. The default does nothing.
+/// The actions of a route. The default does nothing.
 ///
-/// The caller's agent does it. Access is decided by the agent of the service called, on the
-/// request as it comes out.
+/// The caller's agent applies them. The destination's agent then authorizes the request as
+/// modified.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Steering {
-    /// They are not sent on, but answered at once.
+    /// Responds directly instead of forwarding.
     pub answer: Option<OwnAnswer>,
-    /// They go on under another path or host.
+    /// Rewrites the path or host.
     pub rewrite: Option<Rewrite>,
-    /// Changes to their header, and to that of their answers.
+    /// Changes request and response headers.
     pub headers: HeaderChanges,
-    /// Which pages of other origins may read the answers.
+    /// The CORS policy.
     pub cors: Option<Cors>,
-    /// A copy of some goes elsewhere too.
+    /// Mirrors a percentage of requests to another destination.
     pub mirror: Option<Mirror>,
-    /// Some fail or are slowed on purpose.
+    /// Injects faults into a percentage of requests.
     pub fault: Option<Fault>,
 }
 
 impl Steering {
-    /// Whether it does nothing. Asked of every call, so nothing is compared in depth.
+    /// Returns whether there are no actions. This runs for every request, so it avoids deep
+    /// comparisons.
     pub fn is_empty(&self) -> bool {
         let Self { answer, rewrite, headers, cors, mirror, fault } = self;
         answer.is_none()
@@ -41,25 +42,25 @@ impl Steering {
     }
 }
 
-/// An answer that the caller's agent gives by itself.
+/// A response that the caller's agent generates itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum OwnAnswer {
-    /// Ask elsewhere.
+    /// A redirect.
     Redirect(Redirect),
-    /// This.
+    /// A fixed response.
     Respond(Respond),
 }
 
-/// `redirect = { scheme, host, path, status }`: what is unset stays as it was asked for.
+/// `redirect = { scheme, host, path, status }`. Unset parts are taken from the request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Redirect {
     /// `http` or `https`.
     pub scheme: Option<Scheme>,
-    /// A canonical host, perhaps with a port.
+    /// A canonical host, with an optional port.
     pub host: Option<String>,
-    /// A canonical path. The query stays.
+    /// A canonical path. The query is preserved.
     pub path: Option<String>,
     /// 301, 302, 303, 307 or 308.
     pub status: u16,
@@ -76,7 +77,7 @@ pub enum Scheme {
 }
 
 impl Scheme {
-    /// As it stands in a URI.
+    /// Returns the scheme as it appears in a URI.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Http => "http",
@@ -86,7 +87,7 @@ impl Scheme {
 }
 
 impl Redirect {
-    /// Where to ask instead of `authority` and `path_and_query`: a value for `Location`.
+    /// Returns the `Location` value for a request to `authority` and `path_and_query`.
     pub fn location(&self, authority: &str, path_and_query: &str) -> String {
         let query = path_and_query.find('?').and_then(|at| path_and_query.get(at..));
         let target = match &self.path {
@@ -101,24 +102,24 @@ impl Redirect {
     }
 }
 
-/// `{ status, body, headers }`: of a route, or in place of a service that cannot answer.
+/// `{ status, body, headers }`: a fixed response, for a route or as a fallback for an unavailable
+/// service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Respond {
     /// 200 to 599.
     pub status: u16,
-    /// All of it; empty is none.
+    /// The complete body, which may be empty.
     pub body: String,
-    /// Its header, but for its length.
+    /// The response headers, except `content-length`.
     pub headers: Vec<Field>,
 }
 
 impl Respond {
-    /// What a call of gRPC is told that ends with status `code` at once: a head that is its trailers,
-    /// too (gRPC's PROTOCOL-HTTP2.md, "Trailers-Only").
+    /// Creates a gRPC Trailers-Only response with status `code` (see gRPC's PROTOCOL-HTTP2.md).
     ///
     /// # Errors
-    /// [`InvalidField`] if `message` cannot stand in a header.
+    /// Returns `InvalidField` if `message` is not a valid header value.
     pub fn grpc(code: u8, message: &str, more: Vec<Field>) -> Result<Self, InvalidField> {
         let mut headers =
             vec![Field::new(CONTENT_TYPE, GRPC)?, Field::new(GRPC_STATUS, &code.to_string())?];
@@ -129,7 +130,8 @@ impl Respond {
         Ok(Self { status: 200, body: String::new(), headers })
     }
 
-    /// The parts of an answer that [`Self::grpc`] made; `None` of any other.
+    /// Returns the code, message and extra headers of a response created by `grpc`, or `None` for
+    /// any other response.
     pub fn as_grpc(&self) -> Option<(u8, &str, &[Field])> {
         let named = |field: &Field, name| field.name() == name;
         let [kind, code, rest @ ..] = self.headers.as_slice() else { return None };
@@ -157,24 +159,24 @@ const GRPC_MESSAGE: &str = "grpc-message";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Rewrite {
-    /// A canonical path that takes the place of what the route's match names, or goes before all of
-    /// the path if it names none.
+    /// A canonical path that replaces the matched exact path or prefix. If the route matches
+    /// neither way, it is prepended to the path.
     pub path_prefix: Option<String>,
-    /// A canonical host, perhaps with a port.
+    /// A canonical host, with an optional port.
     pub host: Option<String>,
 }
 
 impl Rewrite {
-    /// What becomes of `path`, which `matched` takes; `None` if it stays.
+    /// Rewrites `path`, which `matched` matches. Returns `None` if the path is not rewritten.
     ///
     /// # Errors
-    /// [`PathError`] if there is no such path, as where it gets too long.
+    /// Returns `PathError` if the result is invalid, for example too long.
     pub fn path(&self, matched: &PathMatch, path: &str) -> Result<Option<String>, PathError> {
         let Some(joined) = self.splice(matched, path) else { return Ok(None) };
         path::canonical_with(&joined, &Escapes::ALL).map(|path| Some(path.into_owned()))
     }
 
-    /// Like [`Self::path`], but the part of `path` that stays keeps its spelling.
+    /// Like `path`, but the unchanged part of the path keeps its original spelling.
     pub fn splice(&self, matched: &PathMatch, path: &str) -> Option<String> {
         let prefix = self.path_prefix.as_ref().filter(|_| path != "*")?;
         let rest = match matched {
@@ -193,9 +195,9 @@ impl Rewrite {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HeaderChanges {
-    /// Of requests, before they are sent.
+    /// Changes to requests, before they are sent.
     pub request: FieldChanges,
-    /// Of their answers.
+    /// Changes to responses.
     pub response: FieldChanges,
 }
 
@@ -203,11 +205,11 @@ pub struct HeaderChanges {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Mirror {
-    /// Where copies go; `None` is the service called.
+    /// The service that receives mirrored requests. Defaults to the destination service.
     pub service: Option<ServiceName>,
     /// A subset of it; `None` is all its instances.
     pub subset: Option<SubsetName>,
-    /// How many are copied.
+    /// The percentage of requests to mirror.
     pub percent: Percent,
 }
 
@@ -219,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_redirect_changes_what_it_names() {
+    fn redirect_changes_only_given_parts() {
         let case = |scheme, host: Option<&str>, path: Option<&str>, want: &str| {
             let (host, path) = (host.map(str::to_owned), path.map(str::to_owned));
             let redirect = Redirect { scheme, host, path, status: 307 };
@@ -232,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rewrite_replaces_what_the_match_names() {
+    fn rewrite_replaces_matched_part() {
         let prefix = |path: &str| PathMatch::prefix(path).unwrap();
         let exact = PathMatch::exact("/v2/x").unwrap();
         let cases = [
@@ -259,7 +261,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever a route makes of a path, it has one reading, and no dots or slashes that climb.
+        /// A rewritten path is always canonical and never escapes its new prefix.
         #[test]
         fn a_rewritten_path_is_canonical(
             matched in "(/[a-c.]{1,2}){0,3}/?", to in "(/[a-c%.]{1,3}){0,3}/?", path in "(/[a-c.]{0,3}){1,5}",

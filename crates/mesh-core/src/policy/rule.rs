@@ -9,18 +9,18 @@ use super::{HttpMatch, Origin};
 use crate::identity::SpiffeId;
 use crate::name::{Datacenter, NodeName, RuleName, ServiceName};
 
-/// Whether a rule grants or refuses.
+/// Whether a rule allows or denies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RuleKind {
     /// Adds access.
     Allow,
-    /// Takes access away; wins over any allow.
+    /// Removes access, overriding any allow rule.
     Deny,
 }
 
 impl RuleKind {
-    /// The kind as written in policy.
+    /// Returns the name used in policy files.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Allow => "allow",
@@ -29,17 +29,17 @@ impl RuleKind {
     }
 }
 
-/// The stable id of a rule: `allow.orders/readers`.
+/// The stable ID of a rule, such as `allow.orders/readers`.
 ///
-/// An unnamed rule's name is `h-` and eight hex digits of a hash of its normalised content, so the
-/// id does not move with the line and two equal rules have one id.
+/// An unnamed rule's name is `h-` followed by eight hex digits of a hash of its normalized content.
+/// The ID therefore does not depend on the line number, and identical rules share an ID.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
 pub struct RuleId {
-    /// Grants or refuses.
+    /// Whether the rule allows or denies.
     pub kind: RuleKind,
-    /// The service called.
+    /// The destination service.
     pub service: ServiceName,
     /// The rule's name within the service.
     pub name: RuleName,
@@ -52,14 +52,15 @@ impl fmt::Display for RuleId {
 }
 
 impl RuleId {
-    /// What it is shown as, in pieces: it is written for every call.
+    /// Returns the pieces of the display form. This avoids allocating, because the ID is written
+    /// for every request.
     pub fn parts(&self) -> [&str; 5] {
         let Self { kind, service, name } = self;
         [kind.as_str(), ".", service.as_str(), "/", name.as_str()]
     }
 }
 
-/// A text that is not a rule id.
+/// The error for an invalid rule ID.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("rule id is {0:?}, expected allow.SERVICE/NAME or deny.SERVICE/NAME")]
 pub struct InvalidRuleId(String);
@@ -96,7 +97,7 @@ impl From<RuleId> for String {
     }
 }
 
-/// Who a rule is about, as written in `from`.
+/// The callers that a rule applies to, as written in `from`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum Source {
@@ -106,7 +107,7 @@ pub enum Source {
     Service {
         /// The calling service.
         service: ServiceName,
-        /// Only from there.
+        /// Restricts the match to this datacenter.
         dc: Option<Datacenter>,
     },
     /// `node:web-7`.
@@ -127,14 +128,14 @@ impl fmt::Display for Source {
     }
 }
 
-/// Whether a rule acts or only counts.
+/// Whether a rule is enforced or only audited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// The rule acts.
+    /// The rule is enforced.
     #[default]
     Enforce,
-    /// The rule changes no verdict; what it would do is counted.
+    /// The rule does not affect the verdict, but its matches are counted.
     Audit,
 }
 
@@ -146,12 +147,12 @@ pub struct Rule {
     pub id: RuleId,
     /// Whether the user named it; an unnamed rule prints without a name.
     pub named: bool,
-    /// Any of these callers. Never empty.
+    /// The callers that the rule applies to. Never empty.
     pub from: Vec<Source>,
-    /// Any of these requests; empty is every request and every connection.
+    /// The requests that the rule applies to. Empty means every request and every connection.
     pub http: Vec<HttpMatch>,
-    /// Acts or only counts.
+    /// Whether the rule is enforced or only audited.
     pub mode: Mode,
-    /// Where it stands.
+    /// Where it is defined.
     pub origin: Origin,
 }

@@ -1,4 +1,4 @@
-//! `[service.NAME]`: what everyone who calls the service needs to know.
+//! `[service.NAME]`: the settings that apply to all callers of a service.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -32,7 +32,7 @@ impl Protocol {
     /// Every protocol, in order.
     pub const ALL: [Self; 4] = [Self::Tcp, Self::Http, Self::Http2, Self::Grpc];
 
-    /// The protocol as written in policy.
+    /// Returns the name used in policy files.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Tcp => "tcp",
@@ -42,7 +42,7 @@ impl Protocol {
         }
     }
 
-    /// Whether requests can be told apart, so that HTTP rules and routes can match.
+    /// Returns whether the proxy parses requests, so that HTTP rules and routes can match.
     pub fn is_http(self) -> bool {
         match self {
             Self::Tcp => false,
@@ -57,7 +57,7 @@ impl fmt::Display for Protocol {
     }
 }
 
-/// What happens to a call that no rule allows.
+/// How to handle a request that no rule allows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "AccessMode"))]
@@ -65,12 +65,12 @@ pub enum AccessMode {
     /// It is denied.
     #[default]
     Enforce,
-    /// It passes, and is logged and counted as a would-be denial.
+    /// It is allowed, but logged and counted as a would-be denial.
     Audit,
 }
 
 impl AccessMode {
-    /// The mode as written in policy.
+    /// Returns the name used in policy files.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Enforce => "enforce",
@@ -85,31 +85,31 @@ impl AccessMode {
 pub struct ServicePolicy {
     /// The service.
     pub service: ServiceName,
-    /// What it speaks; `None` is undeclared: opaque TCP.
+    /// The protocol. `None` means undeclared, which is treated as opaque TCP.
     pub protocol: Option<Protocol>,
-    /// Longest time for one request, in milliseconds (1 to 3,600,000).
+    /// The request timeout, in milliseconds (1 to 3,600,000).
     pub timeout_ms: Option<u64>,
-    /// Longest time to connect to an instance, in milliseconds (1 to 60,000).
+    /// The timeout for connecting to an instance, in milliseconds (1 to 60,000).
     pub connect_timeout_ms: Option<u64>,
     /// Overrides the mesh's default.
     pub access: Option<AccessMode>,
-    /// How its endpoints are chosen among.
+    /// The load balancing settings.
     pub balance: Balance,
-    /// What callers do when it is slow, failing or busy.
+    /// The timeout, retry, outlier and circuit breaker settings.
     pub resilience: Resilience,
-    /// Failures on purpose, where no route has its own.
+    /// Fault injection for routes that have none of their own.
     pub fault: Option<Fault>,
-    /// How many of the traces that begin with a call of it are recorded.
+    /// The sampling rate for traces that start with a request to this service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trace: Option<Percent>,
-    /// Odd spellings that its paths may have.
+    /// The ambiguous spellings that its paths may contain.
     #[serde(default, skip_serializing_if = "Spellings::is_none")]
     pub path_allows: Spellings,
     /// Named groups of instances.
     pub subsets: BTreeMap<SubsetName, Subset>,
-    /// First match wins, top down; no match goes to all instances.
+    /// The routes in order. The first match wins, and unmatched requests go to all instances.
     pub routes: Vec<Route>,
-    /// Where it stands.
+    /// Where it is defined.
     pub origin: Origin,
 }
 
@@ -125,21 +125,22 @@ pub struct Subset {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Route {
-    /// Which requests; all parts must match.
+    /// The conditions, all of which must match.
     pub matches: RouteMatch,
-    /// Where they go, by weight. Weights sum to at least 1; empty only if the route answers itself.
+    /// The weighted targets. The weights sum to at least 1. Empty only if the route has a direct
+    /// response.
     pub to: Vec<Target>,
     /// Overrides the service's timeout, in milliseconds (1 to 3,600,000).
     pub timeout_ms: Option<u64>,
-    /// Overrides what the service says, key by key.
+    /// Overrides the service's settings, key by key.
     pub resilience: Resilience,
-    /// What else is done to its requests.
+    /// The route's actions.
     pub steering: Steering,
-    /// Where it stands.
+    /// Where it is defined.
     pub origin: Origin,
 }
 
-/// Which requests a route takes. The default takes all.
+/// The conditions of a route. The default matches every request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RouteMatch {
@@ -151,7 +152,7 @@ pub struct RouteMatch {
     pub headers: Vec<HeaderMatch>,
     /// All of these parameters.
     pub query: Vec<QueryMatch>,
-    /// Any of these callers; empty is everyone.
+    /// Any of these callers; empty is any caller.
     pub from: Vec<Source>,
 }
 

@@ -1,19 +1,19 @@
-//! Headers that policy may name although no agent ever sees them there.
+//! Warnings about policy that matches on headers that agents strip.
 
 use std::collections::BTreeSet;
 
 use super::headers::ends_at_a_hop;
 use super::{HashKey, HttpMatch, LimitKey, Origin, PolicyObject};
 
-/// What `object` looks at in vain: headers that agents drop before routes, balancers, rules and
-/// limits see a request. Each is a sentence with its place and what to do instead.
+/// Returns a warning for each header that `object` uses but that agents strip before routes,
+/// balancers, rules and limits see the request. Each warning has a location and a suggested fix.
 ///
-/// No error of the parser, for policy that is in force is parsed again.
+/// These are not parse errors, because active policy is parsed again and must stay valid.
 pub fn unseen(object: &PolicyObject) -> impl Iterator<Item = String> {
     unseen_except(object, |_| false)
 }
 
-/// [`unseen`], without the headers that the service's options let through.
+/// Like `stripped_header_warnings`, but skips the headers that the service's options let through.
 pub(super) fn unseen_except(
     object: &PolicyObject, arrives: impl Fn(&str) -> bool,
 ) -> impl Iterator<Item = String> {
@@ -23,8 +23,8 @@ pub(super) fn unseen_except(
     })
 }
 
-/// Why looking at the request header `name`, in lower case, finds nothing that a caller sent, and
-/// what to do instead; `None` of a header that agents pass on.
+/// Returns why agents strip the lowercase request header `name` and what to do instead, or `None`
+/// if they forward it.
 pub(crate) fn dropped(name: &str) -> Option<&'static str> {
     match name {
         "transfer-encoding" => Some(OF_ONE_CONNECTION),
@@ -47,10 +47,10 @@ const OF_ONE_CONNECTION: &str =
 const CLAIM: &str = "which agents drop, for any caller could make it up: go by who calls \
                      (from, \"identity\", \"caller\"), or have callers send it by another name";
 
-/// What the callee's agent says of a call, so that rules and limits may look at it.
+/// Headers that the destination's agent sets itself, so rules and limits can use them.
 const SAID_BY_AGENTS: [&str; 2] = ["x-mesh-caller", "x-mesh-mirror"];
 
-/// The headers that `object` looks at, each with the place of the table that names it.
+/// Returns the headers that `object` uses, each with the origin of the table that names it.
 fn headers(object: &PolicyObject) -> BTreeSet<(&Origin, &str)> {
     match object {
         PolicyObject::Service(policy) => {
@@ -91,7 +91,7 @@ mod tests {
     use crate::policy::text;
 
     #[test]
-    fn who_looks_at_what_agents_drop_is_told() {
+    fn policy_on_stripped_headers_gets_warning() {
         let service = "[service.a]\nprotocol = \"http\"\n";
         let route = |name: &str| {
             let wanted = format!("match = {{ header = {{ {name} = \"1\" }} }}");

@@ -1,7 +1,7 @@
-//! The text of policy: TOML in, [`PolicyObject`]s out, and back.
+//! Parses and prints policy TOML.
 //!
-//! [`parse`] looks at one file, [`check()`] at all files together; an apply needs both. [`print()`]
-//! writes objects so that [`parse`] gives the same ones, but for where they stand.
+//! `parse` validates one file and `check` validates all files together; an apply needs both.
+//! Parsing the output of `print` gives the same objects, apart from their origins.
 
 mod balance;
 mod check;
@@ -29,28 +29,27 @@ use crate::tomltext::{Keys, Table, Walk, from_bytes};
 const TOP: Keys =
     Keys { known: &["service", "allow", "deny", "limit", "external"], later: &["defaults"] };
 
-/// Reads the policy file `name`.
+/// Parses the policy file `name`.
 ///
-/// What needs more than one object (ids that stand twice, routes to subsets that do not exist) is
-/// left to [`check()`].
+/// Errors that involve several objects, such as duplicate IDs or routes to missing subsets, are
+/// left to `check`.
 ///
 /// # Errors
-/// All that is wrong, at most [`DIAGNOSTICS_MAX`](crate::limits::DIAGNOSTICS_MAX) diagnostics in
-/// the order of the text.
+/// Returns up to `DIAGNOSTICS_MAX` diagnostics, in source order.
 pub fn parse(name: &str, text: &str) -> Result<PolicyFile, Vec<Diagnostic>> {
     let objects = Walk::read(name, text, objects)?;
     Ok(PolicyFile { name: name.to_owned(), text: text.to_owned(), objects })
 }
 
-/// [`parse`], of bytes that may not be UTF-8.
+/// Like `parse`, for bytes that may not be UTF-8.
 ///
 /// # Errors
-/// As [`parse`], and if `bytes` are not UTF-8.
+/// Fails like `parse`, and also if `bytes` is not UTF-8.
 pub fn parse_bytes(name: &str, bytes: &[u8]) -> Result<PolicyFile, Vec<Diagnostic>> {
     from_bytes(name, bytes, parse)
 }
 
-/// The objects of a file, in the order of the text.
+/// Parses the objects of a file, in source order.
 fn objects(walk: &mut Walk<'_>, root: &Table<'_, '_>) -> Vec<PolicyObject> {
     let mut found = Vec::new();
     for (key, span, value) in root.iter() {
@@ -71,7 +70,7 @@ fn objects(walk: &mut Walk<'_>, root: &Table<'_, '_>) -> Vec<PolicyObject> {
     found.into_iter().map(|(_, object)| object).collect()
 }
 
-/// An object and the byte at which it starts.
+/// An object with its byte offset in the file.
 type Placed = (usize, PolicyObject);
 
 #[cfg(test)]

@@ -1,12 +1,12 @@
-//! Settings that policy may give although nothing goes by them.
+//! Warnings about policy settings that have no effect.
 
 use super::{Origin, PolicyObject, Resilience};
 use crate::tomltext::format_duration;
 
-/// What `object` gives in vain: settings of requests where there are none, and times above a bound
-/// that stands beside them. Each is a sentence with its place.
+/// Returns a warning for each setting of `object` that has no effect: HTTP settings on a TCP
+/// service, and durations above their own maximum. Each warning starts with its location.
 ///
-/// No errors, for policy that is in force is parsed and checked again, by older servers too.
+/// These are not errors, because active policy is parsed and checked again, also by older servers.
 pub fn unused(object: &PolicyObject) -> Vec<String> {
     let PolicyObject::Service(policy) = object else { return Vec::new() };
     let is_http = policy.protocol.unwrap_or_default().is_http();
@@ -20,7 +20,7 @@ pub fn unused(object: &PolicyObject) -> Vec<String> {
     for route in &policy.routes {
         look(&route.origin, route.timeout_ms, &route.resilience);
     }
-    // of the service itself they are errors
+    // The same keys on the service itself are errors, which `check` reports.
     for route in policy.routes.iter().filter(|_| !is_http) {
         let given = route.resilience.for_requests().into_iter().filter(|(_, given)| *given);
         let (origin, id) = (&route.origin, object.id());
@@ -31,7 +31,7 @@ pub fn unused(object: &PolicyObject) -> Vec<String> {
     found
 }
 
-/// The times that are above their own bound.
+/// Returns a warning for each duration that exceeds its own maximum.
 fn cut(resilience: &Resilience) -> impl Iterator<Item = String> {
     let outlier = resilience.outlier.as_deref();
     let retry = resilience.retry.as_deref();
@@ -56,7 +56,7 @@ mod tests {
     use crate::policy::text;
 
     #[test]
-    fn what_nothing_goes_by_is_told() {
+    fn ineffective_settings_get_warning() {
         let of = |protocol: &str, keys: &str| format!("[service.a]\n{protocol}\n{keys}\n");
         let (http, tcp) = ("protocol = \"http\"", "protocol = \"tcp\"");
         let timeout = "timeout = \"5s\"";

@@ -1,71 +1,72 @@
-//! Calls that took long, and where their time went.
+//! Slow requests and their timing breakdown.
 
 use serde::{Deserialize, Serialize};
 
 use crate::name::ServiceName;
 use crate::time::UnixMillis;
 
-/// Which slow calls somebody wants to see.
+/// Selects slow requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SlowFilter {
-    /// Only those that this service got or made.
+    /// Only requests to or from this service.
     pub service: Option<ServiceName>,
-    /// Only those that ended since then.
+    /// Only requests that completed at or after this time.
     pub since: UnixMillis,
 }
 
-/// A request that took long, as its caller's agent saw it.
+/// A slow request, as seen by the caller's agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "SlowCall"))]
 pub struct SlowCall {
-    /// When its answer had ended.
+    /// When the response completed.
     pub at: UnixMillis,
-    /// Who called.
+    /// The caller.
     pub src: String,
-    /// What was called.
+    /// The destination service.
     pub dst: String,
     /// The method.
     pub method: String,
-    /// What paths of its kind have in common.
+    /// The path template.
     #[serde(alias = "path")]
     pub template: String,
     /// The status.
     pub code: String,
-    /// The instance that was tried last.
+    /// The instance that received the last attempt.
     pub instance: Option<String>,
-    /// Its host.
+    /// The host of that instance.
     pub node: Option<String>,
-    /// The trace that it belongs to, in 32 hexadecimal digits.
+    /// The trace ID, as 32 hex digits.
     pub trace: String,
-    /// From its first byte to the end of the answer, in microseconds.
+    /// The time from the first request byte to the end of the response, in microseconds.
     pub took_us: u64,
-    /// What that is made of.
+    /// The breakdown of that time.
     pub stages: Stages,
 }
 
-/// Where the time of a call went, in microseconds. What they leave of all of it is rounding.
+/// The time that a request spent in each stage, in microseconds. The stages add up to the total,
+/// apart from rounding.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Stages"))]
 pub struct Stages {
-    /// It waited for a place among the calls that policy lets the host make.
+    /// Waiting for a concurrency permit.
     pub place_us: u64,
-    /// Earlier tries, and the pauses behind them.
+    /// Earlier attempts and the backoff after them.
     pub tries_us: u64,
-    /// A link to the callee's host was made.
+    /// Opening a link to the destination host.
     pub connect_us: u64,
-    /// Both agents, and the network between them.
+    /// Time in both agents and the network between them.
     pub agents_us: u64,
-    /// The application, until its answer began.
+    /// Time in the application, until its response started.
     pub app_us: u64,
-    /// The rest of the answer.
+    /// Transferring the rest of the response.
     pub body_us: u64,
 }
 
 impl Stages {
-    /// All of them by name, in the order in which they come.
+    /// Returns the stages with their names, in chronological order.
     pub fn all(self) -> [(&'static str, u64); 6] {
         let Self { place_us, tries_us, connect_us, agents_us, app_us, body_us } = self;
         [
@@ -78,7 +79,7 @@ impl Stages {
         ]
     }
 
-    /// The one that took longest; of equals the first.
+    /// Returns the longest stage. The earliest one wins a tie.
     pub fn longest(self) -> (&'static str, u64) {
         let longer = |most: (&'static str, u64), next: (&'static str, u64)| {
             if next.1 > most.1 { next } else { most }
@@ -88,7 +89,7 @@ impl Stages {
 }
 
 impl SlowFilter {
-    /// Whether `call` is one of those.
+    /// Returns whether `call` matches the filter.
     pub fn matches(&self, call: &SlowCall) -> bool {
         let is_of =
             |name: &ServiceName| [&call.src, &call.dst].iter().any(|of| *of == name.as_str());
@@ -96,7 +97,7 @@ impl SlowFilter {
     }
 }
 
-/// The slowest of `calls` first, each once, and `max` at most.
+/// Returns up to `max` of `calls`, slowest first and without duplicates.
 pub fn slowest(mut calls: Vec<SlowCall>, max: usize) -> Vec<SlowCall> {
     calls.sort_by(|a, b| b.took_us.cmp(&a.took_us).then_with(|| a.trace.cmp(&b.trace)));
     calls.dedup();
@@ -126,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_takes_calls_of_and_to_a_service_since_a_time() {
+    fn filter_selects_by_service_and_time() {
         let of = |service: Option<&str>, since| SlowFilter {
             service: service.map(|name| name.parse().unwrap()),
             since: UnixMillis(since),
@@ -151,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_stage_has_a_name() {
+    fn longest_stage_is_first_maximum() {
         let stages = Stages { connect_us: 5, app_us: 9, body_us: 9, ..Stages::default() };
         assert_eq!(stages.longest(), ("app", 9));
     }

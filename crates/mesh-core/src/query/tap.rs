@@ -1,4 +1,4 @@
-//! Looking at calls as they pass: which ones, and what is told of each.
+//! Tap filters, and the data reported for each tapped request.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,41 +11,41 @@ use crate::limits::{TAPPED_CALLS_MAX, TAPPED_PATH_BYTES_MAX};
 use crate::name::ServiceName;
 use crate::time::UnixMillis;
 
-/// Which calls somebody wants to see: those that a service gets and makes, on the hosts that run it.
+/// Selects inbound and outbound requests of a service, on the hosts that run it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "TapFilter"))]
 pub struct TapFilter {
-    /// Whose.
+    /// The service to tap.
     pub service: ServiceName,
-    /// Only calls that it makes of this service.
+    /// Only outbound requests to this service.
     #[serde(default)]
     pub to: Option<ServiceName>,
-    /// Only calls that it gets from this service.
+    /// Only inbound requests from this service.
     #[serde(default)]
     pub from: Option<ServiceName>,
-    /// Only requests whose path begins so.
+    /// Only requests whose path has this prefix.
     #[serde(default)]
     pub path: Option<String>,
-    /// Only requests of this method.
+    /// Only requests with this method.
     #[serde(default)]
     pub method: Option<String>,
-    /// Only those that were answered so.
+    /// Only requests with this response status.
     #[serde(default)]
     pub status: Option<TapCodes>,
-    /// Only those of which this holds, by what is told of a call.
+    /// Only requests whose attributes match this filter expression.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub when: Option<Filter>,
 }
 
-/// A call that ended, as the proxy has it at hand.
+/// A borrowed view of a completed request or connection, for matching against a `TapFilter`.
 #[derive(Clone, Copy, Debug)]
 pub struct SeenCall<'a> {
-    /// Whether this host got it; if not, it made it.
+    /// Whether the request is inbound to this host.
     pub inbound: bool,
-    /// Who called.
+    /// The caller.
     pub src: &'a str,
-    /// What was called.
+    /// The destination service.
     pub dst: &'a str,
     /// Method and path; `None` for a connection.
     pub request: Option<(&'a str, &'a str)>,
@@ -54,12 +54,12 @@ pub struct SeenCall<'a> {
 }
 
 impl TapFilter {
-    /// All calls of `service`.
+    /// Creates a filter that matches all traffic of `service`.
     pub fn of(service: ServiceName) -> Self {
         Self { service, to: None, from: None, path: None, method: None, status: None, when: None }
     }
 
-    /// Whether `call` is one of those.
+    /// Returns whether `call` matches the filter, apart from the `when` expression.
     pub fn matches(&self, call: &SeenCall<'_>) -> bool {
         let is = |asked: &Option<ServiceName>, found: &str| {
             asked.as_ref().is_none_or(|asked| asked.as_str() == found)
@@ -79,7 +79,8 @@ impl TapFilter {
     }
 }
 
-/// For people, and the audit log: `calls of web to orders, path /v2`.
+/// Describes the filter for users and for the audit log, such as `calls of web to orders, path
+/// /v2`.
 impl fmt::Display for TapFilter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { service, to, from, path, method, status, when } = self;
@@ -104,18 +105,18 @@ impl fmt::Display for TapFilter {
     }
 }
 
-/// One status, such as `503`, or a hundred of them: `5xx`.
+/// A status code such as `503`, or a status class such as `5xx`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
 pub enum TapCodes {
-    /// This one.
+    /// Exactly this status code.
     One(u16),
-    /// Those that begin with this digit.
+    /// All status codes that start with this digit.
     Class(u8),
 }
 
-/// A text that is no status.
+/// The error for a string that is not a status code or class.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("status is {0:?}, expected such as 503 or 5xx")]
 pub struct InvalidCodes(String);
@@ -169,77 +170,80 @@ impl From<TapCodes> for String {
     }
 }
 
-/// Calls that ended on one host, in order.
+/// Requests that completed on one host, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TappedCalls {
-    /// The calls.
+    /// The requests.
     pub calls: Vec<TappedCall>,
-    /// How many more there were, which are not told: too many came at once.
+    /// The number of further requests that were dropped because too many arrived at once.
     pub left_out: u64,
 }
 
 impl TappedCalls {
-    /// Whether they are as few, and their texts as short, as an agent tells them.
+    /// Returns whether the number of requests and the length of their strings are within the limits
+    /// that agents observe.
     pub fn is_sound(&self) -> bool {
         self.calls.len() <= TAPPED_CALLS_MAX && self.calls.iter().all(TappedCall::is_sound)
     }
 }
 
-/// What is told of a call: no body, no query and no header. Words as in docs/attributes.md.
+/// A tapped request or connection. It includes no body, query or headers. See docs/reference/attributes.md
+/// for the fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "TappedCall"))]
 pub struct TappedCall {
-    /// When it ended; for a request that is not of gRPC, when its answer began.
+    /// When the connection or gRPC call ended. For other requests, when the response started.
     pub at: UnixMillis,
     /// `inbound` or `outbound`.
     pub side: String,
-    /// Who called.
+    /// The caller.
     pub src: String,
-    /// What was called.
+    /// The destination service.
     pub dst: String,
-    /// The method; none for a connection, as the path.
+    /// The method. Like the path, it is absent for a connection.
     pub method: Option<String>,
-    /// The path, cut to [`TAPPED_PATH_BYTES_MAX`].
+    /// The path, truncated to `TAPPED_PATH_BYTES_MAX` bytes.
     pub path: Option<String>,
-    /// What paths of its kind have in common.
+    /// The path template.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub template: Option<String>,
-    /// The route that took it, on the host that made it.
+    /// The matched route, on the calling host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub route: Option<String>,
     /// The status, or how a connection ended.
     pub code: String,
-    /// The status that ended a call of gRPC, by its name.
+    /// The name of the final gRPC status.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grpc: Option<String>,
-    /// The instance that took it, if any did.
+    /// The instance that handled the request, if any.
     pub upstream: Option<String>,
-    /// What decided about it, on the host that got it.
+    /// The rule that decided access, on the destination host.
     pub rule: Option<String>,
-    /// The code of a refusal by the mesh.
+    /// The error code, if the mesh rejected or failed the request.
     pub flags: Option<String>,
-    /// What that says.
+    /// The message for that error.
     pub why: Option<String>,
-    /// The trace that it belongs to.
+    /// The trace ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trace: Option<String>,
-    /// What policy did to it.
+    /// Flags for the actions that policy took, such as a retry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub marks: Option<String>,
-    /// Bytes towards who was called, if that is known.
+    /// Bytes sent to the destination, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sent: Option<u64>,
-    /// The same back.
+    /// Bytes sent to the caller, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub received: Option<u64>,
-    /// How long it took, in microseconds; a request until its answer began.
+    /// The duration in microseconds. For a request, this is the time until the response started.
     pub took_us: u64,
 }
 
 impl TappedCall {
-    /// Whether this is told of calls: not by which host, and when, for all calls it is the one that is asked.
+    /// Returns whether `attribute` can be used on tapped requests. Time and node cannot, because
+    /// they are the same for all requests of the queried host.
     pub fn tells(attribute: Attribute) -> bool {
         !matches!(attribute, Attribute::Time | Attribute::Node)
     }
@@ -256,9 +260,9 @@ impl TappedCall {
 impl Call for TappedCall {
     fn get(&self, attribute: Attribute) -> Option<Value<'_>> {
         let text = match attribute {
-            // what is not told
+            // These are not available on tapped requests.
             Attribute::Time | Attribute::Node => return None,
-            // only the agent knows, which is who filters
+            // Only the agent knows these, and it is the agent that applies the filter.
             Attribute::Verdict | Attribute::Wire => return None,
             Attribute::Status => return self.code.parse().ok().map(Value::Number),
             Attribute::Took => return Some(Value::Number(self.took_us)),
@@ -292,7 +296,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_larger_than_agents_tell_is_not_sound() {
+    fn oversized_batches_are_invalid() {
         let call = |len: usize| TappedCall {
             at: UnixMillis(0),
             side: "inbound".to_owned(),
@@ -315,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_asked_for_is_seen() {
+    fn filter_selects_matching_calls() {
         let name = |text: &str| Some(text.parse().unwrap());
         let text = |text: &str| Some(text.to_owned());
         let codes = |text: &str| Some(text.parse().unwrap());
@@ -349,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_is_one_or_a_hundred() {
+    fn parses_status_codes_and_classes() {
         for good in ["5xx", "1xx", "503", "200"] {
             assert_eq!(good.parse::<TapCodes>().map(String::from), Ok(good.to_owned()));
         }
@@ -359,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_say_what_they_show() {
+    fn filter_display_lists_conditions() {
         let full = TapFilter {
             to: Some("db".parse().unwrap()),
             path: Some("/v2".to_owned()),

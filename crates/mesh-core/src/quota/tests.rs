@@ -1,11 +1,11 @@
-//! The rule by tables, and by seeded simulation: agents that come, go and are cut off, reports and
-//! answers that are late or lost, leaders that change.
+//! Table tests and seeded simulations, with agents that restart or are partitioned, delayed or lost
+//! messages, and leader changes.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use super::*;
 use crate::testing::{Draw, name};
 
-/// Reports of all `agents` in turn, `rounds` times; what each then holds.
+/// Lets all `agents` report in turn for `rounds` rounds, and returns their final shares.
 fn settled(agents: &[(&str, u32)], rounds: u64) -> Vec<u32> {
     let mut division = Division::default();
     let mut held = vec![0; agents.len()];
@@ -19,11 +19,11 @@ fn settled(agents: &[(&str, u32)], rounds: u64) -> Vec<u32> {
     held
 }
 
-/// Its name, what agents report, and what they should hold.
+/// A case name, the agents' demand, and the expected shares.
 type Case<'a> = (&'a str, &'a [(&'a str, u32)], &'a [u32]);
 
 #[test]
-fn shares_follow_the_calls() {
+fn shares_follow_demand() {
     let cases: &[Case<'_>] = &[
         ("alone", &[("a", 7)], &[1_000_000]),
         ("nobody calls", &[("a", 0), ("b", 0)], &[500_000, 500_000]),
@@ -41,7 +41,7 @@ fn shares_follow_the_calls() {
 }
 
 #[test]
-fn a_report_that_was_overtaken_is_not_answered() {
+fn stale_report_is_ignored() {
     let mut division = Division::default();
     let ask = |division: &mut Division, number| {
         division.answer(0, &name("a"), (number, Demand::default()), true)
@@ -53,7 +53,7 @@ fn a_report_that_was_overtaken_is_not_answered() {
 }
 
 #[test]
-fn numbers_go_on_after_the_highest() {
+fn report_numbers_wrap_around() {
     let last_process = u64::from(u32::MAX) << 32;
     for (number, last, want) in [
         (2, 1, true),
@@ -68,7 +68,7 @@ fn numbers_go_on_after_the_highest() {
 }
 
 #[test]
-fn a_share_grows_only_by_what_was_given_back() {
+fn share_grows_only_by_released_quota() {
     let mut division = Division::default();
     let mut ask = |now, node: &str, number, share, calls| {
         division.answer(now, &name(node), (number, Demand { share, calls }), true).unwrap()
@@ -80,13 +80,13 @@ fn a_share_grows_only_by_what_was_given_back() {
     assert_eq!(ask(510, "b", 2, 0, 10), 0, "a may not have heard yet");
     ask(1000, "a", 3, less, 10);
     assert_eq!(ask(1010, "b", 3, 0, 10), 500_000);
-    // a is not heard of any more
+    // Node a stops reporting.
     let late = 1000 + SHARE_LEASE_MS;
     assert_eq!(ask(late - 1, "b", 4, 500_000, 10), 500_000);
     assert_eq!(ask(late, "b", 5, 500_000, 10), WHOLE);
 }
 
-/// An agent as it behaves: one report under way, and no answer but that to the last one counts.
+/// A model agent. It has one report in flight and applies only the response to its latest report.
 struct Agent {
     node: NodeName,
     number: u64,
@@ -96,13 +96,13 @@ struct Agent {
     until: u64,
     calls: u32,
     cut_off: bool,
-    /// Its host stands still until then, as a virtual machine that is paused; nothing passes there.
+    /// The host is frozen until this time, like a paused virtual machine, and admits no requests.
     stands_until: u64,
-    /// For how long its clock stood still, in all.
+    /// The total time for which its clock was frozen.
     behind: u64,
 }
 
-/// A report on its way to the leader, or an answer on its way back.
+/// A report or a response in transit.
 enum Message {
     Report { to_leader: u64, agent: usize, number: u64, demand: Demand },
     Answer { agent: usize, number: u64, share: u32 },
@@ -135,7 +135,7 @@ impl Run {
         };
         let agents = (0..2 + draw.below(6)).map(agent).collect();
         let division = Division::default();
-        // the first leader follows none
+        // The first leader has no predecessor.
         let (leader, led_since, on_their_way) = (1, 0, Vec::new());
         Self { draw, now: SHARE_LEASE_MS, agents, on_their_way, leader, led_since, division }
     }
@@ -167,9 +167,9 @@ impl Run {
             }
             1..=4 => self.agents[at].cut_off ^= true,
             5..=9 => self.agents[at].calls = u32::try_from(self.draw.below(200)).unwrap(),
-            // a new process knows nothing of the old one's share
+            // A restarted agent does not know its previous share.
             10 => (self.agents[at].share, self.agents[at].waits) = (0, false),
-            // all stood still for a while, or their clocks stepped
+            // Everything was paused, or all clocks jumped.
             11 => self.now += self.draw.below(2 * SHARE_LEASE_MS),
             12 => {
                 self.agents[at].stands_until = self.now + self.draw.below(2 * SHARE_LEASE_MS);
@@ -203,7 +203,7 @@ impl Run {
     fn arrive(&mut self, message: Message) {
         match message {
             Message::Report { to_leader, agent, number, demand } => {
-                // one that leads no more answers nobody
+                // A deposed leader does not respond.
                 if to_leader != self.leader {
                     return;
                 }
@@ -229,8 +229,8 @@ impl Run {
         }
     }
 
-    /// What is in force, all together, but at hosts that stood still within the time of a lease: they
-    /// hold for that long what others were given meanwhile.
+    /// Returns the sum of the active shares. Hosts that were frozen within the last lease period
+    /// are excluded, because they can still hold quota that was reassigned in the meantime.
     fn in_force(&self) -> u64 {
         let stood = |agent: &Agent| self.now < agent.stands_until + SHARE_LEASE_MS;
         let holds = |agent: &&Agent| agent.until > self.now - agent.behind && !stood(agent);
@@ -247,7 +247,7 @@ fn shares_never_add_up_to_more_than_the_whole() {
             let all = run.in_force();
             assert!(all <= u64::from(WHOLE), "seed {seed}, step {step}: {all} of {WHOLE}");
         }
-        // once nothing is wrong any more, all of it is in use soon
+        // Once the faults stop, nearly the whole limit is soon allocated.
         run.agents.iter_mut().for_each(|agent| agent.cut_off = false);
         for _ in 0..600 {
             run.step(true);

@@ -1,4 +1,4 @@
-//! [`EndpointsDelta`]: what changed of a service's endpoints, for agents that hold the ones before.
+//! Incremental endpoint updates, for agents that hold the previous revision.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -9,26 +9,27 @@ use super::{Endpoint, ServiceEndpoints};
 use crate::name::{InstanceId, NodeName, ServiceName};
 use crate::revision::Revision;
 
-/// Brings [`ServiceEndpoints`] of exactly one revision to a later one.
+/// The changes that turn one specific revision of `ServiceEndpoints` into a later one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EndpointsDelta {
     /// The service.
     pub service: ServiceName,
-    /// The revision that it applies to, and to no other.
+    /// The only revision that the delta applies to.
     pub base: Revision,
-    /// The revision that it leads to.
+    /// The resulting revision.
     pub revision: Revision,
-    /// New ones, and those that are not as they were, in node and instance order.
+    /// Added and changed endpoints, sorted by node and instance.
     pub changed: Vec<Endpoint>,
-    /// Those that are there no more.
+    /// Removed endpoints.
     pub removed: Vec<(NodeName, InstanceId)>,
-    /// As in [`ServiceEndpoints`].
+    /// The service's virtual IP, as in `ServiceEndpoints`.
     pub address: Option<Ipv4Addr>,
 }
 
 impl EndpointsDelta {
-    /// What makes `base` into `next`; `None` if that says no less than `next` itself.
+    /// Computes the delta from `base` to `next`, or returns `None` if it would be no smaller than
+    /// `next`.
     pub fn between(base: &ServiceEndpoints, next: &ServiceEndpoints) -> Option<Self> {
         let (old, new) = (by_place(base), by_place(next));
         let is_new =
@@ -51,7 +52,7 @@ impl EndpointsDelta {
         })
     }
 
-    /// The endpoints that this makes of `base`; `None` if it is not made for them.
+    /// Applies the delta to `base`, or returns `None` if `base` is of another service or revision.
     pub fn apply(&self, base: &ServiceEndpoints) -> Option<ServiceEndpoints> {
         if base.service != self.service || base.revision != self.base {
             return None;
@@ -70,7 +71,7 @@ impl EndpointsDelta {
     }
 }
 
-/// The order of endpoints.
+/// The key that identifies and orders endpoints.
 type Place<'a> = (&'a NodeName, &'a InstanceId);
 
 fn place(endpoint: &Endpoint) -> Place<'_> {

@@ -1,4 +1,4 @@
-//! What the leader does when, and whole rotations among agents that come and go.
+//! Tests of the leader's rotation steps, and simulations of whole rotations with unreliable agents.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod simulation;
@@ -13,7 +13,7 @@ use crate::testing::*;
 const HOUR: u64 = 3_600_000;
 const DAY: u64 = 24 * HOUR;
 const RULES: Rules = Rules { leaf: DAY, skew: HOUR / 6, grace: 90 * DAY };
-/// Intermediates that are far from their end.
+/// Intermediates that are far from expiry.
 const FRESH: &[Lives] = &[Lives { not_before: START, not_after: UnixMillis(START.0 + 365 * DAY) }];
 
 fn world() -> World {
@@ -40,7 +40,7 @@ fn agent(node: &str, applied: Revision, leaf_ends: Option<UnixMillis>) -> AgentS
     }
 }
 
-/// Every node, up to date and with a leaf that ends at `end`.
+/// Returns an up-to-date report for every node, with a leaf that expires at `end`.
 fn all(world: &World, end: UnixMillis) -> Vec<AgentStatus> {
     ["n-1", "n-2", "n-3"].map(|node| agent(node, world.state.revision, Some(end))).into()
 }
@@ -55,7 +55,7 @@ fn at(world: &World, agents: &[AgentStatus], now: UnixMillis) -> Option<CaStep> 
 use crate::command::CommandKind;
 
 #[test]
-fn staged_waits_for_each_live_agent_and_names_the_others() {
+fn staged_waits_for_live_agents_and_lists_gone_ones() {
     let mut world = world();
     world.done(&admin(), stage(&world.state, Scope::Root, 1));
     let staged = world.state.revision;
@@ -75,14 +75,14 @@ fn staged_waits_for_each_live_agent_and_names_the_others() {
         let want = missing.map(|missing| CaStep::Acknowledge { missing });
         assert_eq!(at(&world, &agents, START), want, "{liveness:?}");
     }
-    // an agent of a higher epoch has started over, with the bundle of now
+    // An agent in a higher epoch has resynchronized and has the current bundle.
     agents.push(agent("n-2", Revision::new(staged.epoch + 1, 0), None));
     world.done(&server(), set_liveness("n-2", Liveness::Alive));
     assert_eq!(at(&world, &agents, START), Some(acknowledge()));
 }
 
 #[test]
-fn active_waits_for_the_longest_leaf_and_for_the_agents_word() {
+fn active_waits_for_leaf_lifetime_and_agent_reports() {
     let mut world = world();
     world.done(&admin(), stage(&world.state, Scope::Root, 1));
     world.done(&server(), step(1, acknowledge()));
@@ -92,7 +92,7 @@ fn active_waits_for_the_longest_leaf_and_for_the_agents_word() {
     let fresh = all(&world, since.plus(DAY + 1));
     assert_eq!(at(&world, &fresh, UnixMillis(late.0 - 1)), None);
     assert_eq!(at(&world, &fresh, late), Some(CaStep::Retire));
-    // a leader whose clock is ahead believes its agents rather than the clock
+    // A leader whose clock is ahead relies on the agents' reports instead.
     let old = all(&world, since.plus(DAY));
     assert_eq!(at(&world, &old, late.plus(365 * DAY)), None);
     let found = waiting(&world.state, world.state.rotation().unwrap(), &old, RULES);
@@ -104,9 +104,9 @@ fn active_waits_for_the_longest_leaf_and_for_the_agents_word() {
     assert_eq!(at(&world, &[], late), Some(CaStep::Retire), "those that are away come back anew");
 }
 
-/// Such as that of a service which its node may host no more.
+/// An example is the leaf of a service that the node may no longer host.
 #[test]
-fn a_leaf_that_ended_and_is_not_renewed_holds_up_nothing() {
+fn expired_unrenewed_leaf_does_not_block() {
     let mut world = world();
     world.done(&admin(), stage(&world.state, Scope::Root, 1));
     for what in [acknowledge(), CaStep::Activate] {
@@ -114,7 +114,7 @@ fn a_leaf_that_ended_and_is_not_renewed_holds_up_nothing() {
     }
     let end = world.state.clock.plus(DAY);
     let ended = end.plus(RULES.skew);
-    // what a node shows whose own leaf was made at `made`
+    // Builds the reports of agents whose own leaves were issued at `made`.
     let agents = |made: UnixMillis| {
         let mut agents = all(&world, made.plus(DAY));
         agents[1].report.leaves.insert("spiffe://td/service/db".to_owned(), end);
@@ -126,7 +126,7 @@ fn a_leaf_that_ended_and_is_not_renewed_holds_up_nothing() {
 }
 
 #[test]
-fn an_anchor_is_forgotten_once_the_grace_is_over() {
+fn retired_root_is_dropped_after_grace_period() {
     let mut world = world();
     world.done(&admin(), stage(&world.state, Scope::Root, 1));
     for what in [acknowledge(), CaStep::Activate, CaStep::Retire] {
@@ -135,19 +135,19 @@ fn an_anchor_is_forgotten_once_the_grace_is_over() {
     let end = world.state.clock.plus(RULES.grace);
     assert_eq!(at(&world, &[], UnixMillis(end.0 - 1)), None);
     assert_eq!(at(&world, &[], end), Some(CaStep::Forget));
-    // also while another rotation is under way
+    // This also happens while another rotation is in progress.
     world.done(&admin(), stage(&world.state, Scope::Root, 2));
     assert_eq!(at(&world, &[], end), Some(CaStep::Forget));
 }
 
 #[test]
-fn intermediates_are_renewed_at_half_of_their_life() {
+fn intermediates_renew_at_half_lifetime() {
     let mut world = world();
     let half = START.plus(365 * DAY / 2);
     let go = |world: &World, now| next(&world.state, &[], FRESH, now, RULES);
     assert_eq!(go(&world, UnixMillis(half.0 - 1)), None);
     assert_eq!(go(&world, half), Some(Next::RenewIntermediates));
     world.done(&server(), stage(&world.state, Scope::Intermediates, 0));
-    // nobody has to acknowledge what no bundle tells of
+    // Intermediates are not in the bundle, so no agent needs to acknowledge them.
     assert_eq!(at(&world, &[], half), Some(acknowledge()));
 }

@@ -1,4 +1,4 @@
-//! First match, and exact shares.
+//! Tests of route matching and weighted splits.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::BTreeMap;
@@ -94,7 +94,7 @@ to = [{ service = "orders" }]
 }
 
 #[test]
-fn routes_look_at_parameters_and_callers() {
+fn routes_match_on_query_and_caller() {
     let routes = routes(
         r#"
 [[service.orders.route]]
@@ -129,7 +129,7 @@ to = [{ subset = "v2" }]
 }
 
 #[test]
-fn a_preflight_goes_where_its_request_would() {
+fn preflight_is_routed_like_its_request() {
     let routes = routes(
         r#"
 [[service.orders.route]]
@@ -152,7 +152,7 @@ cors = { origins = ["https://a.example"], methods = ["PUT"] }
 }
 
 #[test]
-fn connections_take_the_first_route_that_asks_nothing_of_requests() {
+fn connections_use_first_unconditional_route() {
     let split = "[[service.orders.route]]\nto = [{ subset = \"v2\" }]\n";
     let only_v1 =
         "[[service.orders.route]]\nmatch = { path_prefix = \"/\" }\nto = [{ subset = \"v1\" }]\n";

@@ -1,4 +1,4 @@
-//! Batches move a snapshot forward only.
+//! Tests of applying batches to a snapshot.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use super::*;
@@ -32,7 +32,7 @@ fn snapshot(world: &World) -> ProxySnapshot {
 }
 
 #[test]
-fn older_batches_are_refused() {
+fn older_batches_are_rejected() {
     let world = world();
     let now = snapshot(&world);
     let Revision { epoch, index } = now.revision;
@@ -49,7 +49,7 @@ fn older_batches_are_refused() {
 }
 
 #[test]
-fn a_batch_adds_and_a_full_one_replaces() {
+fn partial_batch_adds_and_full_batch_replaces() {
     let mut world = world();
     let now = snapshot(&world);
     world.done(&admin(), revoke(Revoked::Serial("0a".to_owned())));
@@ -70,7 +70,7 @@ fn a_batch_adds_and_a_full_one_replaces() {
 }
 
 #[test]
-fn what_is_held_is_told_and_can_be_dropped() {
+fn held_lists_resources_and_retain_drops_them() {
     let world = world();
     let mut now = snapshot(&world);
     let held = now.held();
@@ -87,7 +87,7 @@ fn what_is_held_is_told_and_can_be_dropped() {
 }
 
 #[test]
-fn hosts_want_what_they_host_and_call() {
+fn wanted_covers_hosted_services_and_upstreams() {
     let (web, orders) = (name::<ServiceName>("web"), name::<ServiceName>("orders"));
     let upstreams = [orders.clone(), orders.clone()];
     let wanted = ProxySnapshot::wanted([(&web, &upstreams[..]), (&web, &[][..])]);

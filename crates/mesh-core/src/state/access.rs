@@ -1,4 +1,4 @@
-//! What happens to calls that no rule allows, for services that do not say it themselves.
+//! The mesh-wide access mode, which applies to services that do not set their own.
 
 use std::sync::Arc;
 
@@ -17,21 +17,21 @@ impl MeshState {
         Ok(())
     }
 
-    /// Keeps the mode of `now` across a restore of the same mesh: a backup from before it enforced
-    /// must not let everybody in again.
+    /// Preserves the current mode (from `now`) when restoring a backup of the same mesh. A backup
+    /// from before enforcement must not reopen access.
     pub(super) fn keep_access(&mut self, now: &Self) {
         if !self.is_same_mesh(now) {
             return;
         }
         if let (Some(ours), Some(theirs)) = (&now.mesh, &mut self.mesh) {
-            // they differ only after a change, which servers of before level 3 never see
+            // The modes differ only after a change, which servers below feature level 3 never see.
             Arc::make_mut(theirs).access = ours.access;
             self.access_modified = self.access_modified.max(now.access_modified);
         }
     }
 
-    /// The services that have no `access` of their own and no allow in force, in order: nobody may
-    /// call them while the mesh enforces.
+    /// Returns the services that have neither their own `access` nor an enforced allow rule, sorted
+    /// by name. All requests to them are denied while the mesh is in `enforce` mode.
     pub fn services_without_allow(&self) -> Vec<ServiceName> {
         let grants = |rule: &Rule| rule.id.kind == RuleKind::Allow && rule.mode == Mode::Enforce;
         let mut names = self.service_names();

@@ -1,4 +1,5 @@
-//! The address of each service: one of its own on the loopback of every host, where its name leads.
+//! Allocates virtual IPs. Each service gets its own loopback address, which its name resolves to on
+//! every host.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use crate::limits::{ADDRESSES_MAX, ADDRESSES_SKIPPED};
 use crate::name::ServiceName;
 
 impl Addresses {
-    /// Gives `service` the next one. Once none is left its name leads nowhere.
+    /// Allocates the next address to `service`. If the range is exhausted, the service gets none.
     fn give(&mut self, service: ServiceName) {
         let next = self.last.saturating_add(1);
         if next < ADDRESSES_MAX {
@@ -17,7 +18,7 @@ impl Addresses {
         }
     }
 
-    /// Passes over what others may have given, of whom this state does not know.
+    /// Skips addresses that may have been allocated after this state was saved.
     pub(super) fn skip(&mut self) {
         if !self.is_empty() {
             self.last = self.last.saturating_add(ADDRESSES_SKIPPED);
@@ -26,13 +27,13 @@ impl Addresses {
 }
 
 impl MeshState {
-    /// Where the name of `service` leads on every host; `None` if there is no such service.
+    /// Returns the virtual IP of `service`, or `None` if the service does not exist.
     pub fn address_of(&self, service: &ServiceName) -> Option<Ipv4Addr> {
         let address = self.addresses.by_service.get(service).copied();
         address.filter(|_| self.has_service(service))
     }
 
-    /// Gives an address to each service that there was not `before`.
+    /// Allocates an address to each service that is new since `before`.
     pub(super) fn give_addresses(&mut self, before: &Self) {
         if self.feature_level < ADDRESSES_LEVEL {
             return;
@@ -50,7 +51,8 @@ impl MeshState {
         }
     }
 
-    /// After a restore of this state by one that knew `ours`: what hosts were told stays true.
+    /// Adjusts the addresses of a restored state so that those already sent to hosts stay valid.
+    /// `ours` is the state before the restore.
     pub(super) fn keep_addresses(&mut self, ours: &Self) {
         if ours.is_same_mesh(self) {
             self.addresses = ours.addresses.clone();
@@ -59,7 +61,7 @@ impl MeshState {
         }
     }
 
-    /// The services that are not as `before`, in order, without doubles.
+    /// Returns the services that changed since `before`, sorted and without duplicates.
     fn changed_services(&self, before: &Self) -> Vec<ServiceName> {
         let mut names: Vec<_> = self.services_unlike(before).cloned().collect();
         names.sort();
@@ -67,7 +69,7 @@ impl MeshState {
         names
     }
 
-    /// Tells who watches the endpoints of `name` that they changed.
+    /// Marks the endpoints of `name` as changed, so that subscribers get an update.
     fn touch_service(&mut self, name: &ServiceName) {
         let revision = self.revision;
         if let Some(entry) = self.services.get_mut(name) {
@@ -78,7 +80,7 @@ impl MeshState {
     }
 }
 
-/// The first of 127.64.0.0/10, which no service has.
+/// The base address of 127.64.0.0/10, which is never allocated.
 const FIRST: Ipv4Addr = Ipv4Addr::new(127, 64, 0, 0);
-/// From which feature level on services have addresses.
+/// The feature level that introduced virtual IPs.
 const ADDRESSES_LEVEL: u32 = 2;

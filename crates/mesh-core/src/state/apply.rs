@@ -1,4 +1,5 @@
-//! `apply`: one match, one call per command. Deterministic, total, without side effects.
+//! Applies commands to the state. `apply` is deterministic, handles every command and has no side
+//! effects.
 
 use std::sync::Arc;
 
@@ -13,8 +14,8 @@ use crate::time::UnixMillis;
 use crate::trust::Principal;
 
 impl MeshState {
-    /// Applies the log's entry `index`: the state afterwards is a function of the state before and
-    /// the entry. A rejected command changes nothing.
+    /// Applies the log entry at `index`. The new state depends only on the old state and the entry.
+    /// A rejected command changes nothing.
     pub fn apply(&mut self, index: u64, command: &Command) -> Outcome {
         let revision = Revision::new(self.revision.epoch.max(1), index);
         if let Err(why) = self.admit(command) {
@@ -30,7 +31,7 @@ impl MeshState {
         self.apply_to_copy(revision, command)
     }
 
-    /// Applies a command that was admitted, and that may fail half-way.
+    /// Applies an authorized command to a copy of the state, because it may fail partway through.
     pub(super) fn apply_to_copy(&mut self, revision: Revision, command: &Command) -> Outcome {
         let mut next = self.clone();
         next.move_to(revision, command.at);
@@ -49,7 +50,8 @@ impl MeshState {
         (self.revision, self.clock) = (revision, self.clock.max(at));
     }
 
-    /// Whether its author may propose such a command to this mesh.
+    /// Checks that the principal may propose the command, and that the mesh is initialized and at a
+    /// sufficient feature level.
     fn admit(&self, Command { by, kind, .. }: &Command) -> Result<(), Rejected> {
         if !may_propose(by, kind) {
             return Err(Rejected::Forbidden { by: by.to_string() });
@@ -65,8 +67,8 @@ impl MeshState {
     }
 
     fn change(&mut self, command: &Command) -> Result<Outcome, Rejected> {
-        // Lifetimes go by the command's own time: one leader whose clock was ahead must not end what
-        // the next ones give out.
+        // Lifetimes use the command's own timestamp rather than the state's clock. Otherwise one
+        // leader whose clock was ahead would expire the credentials that later leaders issue.
         let (Command { by, kind, .. }, at) = (command, command.at);
         match kind.asked().0 {
             CommandKind::InitMesh1(init) => return self.init(init, at),
@@ -96,9 +98,9 @@ impl MeshState {
             CommandKind::RequestAnchor1(request) => self.request_anchor(request)?,
             CommandKind::LogIn1(login) => self.log_in(login, at)?,
             CommandKind::EndTrial1(end) => return self.end_trial(by, end, at),
-            // the audit log keeps it, and nothing else
+            // These only add an audit entry.
             CommandKind::Tap1(_) | CommandKind::TapDenied1(_) => {}
-            // not admitted: none holds another
+            // Nested wrappers are rejected before this point.
             CommandKind::Asked1(_) => return Err(Rejected::Forbidden { by: by.to_string() }),
         }
         Ok(Outcome::Done(self.revision))
@@ -124,7 +126,7 @@ impl MeshState {
         Ok(Outcome::Done(self.revision))
     }
 
-    /// The backup's content comes back; who the servers are, and the ids they used, stays.
+    /// Restores a backup. The current servers and their used IDs are kept.
     fn restore(&mut self, by: &Principal, restore: &Restore1) -> Result<(), Rejected> {
         let ours = self.mesh.as_ref().ok_or(Rejected::NotInitialised)?;
         let refuse = |why: String| Err(Rejected::Restore(why));
@@ -139,7 +141,7 @@ impl MeshState {
         if restore.epoch <= seen {
             return refuse(format!("epoch {} is not above {seen}", restore.epoch));
         }
-        // what counts up from here must never overflow
+        // Reject values from which a counter could overflow.
         let counters = counters(&restore.state).into_iter().chain([restore.epoch]);
         if let Some(found) = counters.into_iter().find(|found| *found > COUNTER_MAX) {
             return refuse(format!("it counts up to {found}, expected at most {COUNTER_MAX}"));
@@ -153,18 +155,18 @@ impl MeshState {
         next.server_id_last = self.server_id_last.max(next.server_id_last + joined_since);
         next.policy.version = next.policy.version.max(self.policy.version) + 1;
         next.tokens = self.tokens_after_restore(&next);
-        // what was refused before the restore stays refused: a backup must not bring access back
+        // Keep the current revocations, because a backup must not restore access.
         next.revoked = next.revoked.union(self.revoked.clone());
         next.keep_ca(self);
         next.keep_access(self);
         next.keep_audit(self);
-        // one that the backup has may have been ended since
+        // A login in the backup may have been ended since.
         next.logins = self.logins.clone();
         next.keep_addresses(self);
         next.keep_versions(self, by);
         next.index_policy();
         if let Some(trial) = next.policy.trial.take() {
-            // nobody has confirmed it
+            // The version was never confirmed, so roll it back.
             next.take_back(&trial, by, &format!("v{} of the backup was on trial", trial.version));
         }
         next.keep_node_policies(self)?;
@@ -173,13 +175,15 @@ impl MeshState {
         Ok(())
     }
 
-    /// Whether `other` is this mesh at another time, and not one that was made anew by its name.
+    /// Returns whether `other` is a state of this same mesh, rather than of a mesh recreated with
+    /// the same trust domain.
     pub(super) fn is_same_mesh(&self, other: &Self) -> bool {
         let born = |state: &Self| state.mesh.as_ref().map(|mesh| mesh.created_at);
         born(self) == born(other)
     }
 
-    /// Marks everything as changed now, so that no receiver keeps a resource of another epoch.
+    /// Marks everything as changed at this revision, so that no agent keeps a resource from another
+    /// epoch.
     pub(super) fn touch_all(&mut self) {
         let revision = self.revision;
         self.trust_modified = revision;
@@ -199,7 +203,8 @@ impl MeshState {
             .collect();
     }
 
-    /// The level only rises, and only to what every server says it speaks.
+    /// Raises the feature level. It can only increase, and only to a level that every server
+    /// supports.
     fn set_feature_level(&mut self, level: u32) -> Result<(), Rejected> {
         if level <= self.feature_level {
             return Err(Rejected::FeatureLevel { now: self.feature_level, found: level });
@@ -212,7 +217,8 @@ impl MeshState {
         Ok(())
     }
 
-    /// A server may go back a version, but not below what the log is written in.
+    /// Records a server's feature level. A server can be downgraded, but not below the active
+    /// level.
     fn set_server_level(&mut self, set: &SetServerLevel1) -> Result<(), Rejected> {
         if set.level < self.feature_level {
             return Err(Rejected::FeatureLevel { now: self.feature_level, found: set.level });
@@ -224,22 +230,22 @@ impl MeshState {
     }
 }
 
-/// Nothing that counts by ones gets here.
+/// A value that no counter reaches by incrementing.
 const COUNTER_MAX: u64 = u64::MAX / 2;
 
-/// Everything in `state` that counts by ones.
+/// Returns all incrementing counters in `state`.
 fn counters(state: &MeshState) -> Vec<u64> {
     let rotations = state.ca.as_ref().map_or(0, |life| life.rotations);
     let ends = state.audit_logs().flat_map(|log| [log.head.number, log.dropped.number]);
     ends.chain([state.policy.version, state.server_id_last, rotations]).collect()
 }
 
-/// "Does not exist", for any kind of thing.
+/// Creates a `Rejected::NotFound` error.
 pub(super) fn not_found(what: &str, name: impl ToString) -> Rejected {
     Rejected::NotFound { what: what.to_owned(), name: name.to_string() }
 }
 
-/// Refuses `found` of `what` above `max`.
+/// Returns `Rejected::TooMany` if `found` exceeds `max`.
 pub(super) fn at_most(what: &str, found: usize, max: usize) -> Result<(), Rejected> {
     if found <= max {
         return Ok(());

@@ -1,8 +1,8 @@
-//! What the audit log says of a command, and its place in the state.
+//! Writes audit entries for applied commands.
 //!
-//! The texts are part of the state: every release that speaks a feature level writes the same ones
-//! (`tests/golden/audit.txt`). No secret is in them: keys, secrets and their hashes are left out,
-//! but for those of public keys.
+//! The entry texts are part of the replicated state, so every release at a given feature level must
+//! write identical ones. A golden test checks this. They contain no secrets: keys, secrets and
+//! their hashes are omitted, except for hashes of public keys.
 
 use std::sync::Arc;
 
@@ -13,11 +13,12 @@ use crate::command::{Command, CommandKind, Restore1};
 use crate::name::{NodeName, RequestId, ServerName};
 use crate::trust::{Principal, Role};
 
-/// The feature level from which changes are audited.
+/// The feature level that introduced the audit log.
 const LEVEL: u32 = 2;
 
 impl MeshState {
-    /// Adds to the audit log what `command` made of the state `before`, if anything.
+    /// Appends an audit entry for `command` if it changed the state from `before`, or if it records
+    /// a tap.
     pub(super) fn record(&mut self, before: Self, command: &Command) {
         let (kind, _) = command.kind.asked();
         let Some(said) = describe(&before, self, kind) else { return };
@@ -27,13 +28,13 @@ impl MeshState {
         }
     }
 
-    /// Adds to the audit log what is `said` of `command`.
+    /// Appends the entry `said` for `command` to the appropriate audit log.
     pub(super) fn audit(&mut self, command: &Command, said: Said) {
         if self.feature_level < LEVEL {
             return;
         }
         let (by, (kind, request)) = (&command.by, command.kind.asked());
-        // who shows a join token is known by it, and by nothing else
+        // A caller that presents a join token has no identity other than that token.
         let name = match kind {
             CommandKind::EnrolNode1(enrol) => format!("token:{}", enrol.token),
             CommandKind::EnrolServer1(enrol) => format!("token:{}", enrol.token),
@@ -42,14 +43,15 @@ impl MeshState {
         };
         let asker = self.asker(name, request.cloned());
         let log = match kind {
-            // viewers have no log of their own, and must not push out what admins did
+            // Viewers have no log of their own, and must not be able to evict the entries of
+            // admins.
             CommandKind::TapDenied1(_) => AuditOf::Operators,
             _ => log_of(by),
         };
         append(self.log_mut(log), asker, said);
     }
 
-    /// The same, to write to.
+    /// Returns a mutable reference to one audit log.
     pub fn log_mut(&mut self, of: AuditOf) -> &mut Option<Arc<AuditLog>> {
         match of {
             AuditOf::Admins => &mut self.audit,
@@ -58,7 +60,7 @@ impl MeshState {
         }
     }
 
-    /// Adds that `me` went on without the `lost` servers.
+    /// Records that the server `me` recovered the cluster without the `lost` servers.
     pub(super) fn record_recovery(&mut self, me: &ServerName, lost: &[ServerName]) {
         if self.feature_level >= LEVEL {
             let before = format!("servers {}", audit_format::list(lost.iter().chain([me])));
@@ -72,8 +74,8 @@ impl MeshState {
         Asker { at: self.clock, revision: self.revision, by, request }
     }
 
-    /// The audit logs once a backup is restored: a restore undoes no entry. A mesh made anew goes on
-    /// where the logs of the one that was lost end; the entry of the restore keeps the ends of both.
+    /// Preserves the audit logs across a restore, which never removes entries. A recreated mesh
+    /// continues the logs of the lost one, and the restore's own entry records the heads of both.
     pub(super) fn keep_audit(&mut self, now: &Self) {
         let same = self.is_same_mesh(now);
         for of in AuditOf::ALL {
@@ -84,28 +86,29 @@ impl MeshState {
         }
     }
 
-    /// Leaves out of a backup what the mesh that it was made of keeps as it is over a restore: the
-    /// versions of policy, and the audit logs but for where they end.
+    /// Removes from a backup the data that a restore into the same mesh ignores: the policy
+    /// history, and the audit logs except for their heads.
     pub fn strip_history(&mut self) {
         self.policy.versions.clear();
         for of in AuditOf::ALL {
             if let Some(log) = self.log_mut(of) {
-                // still a chain, without entries
+                // An empty chain that starts and ends at the head is still valid.
                 let end = log.head;
                 *log = Arc::new(AuditLog { dropped: end, head: end, ..AuditLog::default() });
             }
         }
     }
 
-    /// Whether the audit logs are what was written into them.
+    /// Verifies the hash chains of all audit logs.
     ///
     /// # Errors
-    /// [`Broken`], by the first entry that is wrong.
+    /// Returns the `ChainError` for the first invalid entry.
     pub fn verify_audit(&self) -> Result<(), Broken> {
         self.audit_logs().try_for_each(|log| log.verify())
     }
 
-    /// Takes `before`, which so shares the logs no more: they grow in place.
+    /// Returns whether the state equals `before` apart from its revision and clock. Consuming
+    /// `before` releases its share of the logs, so that they can grow in place.
     fn same_but_for_time(&self, before: Self) -> bool {
         let (revision, clock) = (self.revision, self.clock);
         Self { revision, clock, ..before } == *self
@@ -130,7 +133,8 @@ fn append(log: &mut Option<Arc<AuditLog>>, asker: Asker, said: Said) {
     Arc::make_mut(log.get_or_insert_default()).push(asker, said);
 }
 
-/// What `kind` did; none for what is observed and not decided: health and liveness.
+/// Describes what `kind` did. Returns `None` for health and liveness updates, which are
+/// observations rather than decisions.
 fn describe(before: &MeshState, after: &MeshState, kind: &CommandKind) -> Option<Said> {
     let none = String::new;
     Some(match kind {
@@ -238,7 +242,7 @@ fn describe(before: &MeshState, after: &MeshState, kind: &CommandKind) -> Option
             said("tap", &filter.service, none(), text)
         }
         CommandKind::TapDenied1(denied) => said("tap_denied", "calls", none(), denied.why.clone()),
-        // taken apart before
+        // The caller has already unwrapped this.
         CommandKind::Asked1(asked) => return describe(before, after, &asked.kind),
     })
 }

@@ -1,4 +1,5 @@
-//! Parts of the state in few words, for the audit log. A change of a text is a new feature level.
+//! Formats parts of the state as audit log summaries. The strings are replicated state, so changing
+//! any of them requires a new feature level.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -18,13 +19,13 @@ pub(super) fn said(
     Said { what, target: target.to_string(), before, after }
 }
 
-/// `a,b`, or `nothing`.
+/// Joins `items` as `a,b`, or returns `nothing` if there are none.
 pub(super) fn list(items: impl IntoIterator<Item = impl Display>) -> String {
     let items: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
     if items.is_empty() { "nothing".to_owned() } else { items.join(",") }
 }
 
-/// What a token is good for; never its secret, nor the hash of that.
+/// Describes what a token grants. It never includes the secret or its hash.
 pub(super) fn token(token: &Token) -> String {
     let any = |name: Option<String>| name.unwrap_or_else(|| "any".to_owned());
     let grant = match &token.grant {
@@ -50,24 +51,24 @@ fn role(role: &Role) -> String {
     }
 }
 
-/// What a certificate of an operator is good for.
+/// Describes an operator certificate.
 pub(super) fn login(login: &Login) -> String {
     let Login { role, serial, key, expires_at, .. } = login;
     format!("{}, ends {expires_at}, serial {serial}, key {key}", role(role))
 }
 
-/// Its key and what it may host; empty if it is not there.
+/// Describes a node's key and node policy. Returns an empty string for an unknown node.
 pub(super) fn node(state: &MeshState, name: &NodeName) -> String {
     let Some(node) = state.nodes.get(name) else { return String::new() };
     format!("key {}, may host {}", node.key, list(&node.policy.services))
 }
 
-/// What happens to calls that no rule allows.
+/// Returns the mesh-wide access mode.
 pub(super) fn access(state: &MeshState) -> String {
     state.mesh.as_ref().map_or_else(String::new, |mesh| mesh.access.as_str().to_owned())
 }
 
-/// Whether a node takes calls.
+/// Describes whether a node is drained.
 pub(super) fn service_of(state: &MeshState, name: &NodeName) -> String {
     let drained = state.nodes.get(name).and_then(|node| node.drained.as_deref());
     drained.map_or_else(|| "in service".to_owned(), |why| format!("drained, reason {why}"))
@@ -93,7 +94,7 @@ pub(super) fn server(
     said(what, name, text(before), text(after))
 }
 
-/// The instances that `sync` names, as `state` has them, in the order of their names.
+/// Returns the current state of the instances that `sync` refers to, sorted by name.
 pub(super) fn named(state: &MeshState, sync: &SyncInstances1) -> Vec<Arc<Instance>> {
     let ids: BTreeSet<_> = sync.upsert.iter().map(|spec| &spec.id).chain(&sync.remove).collect();
     let mut named: Vec<_> = state.instances_named(&sync.node, &ids).into_iter().cloned().collect();
@@ -101,12 +102,13 @@ pub(super) fn named(state: &MeshState, sync: &SyncInstances1) -> Vec<Arc<Instanc
     named
 }
 
-/// What changed of those that are [`named`].
+/// Describes the change from `old` to `new`, both of which come from `affected_instances`.
 pub(super) fn sync(sync: &SyncInstances1, old: &[Arc<Instance>], new: &[Arc<Instance>]) -> Said {
     said("sync_instances", &sync.node, unlike(old, new), unlike(new, old))
 }
 
-/// Those of `these` that are not among `others`; both are in the order of their names.
+/// Describes the instances in `these` that are missing from or different in `others`. Both must be
+/// sorted by name.
 fn unlike(these: &[Arc<Instance>], others: &[Arc<Instance>]) -> String {
     let is_changed = |spec: &&InstanceSpec| {
         let found = others.binary_search_by_key(&&spec.id, |other| &other.spec.id);
@@ -122,7 +124,8 @@ fn unlike(these: &[Arc<Instance>], others: &[Arc<Instance>]) -> String {
     text
 }
 
-/// Appends what it is, in one piece of memory: nothing else is written as often.
+/// Appends an instance's description. It reserves the space up front, because this is the most
+/// frequent audit entry.
 fn instance(spec: &InstanceSpec, text: &mut String) {
     let meta: usize = spec.meta.iter().map(|(key, value)| key.len() + value.len() + 2).sum();
     text.reserve(meta + 64);
@@ -138,7 +141,7 @@ fn instance(spec: &InstanceSpec, text: &mut String) {
     text.extend([" calls ", &list(&spec.upstreams)]);
 }
 
-/// The files that changed, each with the hash of its text.
+/// Describes a policy apply: the changed files, each with the hash of its text.
 pub(super) fn policy(before: &MeshState, after: &MeshState, apply: &ApplyPolicy1) -> Said {
     let names = apply.files.iter().map(|file| &file.name).chain(&apply.remove);
     let message = match apply.message.as_str() {
@@ -150,7 +153,7 @@ pub(super) fn policy(before: &MeshState, after: &MeshState, apply: &ApplyPolicy1
     files("apply_policy", before, after, names, &format!("{trial}{message}"))
 }
 
-/// What became of the version on trial.
+/// Describes the confirmation or rollback of a pending version.
 pub(super) fn trial(before: &MeshState, after: &MeshState, end: &EndTrial1) -> Said {
     let trial = before.policy.trial.as_ref();
     if end.keep {
@@ -162,7 +165,7 @@ pub(super) fn trial(before: &MeshState, after: &MeshState, end: &EndTrial1) -> S
     files("take_back_policy", before, after, names, "")
 }
 
-/// Those of the files `names` that changed, each with the hash of its text, and `more`.
+/// Describes the files in `names` that changed, each with the hash of its text, and appends `more`.
 fn files<'a>(
     what: &'static str, before: &MeshState, after: &MeshState,
     names: impl Iterator<Item = &'a String>, more: &str,
@@ -189,7 +192,7 @@ pub(super) fn denied(what: &Revoked) -> String {
     }
 }
 
-/// Where the CA's rotation is.
+/// Describes the current phase of the CA rotation.
 pub(super) fn rotation(state: &MeshState) -> String {
     state.rotation().map_or_else(
         || "no rotation".to_owned(),
@@ -197,7 +200,7 @@ pub(super) fn rotation(state: &MeshState) -> String {
     )
 }
 
-/// What the rotation that `stage` begins leads to.
+/// Describes the rotation that `stage` starts.
 pub(super) fn staged(state: &MeshState, stage: &StageCa1) -> String {
     let (rotation, anchor) = (rotation(state), cert(&stage.next.root));
     match stage.compromised.len() {
@@ -210,7 +213,7 @@ pub(super) fn cert(cert: &CertDer) -> String {
     digest(&cert.0)
 }
 
-/// `sha256:` and 64 hex digits.
+/// Returns `sha256:` followed by 64 hex digits.
 pub(super) fn digest(bytes: &[u8]) -> String {
     format!("sha256:{}", KeyHash(sha256(bytes)))
 }

@@ -1,4 +1,4 @@
-//! The CA's rotation: staging another one, and taking it step by step into force.
+//! The state transitions of a CA rotation, from staging a new CA to retiring the old one.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::rotation::{AnchorRequest, CaLife, Former, Missing, Phase, Rotation, S
 use crate::trust::{CertAuthority, CertDer, Principal, Revocation, Revoked};
 
 impl MeshState {
-    /// The trust anchors, the older one first while there are two.
+    /// Returns the trusted roots, with the older one first during a rotation.
     pub(super) fn anchors(&self) -> Vec<CertDer> {
         let Some(mesh) = &self.mesh else { return Vec::new() };
         let signing = mesh.ca.root.clone();
@@ -24,26 +24,27 @@ impl MeshState {
         }
     }
 
-    /// The rotation under way.
+    /// Returns the rotation in progress.
     pub fn rotation(&self) -> Option<&Rotation> {
         self.ca.as_deref()?.rotation.as_ref()
     }
 
-    /// Anchors that are trusted no more, but that hosts may know which were off.
+    /// Returns the retired roots, which hosts that were offline may still rely on.
     pub fn former_anchors(&self) -> &[Former] {
         self.ca.as_deref().map_or(&[], |life| &life.former)
     }
 
-    /// What a leaf's chain carries beside its intermediate while the anchors change: the new
-    /// anchor, signed by the one before. An agent that was not told yet verifies by it.
+    /// Returns the extra certificate in a leaf's chain during a root rotation: the new root,
+    /// cross-signed by the previous one. It lets agents without the new bundle verify the chain.
     pub fn crosses(&self) -> Vec<CertDer> {
         let active = self.rotation().filter(|rotation| rotation.is_active());
         let by_before = active.and_then(|rotation| rotation.cross_by(&rotation.other().root));
         by_before.into_iter().cloned().collect()
     }
 
-    /// What the chain of a server carries beside: the anchor in force, signed by every one that a
-    /// host may know which was off, then those themselves, since tokens name them by their hash.
+    /// Returns the extra certificates in a server's chain: the active root, cross-signed by each
+    /// root that an offline host may have, followed by those roots, because tokens identify them by
+    /// hash.
     pub fn crosses_of_servers(&self) -> Vec<CertDer> {
         let active = self.rotation().filter(|rotation| rotation.is_active());
         let before = active.filter(|rotation| rotation.scope == Scope::Root);
@@ -76,7 +77,8 @@ impl MeshState {
             Scope::Intermediates => check_intermediates(ca, stage)?,
         }
         if !stage.compromised.is_empty() {
-            // the oldest makes room: this cannot wait for its end
+            // Drop the oldest retired root to make room, because this rotation cannot wait for its
+            // grace period.
             let spare = (life.former.len() + 1).saturating_sub(limits::CA_FORMER_MAX);
             life.former.drain(..spare);
         }
@@ -103,9 +105,8 @@ impl MeshState {
         }
     }
 
-    /// Takes the rotation `number`, which was just staged, through all its steps: nobody waits for
-    /// anybody while another one may hold the CA's keys. What its `issuers` signed is refused, also
-    /// on connections that are open.
+    /// Runs the newly staged rotation `number` through all its steps at once, because the CA's keys
+    /// may be compromised. Certificates from `issuers` are rejected, even on open connections.
     fn replace_at_once(&mut self, number: u64, issuers: &[KeyHash]) -> Result<(), Rejected> {
         let missing = Missing::default();
         for step in [CaStep::Acknowledge { missing }, CaStep::Activate, CaStep::Retire] {
@@ -113,7 +114,8 @@ impl MeshState {
         }
         let reason = format!("rotation {number} replaced a CA that was compromised");
         for key in issuers {
-            // a full deny list must not keep them in force: they are few
+            // Bypass the deny list's size limit. These keys are few, and must be revoked even if
+            // the list is full.
             let (what, at) = (Revoked::Key(*key), self.clock);
             self.deny(Revocation { what, at, reason: reason.clone() });
         }
@@ -171,8 +173,8 @@ impl MeshState {
         Ok(())
     }
 
-    /// Keeps the CA of `now` across a restore of the same mesh: agents hold certificates of it, and
-    /// an older one may have been retired since the backup was made.
+    /// Preserves the current CA (from `now`) when restoring a backup of the same mesh. Agents hold
+    /// certificates from it, and the backup's CA may have been retired.
     pub(super) fn keep_ca(&mut self, now: &Self) {
         if let (Some(ours), Some(theirs)) = (&now.mesh, &mut self.mesh)
             && ours.created_at == theirs.created_at
@@ -184,7 +186,7 @@ impl MeshState {
         if let Some(rotation) =
             self.ca.as_mut().and_then(|life| Arc::make_mut(life).rotation.as_mut())
         {
-            // agents start over in the new epoch
+            // Agents resynchronize in the new epoch.
             rotation.staged_in = revision;
         }
     }
@@ -196,7 +198,8 @@ impl MeshState {
         let mesh = Arc::make_mut(self.mesh.as_mut().ok_or(Rejected::NotInitialised)?);
         let before = std::mem::replace(&mut mesh.ca, next);
         for former in &mut life.former {
-            // hosts that know only this one verify the new anchor by it from now on
+            // Hosts that trust only this retired root use the cross-signed certificate to verify
+            // the new one.
             if let Some(cross) = rotation.cross_by(&former.root) {
                 former.cross = cross.clone();
             }
@@ -235,7 +238,7 @@ impl MeshState {
         self.ca = Some(Arc::new(CaLife { rotation, ..life }));
     }
 
-    /// Tells agents of another bundle, if there is one.
+    /// Marks the trust bundle as changed if the rotation replaces the root.
     fn anchors_changed(&mut self, scope: Scope) {
         match scope {
             Scope::Root => self.trust_modified = self.revision,
@@ -249,7 +252,7 @@ fn check_root(ca: &CertAuthority, life: &CaLife, stage: &StageCa1) -> Result<(),
     if former.clone().chain([&ca.root]).any(|root| *root == stage.next.root) {
         return refuse("the new anchor is one that the mesh has or had".to_owned());
     }
-    // the one in force becomes a former one
+    // The active root will be retired too.
     let found = life.former.len() + 1;
     if found > limits::CA_FORMER_MAX && stage.compromised.is_empty() {
         let until = "wait until the oldest is done (`mesh ca status` says when)";
@@ -278,7 +281,7 @@ fn check_intermediates(ca: &CertAuthority, stage: &StageCa1) -> Result<(), Rejec
     check_roles(ca, stage)
 }
 
-/// Every role has an intermediate, and another than before.
+/// Checks that every role gets a new intermediate.
 fn check_roles(ca: &CertAuthority, stage: &StageCa1) -> Result<(), Rejected> {
     let of = |ca: &CertAuthority, role| ca.intermediates.get(&role).map(|one| one.cert.clone());
     let missing = CaRole::ALL.into_iter().find(|role| {

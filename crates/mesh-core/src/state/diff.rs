@@ -1,7 +1,7 @@
-//! What differs between two states, object by object: for a hash that is kept up to date rather
-//! than computed anew.
+//! Computes the differences between two states, object by object, so that the state hash can be
+//! updated incrementally.
 //!
-//! Maps that share their trees are compared in the time of what differs.
+//! Maps that share structure are compared in time proportional to their difference.
 
 use std::sync::Arc;
 
@@ -14,14 +14,15 @@ use crate::audit::{AuditEntry, AuditLog, AuditOf};
 use crate::name::ServiceName;
 use crate::revision::Revision;
 
-/// Takes in what differs.
+/// Receives the differences between two states.
 pub trait Changes {
-    /// The object `key` of `map` was `before` and is `after`: none where it came or went.
+    /// Reports that the object `key` in `map` changed from `before` to `after`. A side is `None` if
+    /// the object was added or removed.
     fn object<K: Serialize, V: Serialize>(
         &mut self, map: &'static str, key: K, before: Option<V>, after: Option<V>,
     );
 
-    /// The same for an entry of the audit log `map`, which has a hash of its own.
+    /// Like `object`, for an entry of the audit log `map`. Such an entry already has its own hash.
     fn audited(
         &mut self, map: &'static str, number: u64, before: Option<&AuditEntry>,
         after: Option<&AuditEntry>,
@@ -31,8 +32,7 @@ pub trait Changes {
 }
 
 impl MeshState {
-    /// Tells `to` of every object in which this state differs from `before`. What is in no such
-    /// object is in [`MeshState::husk`].
+    /// Reports every object that differs from `before` to `to`. The remaining fields are in `husk`.
     pub fn changes(&self, before: &Self, to: &mut impl Changes) {
         one("mesh", before.mesh.as_ref(), self.mesh.as_ref(), to);
         one("ca", before.ca.as_ref(), self.ca.as_ref(), to);
@@ -83,7 +83,8 @@ impl MeshState {
         }
     }
 
-    /// The services whose instances or policy are not as `before`; some twice.
+    /// Returns the services whose instances or policy differ from `before`, possibly with
+    /// duplicates.
     pub(crate) fn services_unlike<'a>(
         &'a self, before: &'a Self,
     ) -> impl Iterator<Item = &'a ServiceName> {
@@ -92,7 +93,7 @@ impl MeshState {
         registered.chain(spoken_of.map(|item| sides(item).0))
     }
 
-    /// The state without the objects that [`MeshState::changes`] tells of: small.
+    /// Returns the small remainder of the state without the objects that `changes` reports.
     #[must_use]
     pub fn husk(&self) -> Self {
         Self {
@@ -126,12 +127,13 @@ fn entries(log: Option<&Arc<AuditLog>>) -> OrdMap<u64, Arc<AuditEntry>> {
     log.map_or_else(OrdMap::new, |log| log.entries.clone())
 }
 
-/// Where `log` begins and ends.
+/// Returns `log` with only the two ends of its chain.
 fn ends(log: &Arc<AuditLog>) -> Arc<AuditLog> {
     Arc::new(AuditLog { entries: OrdMap::new(), ..AuditLog::clone(log) })
 }
 
-/// An entry per instance, and one per node, which may have none.
+/// Reports the changes of one service: one object per instance, and one per node because a node may
+/// have no instances.
 fn service(
     name: &ServiceName, old: &ServiceInstances, new: &ServiceInstances, to: &mut impl Changes,
 ) {
@@ -150,7 +152,7 @@ fn service(
     }
 }
 
-/// An object that stands alone. Mostly it is the same one as before.
+/// Reports a change of a singleton object. Usually it is unchanged.
 fn one<V: PartialEq + Serialize>(
     name: &'static str, old: Option<&Arc<V>>, new: Option<&Arc<V>>, to: &mut impl Changes,
 ) {
@@ -173,7 +175,7 @@ fn map<K: Ord + Serialize, V: PartialEq + Serialize>(
     }
 }
 
-/// The key, and what it led to before and after.
+/// Splits a diff item into its key, old value and new value.
 fn sides<'a, K, V>(item: DiffItem<'a, 'a, K, V>) -> (&'a K, Option<&'a V>, Option<&'a V>) {
     match item {
         DiffItem::Add(key, new) => (key, None, Some(new)),

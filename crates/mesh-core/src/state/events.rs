@@ -1,4 +1,4 @@
-//! What happened between two states, for people.
+//! Derives human-readable events from the difference between two states.
 
 use std::sync::Arc;
 
@@ -10,17 +10,17 @@ use crate::audit::{AuditEntry, AuditLog, AuditOf};
 use crate::catalog::{Instance, Liveness, Node};
 use crate::revision::Revision;
 
-/// Something that happened. What the audit log says is put into words only for who asks.
+/// An event. Audit entries are formatted only on demand.
 #[derive(Clone, Debug)]
 pub enum Happened {
-    /// Somebody changed something.
+    /// A change from the audit log.
     Audited(Arc<AuditEntry>),
-    /// It was observed.
+    /// An observed change of liveness or health.
     Seen(Box<Event>),
 }
 
 impl Happened {
-    /// For people.
+    /// Converts this to an API event.
     pub fn event(&self) -> Event {
         match self {
             Self::Audited(entry) => audited_event(entry),
@@ -43,8 +43,8 @@ impl From<Event> for Happened {
 }
 
 impl MeshState {
-    /// What happened since the state `before`, in order: what the audit logs say, and how nodes and
-    /// instances fare. What came and went in between is not seen, but for the audit logs.
+    /// Returns the events since `before` in revision order: audit entries, and changes of node
+    /// liveness and instance health. Intermediate changes are visible only if they were audited.
     pub fn events_since(&self, before: &Self) -> Vec<Happened> {
         let audited = AuditOf::ALL
             .into_iter()
@@ -113,7 +113,7 @@ impl MeshState {
     }
 }
 
-/// The entries of `new` that `old` has not.
+/// Returns the entries of `new` that are not in `old`.
 fn entries<'a>(
     old: Option<&Arc<AuditLog>>, new: Option<&'a Arc<AuditLog>>,
 ) -> impl Iterator<Item = &'a Arc<AuditEntry>> {

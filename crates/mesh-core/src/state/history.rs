@@ -1,10 +1,12 @@
-//! Versions of policy: who made each, and how to get back behind it.
+//! The policy history: who made each version, and how to undo it.
 //!
-//! An entry keeps what its version replaced. So the oldest can be dropped without a look at the
-//! others, and the policy of any version that is left comes of the one in force, step by step back.
+//! Each entry stores the texts that its version replaced. The oldest entry can therefore be dropped
+//! independently, and any retained version can be rebuilt by undoing entries from the active
+//! policy.
 //!
-//! Who may change some services only must not push out what all others did: once most of the history
-//! is of operators, versions of theirs that follow each other become one, and nothing older is lost.
+//! Operators, who may change only some services, must not be able to evict the history of others.
+//! Once most of the history is theirs, their consecutive versions are merged instead of dropping
+//! older entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +19,7 @@ use crate::trust::{Principal, Role};
 
 type Versions = OrdMap<u64, Arc<PolicyVersion>>;
 
-/// Texts of policy by the names of their files.
+/// Policy texts by file name.
 pub type Texts<'a> = BTreeMap<&'a str, &'a str>;
 
 impl PolicyVersion {
@@ -31,17 +33,18 @@ impl PolicyVersion {
 }
 
 impl MeshState {
-    /// The texts in force.
+    /// Returns the active texts.
     pub fn texts(&self) -> Texts<'_> {
         let files = self.policy.files.iter();
         files.map(|(name, in_force)| (name.as_str(), in_force.file.text.as_str())).collect()
     }
 
-    /// The texts that were in force as `version`; none if nothing is known of it any more.
+    /// Returns the texts of `version`, or `None` if that version is not in the history.
     pub fn texts_at(&self, version: u64) -> Option<Texts<'_>> {
         let versions = &self.policy.versions;
-        // Only the version behind the oldest entry has none of its own. A restore says nothing of
-        // the number before its own: that may be the backup's, and was never in force here.
+        // The predecessor of the oldest entry is the only known version without an entry. That does
+        // not hold if the oldest entry is a restore, whose predecessor may be the backup's number
+        // and was never active here.
         let oldest = versions.get_min().filter(|(_, oldest)| oldest.message != RESTORED);
         let known = version == self.policy.version
             || versions.contains_key(&version)
@@ -52,8 +55,8 @@ impl MeshState {
         Some(texts)
     }
 
-    /// Keeps that the version in force was made of the files `before`, and drops the oldest entries
-    /// beyond their bounds.
+    /// Records that the active version replaced the files `before`, and trims the history to its
+    /// limits.
     pub(super) fn record_version(
         &mut self, before: &OrdMap<String, Arc<FileInForce>>, by: &Principal, message: &str,
     ) {
@@ -79,8 +82,8 @@ impl MeshState {
         }
     }
 
-    /// The history once a backup is restored in place of `now`: the restore is one more version. A
-    /// mesh made anew goes on where the history of the one that was lost ends.
+    /// Preserves the history of `now` across a restore, and records the restore as a new version. A
+    /// recreated mesh continues the history of the lost one.
     pub(super) fn keep_versions(&mut self, now: &Self, by: &Principal) {
         let born = |state: &Self| state.mesh.as_ref().map(|mesh| mesh.created_at);
         let lost = born(self) != born(now) && !self.policy.versions.is_empty();
@@ -92,7 +95,8 @@ impl MeshState {
     }
 }
 
-/// How `versions` are measured when there are too many, or too large ones; none if all is well.
+/// If the history exceeds its count or size limit, returns the function that measures an entry
+/// against that limit.
 fn too_much(versions: &Versions) -> Option<fn(&PolicyVersion) -> usize> {
     if versions.len() > POLICY_VERSIONS_MAX {
         return Some(|_| 1);
@@ -101,7 +105,7 @@ fn too_much(versions: &Versions) -> Option<fn(&PolicyVersion) -> usize> {
     (bytes > POLICY_HISTORY_BYTES_MAX && versions.len() > 1).then_some(PolicyVersion::bytes)
 }
 
-/// Whether over half of the history is of operators.
+/// Returns whether operators made more than half of the history.
 fn mostly_operators(versions: &Versions, size: fn(&PolicyVersion) -> usize) -> bool {
     let all: usize = versions.values().map(|entry| size(entry)).sum();
     let of_operators = versions.values().filter(|entry| entry.operators);
@@ -109,7 +113,7 @@ fn mostly_operators(versions: &Versions, size: fn(&PolicyVersion) -> usize) -> b
     of_operators > all / 2
 }
 
-/// Makes one version of the oldest two of operators that follow each other; says whether there are any.
+/// Merges the oldest two consecutive operator versions. Returns false if there is no such pair.
 fn fold(versions: &mut Versions) -> bool {
     let mut pairs = versions.iter().zip(versions.iter().skip(1));
     let both = pairs.find(|((_, old), (_, new))| old.operators && new.operators);
@@ -122,7 +126,7 @@ fn fold(versions: &mut Versions) -> bool {
     true
 }
 
-/// Takes `texts` back behind `version`.
+/// Reverts `texts` to what they were before `version`.
 pub fn undo<'a>(texts: &mut Texts<'a>, version: &'a PolicyVersion) {
     for (name, text) in &version.replaced {
         match text {
@@ -132,7 +136,8 @@ pub fn undo<'a>(texts: &mut Texts<'a>, version: &'a PolicyVersion) {
     }
 }
 
-/// The texts of `before` that are others, or not there, in `after`.
+/// Returns the previous text of each file that was added, changed or removed between `before` and
+/// `after`.
 fn replaced(
     before: &OrdMap<String, Arc<FileInForce>>, after: &OrdMap<String, Arc<FileInForce>>,
 ) -> BTreeMap<String, Option<String>> {
@@ -147,9 +152,9 @@ fn replaced(
     changed.map(|name| (name.clone(), text(before, name))).collect()
 }
 
-/// The feature level from which versions are kept.
+/// The feature level that introduced the policy history.
 const LEVEL: u32 = 2;
-/// What restores say of themselves.
+/// The message of a version created by a restore. It is stored in the state and must not change.
 const RESTORED: &str = "a backup was restored";
 
 #[cfg(test)]
@@ -157,7 +162,7 @@ mod tests {
     use crate::testing::{World, admin, restore};
 
     #[test]
-    fn numbers_that_a_restore_leapt_over_are_no_versions() {
+    fn versions_skipped_by_restore_do_not_exist() {
         let mut world = World::new();
         world.level(2);
         let blank = world.state.clone();
@@ -166,7 +171,7 @@ mod tests {
         world.policy("a.toml", "# 2\n");
         world.policy("a.toml", "# 3\n");
         let backup = world.state.clone();
-        // the servers went on from an older state before they had the backup
+        // The servers were running from an older state when the backup was restored.
         for (older, v1) in [(blank, None), (first, Some(vec!["# 1\n"]))] {
             world.state = older;
             world.done(&admin(), restore(2, &backup));

@@ -1,4 +1,4 @@
-//! Operators who logged in: which certificates of people count, and for what.
+//! Operator logins: which operator certificates are valid, and with what role.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::time::UnixMillis;
 use crate::trust::{Login, TokenGrant};
 
 impl MeshState {
-    /// Keeps `login`, which never lasts longer, nor allows more, than its token.
+    /// Records `login`. It never outlives its token or grants more than the token does.
     pub(super) fn log_in(&mut self, login: &Login, at: UnixMillis) -> Result<(), Rejected> {
         let token = self.tokens.get(&login.token).ok_or(Rejected::TokenInvalid)?;
         let TokenGrant::Api { role } = &token.grant else { return Err(Rejected::TokenInvalid) };
@@ -33,8 +33,8 @@ impl MeshState {
         Ok(())
     }
 
-    /// A name belongs to one token while any of its certificates lasts, so that nobody acts by the
-    /// name of another.
+    /// Checks a new login. An operator name belongs to one token while any of its certificates is
+    /// valid, which prevents impersonation.
     fn check_login(&self, login: &Login) -> Result<(), Rejected> {
         if self.logins.contains_key(&login.serial) {
             let (what, name) = ("certificate".to_owned(), login.serial.clone());
@@ -50,7 +50,7 @@ impl MeshState {
         at_most("number of logins", self.logins.len() + 1, LOGINS_MAX)
     }
 
-    /// Ends what was got for a token that is deleted.
+    /// Ends all logins that were obtained with a deleted token.
     pub(super) fn end_logins_of(&mut self, token: &TokenId) {
         self.forget_logins(|login| login.token == *token);
     }

@@ -1,4 +1,4 @@
-//! Nodes that are taken out of service, given up, or forgotten.
+//! Drains nodes, marks them as gone and prunes them.
 
 use super::MeshState;
 use crate::catalog::{Liveness, Node};
@@ -26,8 +26,9 @@ impl MeshState {
         self.set_liveness(&SetLiveness1 { nodes, seen: Default::default() });
     }
 
-    /// What a node hosts comes back with it. Its enrolment does not; its key is not denied, for all
-    /// that was certified by it has ended.
+    /// Prunes nodes that have long been unreachable. Instances are registered again if a node
+    /// returns, but a removed enrollment is not. The key is not revoked, because all certificates
+    /// based on it have expired.
     pub(super) fn forget_nodes(&mut self, forget: &ForgetNodes1) {
         let is_old = |node: &Node| {
             let silent = self.clock.since(node.last_seen) >= FORGET_LEAST_MS;

@@ -1,4 +1,4 @@
-//! Nodes and their instances.
+//! State transitions for nodes and their instances.
 
 use std::sync::Arc;
 
@@ -41,7 +41,7 @@ impl MeshState {
             name: enrol.node.clone(),
             address: enrol.address,
             port: enrol.port,
-            // its agent tells it with its next address
+            // The agent reports its zone with its next address update.
             zone: None,
             policy,
             key: enrol.key,
@@ -70,7 +70,7 @@ impl MeshState {
     pub(super) fn set_node_policy(
         &mut self, name: &NodeName, policy: &NodePolicy,
     ) -> Result<(), Rejected> {
-        // found by the policy that it had
+        // Collect these first, because the lookup uses the node's current policy.
         let barred: Vec<_> = self
             .instances_on(name)
             .filter(|instance| !policy.allows(&instance.spec.service))
@@ -83,8 +83,8 @@ impl MeshState {
         Ok(())
     }
 
-    /// After a restore of this state by one that knew `ours`: what a node may host stays as it is now,
-    /// for a backup must not give back what was taken from it.
+    /// Preserves the current node policies (from `ours`) across a restore, because a backup must
+    /// not restore permissions that were removed.
     pub(super) fn keep_node_policies(&mut self, ours: &Self) -> Result<(), Rejected> {
         if self.feature_level < KEEPS_POLICIES_LEVEL || !ours.is_same_mesh(self) {
             return Ok(());
@@ -114,7 +114,8 @@ impl MeshState {
         }
         self.nodes.remove(name);
         if self.feature_level >= SERIALS_LEVEL {
-            // what its services hold would last for a day
+            // Also revoke the node's service certificates, which would otherwise stay valid for up
+            // to a day.
             let what = Revoked::Serial(serials_of(&node.key));
             self.revoke(&Revocation { what, ..denied.clone() })?;
         }
@@ -206,8 +207,8 @@ impl MeshState {
                 entry.instances.remove(node);
             }
         }
-        // an empty entry stays while there is room: its revision tells the last removal to those who
-        // watch. Afterwards `services_forgotten` does, for all of them.
+        // An empty entry is kept while there is room, so that its revision tells subscribers about
+        // the removal. After eviction, `services_forgotten` serves that purpose.
     }
 
     fn touch_node(&mut self, name: &NodeName) {
@@ -229,7 +230,7 @@ impl MeshState {
     }
 }
 
-/// From which feature level on a node that is removed is refused by its serials too.
+/// The feature level from which removing a node also revokes its certificates by serial.
 const SERIALS_LEVEL: u32 = 2;
-/// From which feature level on a restore leaves what nodes may host as it is.
+/// The feature level from which a restore preserves node policies.
 const KEEPS_POLICIES_LEVEL: u32 = 3;

@@ -1,6 +1,7 @@
-//! A version of policy on trial: taken back unless somebody confirms it in time.
+//! Commit-confirm for policy: a version is rolled back unless it is confirmed in time.
 //!
-//! Whoever leads takes it back, by a command; that a leader is lost in between changes nothing.
+//! The current leader proposes the rollback as a command, so a leader change in between has no
+//! effect.
 
 use std::sync::Arc;
 
@@ -12,20 +13,20 @@ use crate::time::UnixMillis;
 use crate::trust::{Principal, may_write};
 
 impl Trial {
-    /// The trial without the files, which are compared by themselves.
+    /// Returns a copy without the files, which are compared separately.
     pub(super) fn husk(&self) -> Self {
         Self { replaced: OrdMap::new(), ..self.clone() }
     }
 }
 
 impl MeshState {
-    /// What a leader has to propose at `now` about the version on trial, if anything.
+    /// Returns the rollback command if the pending version is overdue at `now`.
     pub fn overdue(&self, now: UnixMillis) -> Option<CommandKind> {
         let trial = self.policy.trial.as_ref().filter(|trial| trial.until <= now)?;
         Some(CommandKind::EndTrial1(EndTrial1 { version: trial.version, keep: false }))
     }
 
-    /// Refuses changes of policy while a version is on trial: taking that back would undo them.
+    /// Rejects policy changes while a version is pending, because its rollback would undo them.
     pub(super) fn refuse_on_trial(&self) -> Result<(), Rejected> {
         self.policy.trial.as_ref().map_or(Ok(()), |trial| {
             let (version, until) = (trial.version, trial.until);
@@ -33,7 +34,8 @@ impl MeshState {
         })
     }
 
-    /// Puts the version in force on trial `until` then; it replaced some of the files `before`.
+    /// Marks the active version as pending until `until`. `before` holds the files from before that
+    /// version.
     pub(super) fn try_version(
         &mut self, before: &OrdMap<String, Arc<FileInForce>>, until: UnixMillis,
     ) {
@@ -45,7 +47,8 @@ impl MeshState {
         self.policy.trial = Some(Arc::new(Trial { version, until, replaced }));
     }
 
-    /// An operator may end a trial at any time, a server only by taking back what is overdue.
+    /// Confirms or rolls back the pending version. A user can do either at any time, but a server
+    /// can only roll back an overdue version.
     pub(super) fn end_trial(
         &mut self, by: &Principal, end: &EndTrial1, at: UnixMillis,
     ) -> Result<Outcome, Rejected> {
@@ -71,7 +74,7 @@ impl MeshState {
         Ok(Outcome::Policy { revision: self.revision, version: self.policy.version })
     }
 
-    /// Whether `by` may write all that the trial is about.
+    /// Checks that `by` may write every service that the pending version changed.
     fn check_trial(&self, by: &Principal, trial: &Trial) -> Result<(), Rejected> {
         let now = trial.replaced.keys().filter_map(|name| self.policy.files.get(name));
         let before = trial.replaced.values().flatten();
@@ -84,7 +87,8 @@ impl MeshState {
         }
     }
 
-    /// The set is the one that was checked when it came into force: nothing else changed since.
+    /// Rolls back a pending version. The resulting files need no check, because they were checked
+    /// when first applied and nothing else has changed since.
     pub(super) fn take_back(&mut self, trial: &Trial, by: &Principal, why: &str) {
         let files = self.policy.files.clone();
         self.policy.version += 1;

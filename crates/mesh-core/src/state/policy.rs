@@ -1,4 +1,4 @@
-//! Policy versions: files in, what they say per service out.
+//! Applies policy files as new versions, and indexes them by service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use crate::time::UnixMillis;
 use crate::trust::{Principal, may_write};
 
 impl MeshState {
-    /// The checks of [`text::check`] run here, on the whole set, because two applies may each be
-    /// sound and not fit together. A change of what they refuse is a new feature level.
+    /// Applies policy files. `text::check` runs here on the whole set, because two applies can each
+    /// be valid and still conflict. Changing what it rejects requires a new feature level.
     pub(super) fn apply_policy(
         &mut self, by: &Principal, apply: &ApplyPolicy1, at: UnixMillis,
     ) -> Result<Outcome, Rejected> {
@@ -66,11 +66,12 @@ impl MeshState {
         Ok(Outcome::Policy { revision, version: now + 1 })
     }
 
-    /// The proxy options of `service`, if it sets any. They change only with its table's file.
+    /// Returns the proxy options of `service`, if it sets any. They change only when the file with
+    /// the service's table does.
     pub fn options(&self, service: &ServiceName) -> Option<&ServiceOptions> {
         let table = self.policy.services.get(service)?.service.as_ref()?;
         let objects = &self.policy.files.get(&table.origin.file)?.file.objects;
-        // Objects are in the order of their lines, and one file may have thousands.
+        // Objects are sorted by line, and one file can have thousands, so use a binary search.
         let line = table.origin.line;
         let from = objects.partition_point(|object| object.origin().line < line);
         let mut on_line = objects.iter().skip(from).take_while(|one| one.origin().line == line);
@@ -80,7 +81,7 @@ impl MeshState {
         })
     }
 
-    /// Rebuilds what policy says per service, and marks the services for which that changed.
+    /// Rebuilds the per-service policy index, and marks the services whose policy changed.
     pub(super) fn index_policy(&mut self) {
         let mut next: BTreeMap<ServiceName, PolicyOfService> = BTreeMap::new();
         for in_force in self.policy.files.values() {
@@ -91,7 +92,7 @@ impl MeshState {
                         entry.service = Some(policy.clone());
                         entry.service_version = in_force.version;
                     }
-                    // Found in the service's file: see `MeshState::options`.
+                    // Options are looked up in the service's file. See `MeshState::options`.
                     PolicyObject::Options(_) => {}
                     PolicyObject::Rule(rule) => entry.rules.push((rule.clone(), in_force.version)),
                     PolicyObject::External(external) => {
@@ -122,8 +123,8 @@ impl MeshState {
         }
     }
 
-    /// When there are too many services: forgets those of which policy says nothing any more, the
-    /// oldest first, and more than has to be, for it looks at all of them.
+    /// If there are too many services, evicts the oldest of those that no longer have policy. It
+    /// evicts extra entries, because each run scans all of them.
     fn forget_silent_services(&mut self) {
         const SPARE: usize = limits::SERVICES_MAX / 16;
         let over = self.policy.services.len().saturating_sub(limits::SERVICES_MAX);
@@ -140,11 +141,11 @@ impl MeshState {
     }
 }
 
-/// The first name that two of `files` have.
+/// Returns the first duplicate file name.
 fn given_twice(files: &[PolicyFile]) -> Option<&str> {
     let mut seen = BTreeSet::new();
     files.iter().map(|file| file.name.as_str()).find(|name| !seen.insert(*name))
 }
 
-/// From which feature level on services that policy spoke of once make room for others.
+/// The feature level from which services that no longer have policy are evicted.
 const FORGETS_LEVEL: u32 = 3;

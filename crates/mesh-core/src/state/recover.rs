@@ -1,4 +1,4 @@
-//! Going on from what one server has, when a majority is lost.
+//! Recovery from a single server's state after quorum is lost.
 
 use std::sync::Arc;
 
@@ -11,11 +11,11 @@ use crate::revision::Revision;
 use crate::trust::{Revocation, Revoked};
 
 impl MeshState {
-    /// This state with `me` among its servers, under a new id: all that are on record are lost, and the
-    /// key of one that had its name is denied.
+    /// Returns this state with `me` added as a server under a new ID, for when all recorded servers
+    /// are lost. If a lost server had the same name, its key is revoked.
     ///
     /// # Errors
-    /// [`Rejected`] if the deny list is full.
+    /// Returns `Rejected` if the deny list is full.
     pub fn with_newcomer(&self, mut me: ServerRecord) -> Result<Self, Rejected> {
         let mut next = self.clone();
         next.server_id_last = next.server_id_last.saturating_add(SERVER_IDS_SKIPPED);
@@ -31,12 +31,13 @@ impl MeshState {
         Ok(next)
     }
 
-    /// This state as the beginning of a cluster of which `me` is the only server: in `epoch`, after
-    /// the entry `index`. The other servers are forgotten and their keys denied, so that none of
-    /// them is believed should it come back.
+    /// Returns this state as the start of a cluster in which `me` is the only server, at `epoch`
+    /// and log `index`. The other servers are removed and their keys revoked, so that they are not
+    /// trusted if they return.
     ///
     /// # Errors
-    /// [`Rejected`] if `me` is not on record, or `epoch` is not above this state's.
+    /// Returns `Rejected` if `me` is not a known server, or `epoch` is not higher than this
+    /// state's.
     pub fn recovered(&self, me: &ServerName, epoch: u64, index: u64) -> Result<Self, Rejected> {
         if !self.servers.contains_key(me) {
             return Err(not_found("server", me));
@@ -47,8 +48,9 @@ impl MeshState {
         }
         let mut next = self.clone();
         next.revision = Revision::new(epoch, index);
-        // Servers that joined after what this one knows have ids above its last. None of them is on
-        // record or denied, and one whose id it did not give out would be taken for a newer leader.
+        // Servers that joined after this state was saved have higher IDs, and are neither recorded
+        // nor revoked. Skip those IDs, because a server with an ID that was not yet assigned would
+        // be mistaken for a newer leader.
         next.server_id_last = next.server_id_last.saturating_add(SERVER_IDS_SKIPPED);
         next.addresses.skip();
         let lost: Vec<_> = self.servers.values().filter(|server| server.name != *me).collect();
@@ -63,7 +65,7 @@ impl MeshState {
         }
         next.record_recovery(me, &names);
         next.touch_all();
-        // a resource of the catalog or of policy that nobody changed is of the new epoch, too
+        // Unchanged catalog and policy resources must move to the new epoch too.
         next.nodes = std::mem::take(&mut next.nodes)
             .into_iter()
             .map(|(name, mut node)| {

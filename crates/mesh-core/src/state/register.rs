@@ -1,7 +1,8 @@
-//! Registrations: a node says which instances it has.
+//! Instance registration by nodes.
 //!
-//! Other commands change a copy of the state, which is dropped if they are rejected. Registrations
-//! come in bursts, and one that cannot fail is made in place (docs/decisions/0020-durable-writes.md).
+//! Other commands modify a copy of the state, which is discarded if they are rejected.
+//! Registrations arrive in bursts, so one that cannot fail is applied in place
+//! (docs/internals/decisions/0020-durable-writes.md).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,8 +23,9 @@ impl MeshState {
         at_most("number of instances on the node", hosted, limits::INSTANCES_PER_NODE_MAX)
     }
 
-    /// Whether `sync` is good, is within the limits even if all in it is new, and needs no address:
-    /// the services that it removes from have theirs, as all have that have instances.
+    /// Returns whether `sync` cannot fail: it is valid, stays within the limits even if every
+    /// instance is new, and needs no new address. Services that it removes from have instances, and
+    /// so already have addresses.
     pub(super) fn is_sure(&self, sync: &SyncInstances1) -> bool {
         let added = sync.upsert.len();
         self.services.len() + added <= limits::SERVICES_MAX
@@ -32,7 +34,7 @@ impl MeshState {
             && self.check_sync(sync).is_ok()
     }
 
-    /// Makes and audits the `sync` of `command`, which [is sure](Self::is_sure).
+    /// Applies and audits `sync` in place. `can_sync_in_place` must be true for it.
     pub(super) fn sync_in_place(&mut self, sync: &SyncInstances1, command: &Command) {
         let before = audit_format::named(self, sync);
         self.write_sync(sync);
@@ -83,8 +85,8 @@ impl MeshState {
         self.hosted_on(node).iter().map(|(_, here)| here.len()).sum()
     }
 
-    /// When there are too many services: forgets those that have no instances, the oldest first, and
-    /// more than has to be, for it looks at all of them.
+    /// If there are too many services, evicts the oldest of those without instances. It evicts
+    /// extra entries, because each run scans all of them.
     fn forget_empty_services(&mut self) {
         const SPARE: usize = limits::SERVICES_MAX / 16;
         let over = self.services.len().saturating_sub(limits::SERVICES_MAX);

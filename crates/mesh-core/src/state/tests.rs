@@ -1,4 +1,5 @@
-//! `apply`, command by command. `World::apply` checks of every rejection that it changed nothing.
+//! Tests of `apply` for each command. `World::apply` checks that every rejection leaves the state
+//! unchanged.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod access;
@@ -59,7 +60,7 @@ fn init_happens_once_and_first() {
 }
 
 #[test]
-fn the_clock_and_the_revision_never_fall() {
+fn clock_and_revision_never_decrease() {
     let mut world = World::new();
     world.at = UnixMillis(START.0 - 5);
     world.done(&admin(), CommandKind::CreateToken1(token("t", join_node(None, &[]))));
@@ -68,7 +69,7 @@ fn the_clock_and_the_revision_never_fall() {
 }
 
 #[test]
-fn feature_levels_rise() {
+fn feature_level_only_increases() {
     let mut world = World::new();
     let early = rejected(world.apply(&server(), CommandKind::SetFeatureLevel1(2)));
     let behind = Rejected::ServerBehind { server: name("ctl-1"), speaks: 1, level: 2 };
@@ -84,7 +85,7 @@ fn feature_levels_rise() {
 }
 
 #[test]
-fn revocations_are_kept_once_and_reach_the_bundle() {
+fn revocations_are_deduplicated_and_reach_the_bundle() {
     let mut world = World::new();
     world.done(&admin(), revoke(Revoked::Serial("0a".to_owned())));
     let first = world.state.trust_modified;
@@ -96,7 +97,7 @@ fn revocations_are_kept_once_and_reach_the_bundle() {
 }
 
 #[test]
-fn names_of_services_are_those_in_use() {
+fn service_names_lists_only_services_in_use() {
     let mut world = World::new();
     world.node("n-1", &["*"], 1);
     world.host("n-1", "i-1", "web", &[]);

@@ -1,4 +1,4 @@
-//! Tokens, enrolment of servers and the deny list.
+//! State transitions for tokens, server enrollment and the deny list.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,7 +34,8 @@ impl MeshState {
         Ok(())
     }
 
-    /// Drops tokens that ended over a day ago: kept that long so that their error can say so.
+    /// Drops tokens that expired more than a day ago. They are kept until then so that errors can
+    /// report the expiry.
     fn forget_expired_tokens(&mut self, now: UnixMillis) {
         const KEPT_MS: u64 = 24 * 3600 * 1000;
         let ended = |token: &Token| now > token.expires_at.plus(KEPT_MS);
@@ -45,8 +46,9 @@ impl MeshState {
         }
     }
 
-    /// Uses up the single-use token `id` for `key`. The same key may repeat itself, so that an
-    /// answer lost on the way does not cost a token; what it enrolled must then be there still.
+    /// Consumes the single-use token `id` for `key`. The same key may retry, so that a lost
+    /// response does not waste the token. In that case the caller must check that the enrolled node
+    /// or server still exists.
     pub(super) fn use_token(
         &mut self, id: &TokenId, secret: &KeyHash, key: &KeyHash, at: UnixMillis,
     ) -> Result<Granted, Rejected> {
@@ -68,10 +70,11 @@ impl MeshState {
         Ok(Granted { grant: token.grant.clone(), used_before: None })
     }
 
-    /// The tokens once `backup` is restored: a use, or a deletion, is not undone by it.
+    /// Returns the tokens after restoring `backup`. A restore undoes neither the use nor the
+    /// deletion of a token.
     pub(super) fn tokens_after_restore(&self, backup: &Self) -> OrdMap<TokenId, Arc<Token>> {
         if self.is_same_mesh(backup) {
-            // the same mesh at an earlier time: what it lacks now was deleted or expired
+            // For the same mesh, any token that only the backup has was deleted or has expired.
             return self.tokens.clone();
         }
         self.tokens.clone().union(backup.tokens.clone())
@@ -103,8 +106,9 @@ impl MeshState {
         self.take_in(enrol)
     }
 
-    /// A name goes to a new key only by a token for just that name: one for any server gives none
-    /// of those in use. The same request again finds the newcomer there, as enrolment does.
+    /// Replaces a server. This requires a token for exactly that name; a token for any server
+    /// cannot take over a name in use. A retry finds the new server already enrolled, as with a
+    /// normal enrollment.
     pub(super) fn replace_server(
         &mut self, replace: &ReplaceServer1, at: UnixMillis,
     ) -> Result<Outcome, Rejected> {
@@ -139,13 +143,13 @@ impl MeshState {
         self.take_in(enrol)
     }
 
-    /// Gives a server an id and a record.
+    /// Assigns an ID to a server and records it.
     fn take_in(&mut self, enrol: &EnrolServer1) -> Result<Outcome, Rejected> {
         let (id, found) = (self.server_id(&enrol.name), format!("server {}", enrol.name));
-        // it would get the key to the CA's keys
+        // A joining server receives the key-encryption key.
         self.refuse_denied(&enrol.key, id.as_ref(), &found)?;
         if enrol.feature_level < self.feature_level {
-            // it could not read what the others write
+            // The server could not decode the log.
             let (now, found) = (self.feature_level, enrol.feature_level);
             return Err(Rejected::FeatureLevel { now, found });
         }
@@ -165,7 +169,8 @@ impl MeshState {
 
     pub(super) fn remove_server(&mut self, name: &ServerName) -> Result<(), Rejected> {
         let server = self.servers.remove(name).ok_or_else(|| not_found("server", name))?;
-        // its certificate outlives its membership: the key is denied, as a removed node's is
+        // The server's certificate outlives its membership, so revoke its key, as for a removed
+        // node.
         self.revoke(&Revocation {
             what: Revoked::Key(server.key),
             at: self.clock,
@@ -185,15 +190,17 @@ impl MeshState {
         Ok(())
     }
 
-    /// Adds to the deny list, full or not.
+    /// Adds to the deny list, ignoring its size limit.
     pub(super) fn deny(&mut self, revocation: Revocation) {
         self.revoked.insert(revocation);
         self.trust_modified = self.revision;
     }
 
-    /// Drops denied keys and serials whose certificates are past use. A leaf lives for a day, and may
-    /// be renewed for 90 more, but not by a node that was removed: of a fleet that grows and shrinks
-    /// by the hour the list holds a day. Identities stay: they can be certified anew.
+    /// Drops revoked keys and serials whose certificates can no longer be used.
+    ///
+    /// A leaf is valid for a day and can be renewed for 90 more, except by a removed node. Entries
+    /// for removed nodes therefore last only a day, which suits autoscaled fleets. Identities are
+    /// never dropped, because new certificates can be issued for them.
     fn forget_old_revocations(&mut self) {
         const KEPT_MS: u64 = 120 * 24 * 3600 * 1000;
         let known: BTreeSet<_> = self.nodes.values().map(|node| serials_of(&node.key)).collect();
@@ -214,7 +221,7 @@ impl MeshState {
         self.revoked = self.revoked.iter().filter(is_kept).cloned().collect();
     }
 
-    /// Refuses to enrol whom the deny list names by key or identity.
+    /// Rejects an enrollment whose key or identity is on the deny list.
     pub(super) fn refuse_denied(
         &self, key: &KeyHash, id: Option<&SpiffeId>, found: &str,
     ) -> Result<(), Rejected> {
@@ -237,7 +244,7 @@ impl MeshState {
     }
 }
 
-/// The serials that `denied` refuses, if they are all those of one node.
+/// Returns the serial pattern of `denied` if it covers all serials of one node.
 fn removed_serials(denied: &Revocation) -> Option<&str> {
     match &denied.what {
         Revoked::Serial(serial) => serial_prefix(serial).map(|_| serial.as_str()),
@@ -245,20 +252,21 @@ fn removed_serials(denied: &Revocation) -> Option<&str> {
     }
 }
 
-/// Nothing lasts for good. In whole days, so that the clocks of two servers need not be one.
+/// Enforces the maximum token lifetime. It compares whole days, to tolerate clock skew between
+/// servers.
 pub(super) fn check_life(token: &Token, now: UnixMillis) -> Result<(), Rejected> {
     const DAY: u64 = 86_400;
     let days = usize::try_from(token.expires_at.since(now) / 1000 / DAY).unwrap_or(usize::MAX);
     at_most("days of the token's life", days, (limits::TOKEN_SECONDS_MAX / DAY) as usize)
 }
 
-/// What a token grants, and when it was used before by the same key.
+/// The grant of a consumed token, and when the same key used it before.
 pub(super) struct Granted {
     pub(super) grant: TokenGrant,
     pub(super) used_before: Option<UnixMillis>,
 }
 
-/// "The token is for ... ".
+/// Creates a `Rejected::TokenScope` error.
 pub(super) fn scope(expected: impl Into<String>, found: impl Into<String>) -> Rejected {
     Rejected::TokenScope { expected: expected.into(), found: found.into() }
 }

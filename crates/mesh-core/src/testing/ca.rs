@@ -1,4 +1,4 @@
-//! CAs, and the commands that rotate them.
+//! Test CAs, and the commands that rotate them.
 
 use super::{Draw, admin, key, server, set_server_level};
 use crate::catalog::KeyHash;
@@ -8,12 +8,12 @@ use crate::rotation::{Cross, Missing, Scope};
 use crate::state::MeshState;
 use crate::trust::{CertAuthority, CertDer, Intermediate, Principal, SealedKey};
 
-/// The anchor number `number`; 0 is that of [`init`].
+/// Returns the root certificate `number`. Root 0 is the one that `init` uses.
 pub fn anchor(number: u8) -> CertDer {
     CertDer(if number == 0 { vec![0xca; 4] } else { vec![0xca, number] })
 }
 
-/// A CA below the anchor `number` that nobody had before `made`.
+/// Returns a CA under the root `number`. `made` makes its intermediates unique.
 pub fn authority(number: u8, made: u8) -> CertAuthority {
     let root = anchor(number);
     let root_key = SealedKey(if number == 0 { vec![0xfe; 4] } else { vec![0xfe, number] });
@@ -26,12 +26,13 @@ pub fn authority(number: u8, made: u8) -> CertAuthority {
     CertAuthority { root, root_key, intermediates }
 }
 
-/// The key of the anchor `number`, certified by `issuer`.
+/// Returns the root `number`, cross-signed by `issuer`.
 pub fn cross(number: u8, issuer: CertDer) -> Cross {
     Cross { cert: CertDer([&[0xcc, number], issuer.0.as_slice()].concat()), issuer }
 }
 
-/// The next rotation of `state`: to the anchor `number`, or to new intermediates.
+/// Returns the command that stages the next rotation of `state`, to the root `number` or to new
+/// intermediates.
 pub fn stage(state: &MeshState, scope: Scope, number: u8) -> CommandKind {
     let next_number = state.ca.as_ref().map_or(0, |life| life.rotations) + 1;
     let made = u8::try_from(next_number % 200).unwrap();
@@ -51,8 +52,8 @@ pub fn stage(state: &MeshState, scope: Scope, number: u8) -> CommandKind {
     CommandKind::StageCa1(Box::new(StageCa1 { number, scope, next, crosses, compromised }))
 }
 
-/// The same to the anchor `number` because the CA in force was compromised, with the keys of its
-/// issuers.
+/// Like `stage` for the root `number`, when the active CA is compromised. `issuers` are the keys to
+/// revoke.
 pub fn replace(state: &MeshState, number: u8, issuers: &[KeyHash]) -> CommandKind {
     match stage(state, Scope::Root, number) {
         CommandKind::StageCa1(stage) => {
@@ -63,12 +64,12 @@ pub fn replace(state: &MeshState, number: u8, issuers: &[KeyHash]) -> CommandKin
     }
 }
 
-/// A step of the rotation `number`.
+/// Returns a step of the rotation `number`.
 pub fn step(number: u64, step: CaStep) -> CommandKind {
     CommandKind::StepCa1(StepCa1 { number, step })
 }
 
-/// Nobody is missing.
+/// Returns an acknowledge step with no missing nodes.
 pub fn acknowledge() -> CaStep {
     CaStep::Acknowledge { missing: Missing::default() }
 }
@@ -78,7 +79,8 @@ pub fn request_anchor() -> CommandKind {
     CommandKind::RequestAnchor1(AnchorRequest1 { key, csr_pem })
 }
 
-/// A step of the CA's rotation that mostly fits; the level that it needs comes first.
+/// Returns a random, usually valid rotation command. If the feature level is too low, it returns a
+/// command that raises it.
 pub(super) fn any_ca(draw: &mut Draw, state: &MeshState) -> (CommandKind, Principal) {
     if state.feature_level < 2 {
         let told = state.servers.values().all(|server| server.feature_level >= 2);

@@ -1,4 +1,4 @@
-//! Commands drawn from a small alphabet of names.
+//! Generates random commands over a small set of names.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -16,7 +16,7 @@ use crate::state::MeshState;
 use crate::time::UnixMillis;
 use crate::trust::{Principal, Revoked, Role, Token, TokenGrant};
 
-/// SplitMix64: no clock, no entropy, the seed is the whole run.
+/// A SplitMix64 generator. The seed determines the whole run.
 pub struct Draw(pub u64);
 
 impl Draw {
@@ -53,7 +53,8 @@ const TEXTS: [&str; 7] = [
     "[[service.web.route]]\nto = [{ subset = \"v2\" }]\n",
 ];
 
-/// A command over few names, so that they meet; sometimes of a principal that may not.
+/// Returns a random command. Few names are used so that commands interact, and the principal is
+/// sometimes unauthorized.
 pub fn command(draw: &mut Draw, state: &MeshState) -> Command {
     let node = draw.pick(&NODES);
     let by = match draw.below(8) {

@@ -1,37 +1,38 @@
-//! [`Diagnostic`]: an error in a text, with its place and an excerpt.
+//! Errors in a source file, with their position and an excerpt.
 
 use std::fmt;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-/// An error in a file, with its place.
+/// An error at a position in a file.
 ///
-/// Prints as `orders.toml:3:1: unknown key ...`, then the line with a caret below.
+/// It prints as `orders.toml:3:1: unknown key ...`, followed by the source line with a caret under
+/// it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Diagnostic {
     /// The file's name, as it was given.
     pub file: String,
-    /// The line, from 1.
+    /// The line number, starting at 1.
     pub line: u32,
-    /// The column, from 1, in characters.
+    /// The column in characters, starting at 1.
     pub column: u32,
-    /// The source line; of a line over 200 characters, the part around the column.
+    /// The source line. For a line over 200 characters, only the part around the column.
     pub excerpt: String,
-    /// Characters of `excerpt` before the place.
+    /// The number of characters in `excerpt` before the error.
     pub indent: u32,
-    /// Characters that are wrong, at least 1.
+    /// The length of the error in characters, at least 1.
     pub width: u32,
     /// What was found and what is expected.
     pub message: String,
-    /// What could help.
+    /// A suggested fix.
     pub hint: Option<String>,
 }
 
 impl Diagnostic {
-    /// A diagnostic about the bytes `span` of `text`, the file `file`, cut to the line where it
-    /// starts.
+    /// Creates a diagnostic for the byte range `span` of `text`, the contents of `file`. The span
+    /// is clipped to its first line.
     pub fn at(file: &str, text: &str, span: Range<usize>, message: String) -> Self {
         Lines::new(file, text).diagnostic(span, message, None)
     }
@@ -41,7 +42,7 @@ impl fmt::Display for Diagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { file, line, column, message, .. } = self;
         writeln!(f, "{file}:{line}:{column}: {message}")?;
-        // A control character could move the terminal's cursor, a tab the caret.
+        // A control character could move the terminal's cursor, and a tab would misalign the caret.
         let plain = |c: char| match c {
             '\t' => ' ',
             c if c.is_control() => char::REPLACEMENT_CHARACTER,
@@ -58,7 +59,7 @@ impl fmt::Display for Diagnostic {
     }
 }
 
-/// A text, with where its lines start.
+/// A text with the offsets of its lines.
 pub(super) struct Lines<'t> {
     file: &'t str,
     text: &'t str,
@@ -75,12 +76,13 @@ impl<'t> Lines<'t> {
         Self { file, text, starts: std::iter::once(0).chain(breaks).collect() }
     }
 
-    /// The line of the byte offset `at`, from 1.
+    /// Returns the 1-based line that contains the byte offset `at`.
     pub(super) fn line_at(&self, at: usize) -> usize {
         self.starts.partition_point(|start| *start <= at)
     }
 
-    /// The text of `line`, from 1, without its end; empty if there is none.
+    /// Returns the text of the 1-based `line` without its line ending, or an empty string if there
+    /// is no such line.
     pub(super) fn line(&self, line: usize) -> &'t str {
         let Some(start) = line.checked_sub(1).and_then(|at| self.starts.get(at)) else { return "" };
         let end = self.starts.get(line).copied().unwrap_or(self.text.len());
@@ -88,28 +90,29 @@ impl<'t> Lines<'t> {
         text.trim_end_matches('\n').trim_end_matches('\r')
     }
 
-    /// How many lines there are, at least 1.
+    /// Returns the number of lines, which is at least 1.
     pub(super) fn count(&self) -> usize {
         self.starts.len()
     }
 
-    /// The text from the byte offset `at`; empty beyond its end, or within a character.
+    /// Returns the text from the byte offset `at`, or an empty string if `at` is past the end or
+    /// inside a character.
     pub(super) fn rest(&self, at: usize) -> &'t str {
         self.text.get(at..).unwrap_or("")
     }
 
-    /// The span of `line`, from 1, without what is blank behind it.
+    /// Returns the span of the 1-based `line`, without trailing whitespace.
     pub(super) fn span_of(&self, line: usize) -> Range<usize> {
         let at = line.checked_sub(1).and_then(|at| self.starts.get(at)).copied().unwrap_or(0);
         at..at + self.line(line).trim_end().len()
     }
 
-    /// The text of a span; empty if the span is not of this text.
+    /// Returns the text of `span`, or an empty string if the span is invalid.
     pub(super) fn span(&self, span: &Range<usize>) -> &'t str {
         self.text.get(span.clone()).unwrap_or("")
     }
 
-    /// A diagnostic about `span`, cut to the line where it starts.
+    /// Creates a diagnostic for `span`, clipped to its first line.
     pub(super) fn diagnostic(
         &self, span: Range<usize>, message: String, hint: Option<String>,
     ) -> Diagnostic {
@@ -139,14 +142,14 @@ impl<'t> Lines<'t> {
         }
     }
 
-    /// A diagnostic about the whole of `line`, from 1.
+    /// Creates a diagnostic for the whole 1-based `line`.
     pub(super) fn about_line(&self, line: u32, message: String) -> Diagnostic {
         self.diagnostic(self.span_of(line as usize), message, None)
     }
 }
 
 impl Diagnostic {
-    /// A diagnostic about the whole of `line`, from 1, of `text`.
+    /// Creates a diagnostic for the whole 1-based `line` of `text`.
     pub(crate) fn about_line(file: &str, text: &str, line: u32, message: String) -> Self {
         Lines::new(file, text).about_line(line, message)
     }

@@ -1,4 +1,4 @@
-//! `meta = { version = "2" }`, of subsets and of instances.
+//! Parses the `meta = { version = "2" }` tables of subsets and instances.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -7,11 +7,11 @@ use super::value::Value;
 use super::walk::Walk;
 use crate::limits::{META_BYTES_MAX, META_KEYS_MAX};
 
-/// Free-form facts of an instance or subset, such as `version = "2"`.
+/// Free-form metadata of an instance or subset, such as `version = "2"`.
 pub type Meta = BTreeMap<String, String>;
 
 impl Walk<'_> {
-    /// `value` as meta: at most [`META_KEYS_MAX`] pairs of texts without control characters.
+    /// Parses `value` as up to `META_KEYS_MAX` pairs of strings without control characters.
     pub(crate) fn meta(&mut self, value: &Value<'_>) -> Meta {
         let expected = "a table such as { version = \"2\" }";
         let Some(table) = self.table("meta", value, expected) else { return Meta::new() };

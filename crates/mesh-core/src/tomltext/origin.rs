@@ -4,14 +4,14 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Where an object stands: the file as applied, and the line of its header, counted from 1.
+/// Where an object is defined: the file as applied, and the line of its header.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Origin"))]
 pub struct Origin {
     /// The name of the policy file, such as `orders.toml`.
     pub file: String,
-    /// The line, from 1.
+    /// The line number, starting at 1.
     pub line: u32,
 }
 

@@ -1,10 +1,10 @@
-//! Errors of TOML itself, in the words of this project where the parser's are too few.
+//! Adds detail to the TOML parser's syntax errors.
 
 use std::ops::Range;
 
 use super::diagnostic::Lines;
 
-/// The span and message of `error`.
+/// Returns the span and message for `error`.
 pub(super) fn explain(
     lines: &Lines<'_>, error: &toml::de::Error, text_len: usize,
 ) -> (Range<usize>, String) {
@@ -27,7 +27,7 @@ pub(super) fn explain(
     }
 }
 
-/// What stands at `span`: its first character, as nobody can mistake it.
+/// Describes the first character of `span` unambiguously.
 fn found(lines: &Lines<'_>, span: &Range<usize>) -> String {
     let rest = lines.rest(span.start);
     if rest.starts_with('\n') || rest.starts_with("\r\n") {
@@ -40,7 +40,8 @@ fn found(lines: &Lines<'_>, span: &Range<usize>) -> String {
     }
 }
 
-/// The first line with more dots than a key may have, which the parser gives no place of.
+/// Finds the first line with too many dots for a key, because the parser reports no position for
+/// that error.
 fn deep_key(lines: &Lines<'_>) -> Option<Range<usize>> {
     let deep = |line: &usize| lines.line(*line).bytes().filter(|b| *b == b'.').count() >= 80;
     let line = (1..=lines.count()).find(deep)?;
@@ -67,13 +68,13 @@ fn place(first: Option<usize>) -> String {
     first.map_or_else(String::new, |line| format!(", first at line {line}"))
 }
 
-/// The name in a header line, such as `service.orders` of `[service.orders]`.
+/// Returns the name in a table header line, such as `service.orders` for `[service.orders]`.
 fn header(line: &str) -> Option<&str> {
     let inner = line.trim_start().strip_prefix('[')?;
     Some(inner.split(']').next().unwrap_or(inner).trim_start_matches('[').trim())
 }
 
-/// Whether `line` gives a value to `key`.
+/// Returns whether `line` assigns a value to `key`.
 fn gives(line: &str, key: &str) -> bool {
     line.trim_start().strip_prefix(key).is_some_and(|rest| rest.trim_start().starts_with('='))
 }

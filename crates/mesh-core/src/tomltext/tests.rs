@@ -41,7 +41,7 @@ fn diagnostics_show_the_line_with_a_caret() {
 }
 
 #[test]
-fn long_and_hostile_lines_are_shown_in_part_and_harmless() {
+fn long_lines_are_clipped_and_escapes_neutralized() {
     let text = format!("{}= \u{1b}[2J", "a".repeat(5_000));
     let at = text.find('=').unwrap();
     let shown = Lines::new("a", &text).diagnostic(at..text.len(), "m".repeat(9_999), None);
@@ -72,7 +72,7 @@ fn bytes_must_be_utf8_of_bounded_length() {
 }
 
 #[test]
-fn nearest_names_only_what_is_close() {
+fn nearest_suggests_only_close_names() {
     let names = ["protocol", "timeout", "access", "to"];
     for (text, want) in [
         ("protocal", Some("protocol")),
@@ -88,7 +88,7 @@ fn nearest_names_only_what_is_close() {
 }
 
 #[test]
-fn written_strings_read_back() {
+fn written_strings_round_trip() {
     for text in
         ["", "plain", "a\"b\\c", "tab\tnl\ncr\rnul\0del\u{7f}", "é\u{85}\u{1f600}", "'''\"\"\""]
     {

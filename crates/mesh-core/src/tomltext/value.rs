@@ -1,4 +1,4 @@
-//! Readers of single values; each reports what is wrong and gives `None`.
+//! Readers for single TOML values. On failure, each reports a diagnostic and returns `None`.
 
 use std::ops::{Range, RangeInclusive};
 use std::str::FromStr;
@@ -9,10 +9,10 @@ use toml::de::{DeTable, DeValue};
 use super::walk::{Walk, nearest};
 use crate::time::{DURATION_UNITS, parse_millis};
 
-/// A value with its place.
+/// A TOML value with its span.
 pub(crate) type Value<'t> = Spanned<DeValue<'t>>;
 
-/// A table with its place: its header's, or that of the braces.
+/// A table with the span of its header or braces.
 #[derive(Clone)]
 pub(crate) struct Table<'a, 't> {
     pub(crate) entries: &'a DeTable<'t>,
@@ -24,14 +24,14 @@ impl<'a, 't> Table<'a, 't> {
         self.entries.get(key)
     }
 
-    /// The table's keys with their places, and its values.
+    /// Iterates over the keys, their spans and their values.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&'a str, Range<usize>, &'a Value<'t>)> {
         self.entries.iter().map(|(key, value)| (key.get_ref().as_ref(), key.span(), value))
     }
 }
 
 impl Walk<'_> {
-    /// `value` as a table; `what` and `expected` are for the message.
+    /// Reads `value` as a table. `what` and `expected` are used in the error message.
     pub(crate) fn table<'a, 't>(
         &mut self, what: &str, value: &'a Value<'t>, expected: &str,
     ) -> Option<Table<'a, 't>> {
@@ -41,7 +41,7 @@ impl Walk<'_> {
         }
     }
 
-    /// `value` as an array of 1 to `max` values.
+    /// Reads `value` as an array of 1 to `max` values.
     pub(crate) fn array<'a, 't>(
         &mut self, what: &str, value: &'a Value<'t>, expected: &str, max: usize,
     ) -> Option<&'a [Value<'t>]> {
@@ -59,7 +59,7 @@ impl Walk<'_> {
         Some(items)
     }
 
-    /// `value` as a string.
+    /// Reads `value` as a string.
     pub(crate) fn string<'a>(
         &mut self, what: &str, value: &'a Value<'_>, expected: &str,
     ) -> Option<&'a str> {
@@ -69,7 +69,7 @@ impl Walk<'_> {
         }
     }
 
-    /// `value` as a string that parses as `T`, whose error speaks for itself.
+    /// Reads `value` as a string and parses it as `T`. A parse error is reported as is.
     pub(crate) fn parsed<T: FromStr<Err: std::fmt::Display>>(
         &mut self, what: &str, value: &Value<'_>, expected: &str,
     ) -> Option<T> {
@@ -77,7 +77,7 @@ impl Walk<'_> {
         self.accept(value.span(), text.parse())
     }
 
-    /// The value of `result`, or its error reported at `span`.
+    /// Unwraps `result`, or reports its error at `span`.
     pub(crate) fn accept<T, E: std::fmt::Display>(
         &mut self, span: Range<usize>, result: Result<T, E>,
     ) -> Option<T> {
@@ -90,7 +90,7 @@ impl Walk<'_> {
         }
     }
 
-    /// `value` as one of `choices`.
+    /// Reads `value` as one of `choices`.
     pub(crate) fn choice<T: Copy>(
         &mut self, what: &str, value: &Value<'_>, choices: &[(&str, T)],
     ) -> Option<T> {
@@ -106,7 +106,7 @@ impl Walk<'_> {
         None
     }
 
-    /// `value` as a whole number within `range`.
+    /// Reads `value` as an integer within `range`.
     pub(crate) fn integer(
         &mut self, what: &str, value: &Value<'_>, range: RangeInclusive<u32>,
     ) -> Option<u32> {
@@ -123,7 +123,7 @@ impl Walk<'_> {
         }
     }
 
-    /// `value` as a duration within `range`, in milliseconds.
+    /// Reads `value` as a duration within `range`, in milliseconds.
     pub(crate) fn duration(
         &mut self, what: &str, value: &Value<'_>, range: RangeInclusive<u64>,
     ) -> Option<u64> {
@@ -139,7 +139,7 @@ impl Walk<'_> {
         self.mismatch(what, value, &format!("{least} to {most}"))
     }
 
-    /// Reports that `what` is `value`, which is not `expected`.
+    /// Reports that `what` is `value` rather than `expected`.
     pub(crate) fn mismatch<T>(
         &mut self, what: &str, value: &Value<'_>, expected: &str,
     ) -> Option<T> {
@@ -149,7 +149,7 @@ impl Walk<'_> {
     }
 }
 
-/// `"a", "b" or "c"`.
+/// Formats `names` as `"a", "b" or "c"`.
 pub(super) fn one_of(names: &[&str]) -> String {
     let quoted: Vec<String> = names.iter().map(|name| format!("{name:?}")).collect();
     match quoted.split_last() {
@@ -159,7 +159,7 @@ pub(super) fn one_of(names: &[&str]) -> String {
     }
 }
 
-/// The value as a message shows it.
+/// Describes a value for an error message.
 fn describe(value: &Value<'_>) -> String {
     match value.get_ref() {
         DeValue::String(text) => match text.char_indices().nth(80) {
@@ -180,13 +180,13 @@ fn describe(value: &Value<'_>) -> String {
 /// durations either, so that an older release can still read them after a downgrade.
 const UNITS: &[(&str, u64)] = DURATION_UNITS.split_at(4).0;
 
-/// The milliseconds of `250ms`, `2s`, `1m` or `1h`: digits and one unit, nothing else.
+/// Parses digits followed by one unit, such as `250ms`, `2s`, `1m` or `1h`, into milliseconds.
 pub(super) fn parse_duration(text: &str) -> Option<u64> {
     let unit = text.trim_start_matches(|c: char| c.is_ascii_digit());
     parse_millis(text).filter(|_| UNITS.iter().any(|(name, _)| *name == unit))
 }
 
-/// The shortest text that [`parse_duration`] reads as `ms` milliseconds.
+/// Returns the shortest string that `parse_duration` reads as `ms` milliseconds.
 pub(crate) fn format_duration(ms: u64) -> String {
     let fits = |(_, scale): &&(&str, u64)| ms >= *scale && ms.is_multiple_of(*scale);
     match UNITS.iter().rev().find(fits) {

@@ -1,4 +1,4 @@
-//! [`Walk`]: reads one TOML text and collects what is wrong with it.
+//! Reads one TOML document and collects its errors.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -10,15 +10,15 @@ use super::value::{Table, one_of};
 use super::{Diagnostic, Origin, syntax};
 use crate::limits;
 
-/// Which keys a table may have.
+/// The keys that a table may have.
 pub(crate) struct Keys {
-    /// The keys of this version.
+    /// The keys that this version supports.
     pub(crate) known: &'static [&'static str],
-    /// Keys of the format that this version does not carry out.
+    /// Reserved keys that this version does not support.
     pub(crate) later: &'static [&'static str],
 }
 
-/// The text being read, and what was found wrong.
+/// A TOML document being read, with the errors found so far.
 pub(crate) struct Walk<'t> {
     lines: Lines<'t>,
     text: &'t str,
@@ -33,14 +33,16 @@ struct Found {
     hint: Option<String>,
 }
 
-/// More than are shown, so that the first of the text are among them.
+/// The number of errors to collect. It exceeds the number shown, so that the earliest in the file
+/// are among them.
 const FOUND_MAX: usize = 20 * limits::DIAGNOSTICS_MAX;
 
 impl<'t> Walk<'t> {
-    /// Reads `text` with `read`; its value counts only if nothing was wrong.
+    /// Parses `text` and calls `read` on its root table. The result is returned only if there were
+    /// no errors.
     ///
     /// # Errors
-    /// Up to [`limits::DIAGNOSTICS_MAX`] diagnostics, in the order of the text.
+    /// Returns up to `DIAGNOSTICS_MAX` diagnostics, in source order.
     pub(crate) fn read<T>(
         file: &'t str, text: &'t str, read: impl FnOnce(&mut Self, &Table<'_, 't>) -> T,
     ) -> Result<T, Vec<Diagnostic>> {
@@ -48,7 +50,7 @@ impl<'t> Walk<'t> {
         let (root, mut errors) = DeTable::parse_recoverable(text);
         let lines = Lines::new(file, text);
         errors.sort_by_key(|error| error.span().map_or(text.len(), |span| span.start));
-        // Whatever comes after these is not shown, so it need not be explained.
+        // Later errors are never shown, so skip explaining them.
         let syntax = errors
             .iter()
             .take(limits::DIAGNOSTICS_MAX)
@@ -68,7 +70,7 @@ impl<'t> Walk<'t> {
         self.error_with_hint(span, message, None);
     }
 
-    /// Reports an error at `span`, with what could help.
+    /// Reports an error at `span`, with an optional hint.
     pub(crate) fn error_with_hint(
         &mut self, span: Range<usize>, message: String, hint: Option<String>,
     ) {
@@ -77,20 +79,20 @@ impl<'t> Walk<'t> {
         }
     }
 
-    /// Reports something that is not there; silent after syntax errors, which may have cost it.
+    /// Reports a missing item, unless there were syntax errors that may have caused it.
     pub(crate) fn missing(&mut self, span: Range<usize>, message: String) {
         if self.syntax.is_empty() {
             self.error(span, message);
         }
     }
 
-    /// Where `span` starts, as an origin.
+    /// Returns the origin of the start of `span`.
     pub(crate) fn origin(&self, span: &Range<usize>) -> Origin {
         let line = u32::try_from(self.lines.line_at(span.start)).unwrap_or(u32::MAX);
         Origin { file: self.file.to_owned(), line }
     }
 
-    /// Reports the keys of `table` that are not of `keys`.
+    /// Reports each key of `table` that is not in `keys`.
     pub(crate) fn keys(&mut self, table: &Table<'_, '_>, keys: &Keys) {
         for (key, span, _) in table.iter() {
             if keys.known.contains(&key) {
@@ -100,7 +102,7 @@ impl<'t> Walk<'t> {
         }
     }
 
-    /// Reports `key`, which is not known here.
+    /// Reports an unknown or reserved `key`.
     pub(crate) fn unknown(&mut self, key: &str, span: Range<usize>, keys: &Keys) {
         if keys.later.contains(&key) {
             let message = format!("{key:?} is not supported in this version");
@@ -118,7 +120,7 @@ impl<'t> Walk<'t> {
     fn finish(self) -> Vec<Diagnostic> {
         let line = |found: &Found| self.lines.line_at(found.span.start);
         let broken: BTreeSet<usize> = self.syntax.iter().map(line).collect();
-        // Past a broken header the keys would be blamed on the wrong table.
+        // After a broken table header, keys would be attributed to the wrong table.
         let headers = broken.iter().any(|at| self.lines.line(*at).trim_start().starts_with('['));
         let mut all = self.syntax;
         let lines = &self.lines;
@@ -139,10 +141,11 @@ impl<'t> Walk<'t> {
     }
 }
 
-/// Refuses what need not be parsed; `len` is that of the whole file.
+/// Rejects an oversized file or a byte order mark before parsing. `len` is the size of the whole
+/// file.
 pub(super) fn refuse_at_sight(file: &str, text: &str, len: usize) -> Result<(), Vec<Diagnostic>> {
     let max = limits::POLICY_FILE_BYTES_MAX;
-    // Who reads a file stops one byte past the bound.
+    // File readers stop one byte past the limit, so the real size is unknown.
     let message = if len == max + 1 {
         format!("file has more than {max} bytes, expected at most that")
     } else if len > max {
@@ -158,7 +161,7 @@ pub(super) fn refuse_at_sight(file: &str, text: &str, len: usize) -> Result<(), 
     Err(vec![Lines::new(file, &first).diagnostic(0..1, message, None)])
 }
 
-/// The one of `names` that `text` was most likely meant to be, if any is close.
+/// Returns the name in `names` that is closest to `text`, if any is close enough.
 pub(super) fn nearest<'n>(text: &str, names: &[&'n str]) -> Option<&'n str> {
     if text.len() > 64 {
         return None;

@@ -1,8 +1,8 @@
-//! Writers of single TOML values, on one line each.
+//! Formats single TOML values on one line.
 
 use std::fmt::Write;
 
-/// `text` as a basic string.
+/// Formats `text` as a basic string.
 pub(crate) fn string(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');
@@ -21,18 +21,18 @@ pub(crate) fn string(text: &str) -> String {
     out
 }
 
-/// `text` as a key, bare where it can be.
+/// Formats `text` as a key, unquoted if possible.
 pub(crate) fn key(text: &str) -> String {
     let bare = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-');
     if !text.is_empty() && text.bytes().all(bare) { text.to_owned() } else { string(text) }
 }
 
-/// `[a, b]` of values already written.
+/// Formats already formatted values as `[a, b]`.
 pub(crate) fn list(items: impl IntoIterator<Item = String>) -> String {
     format!("[{}]", items.into_iter().collect::<Vec<_>>().join(", "))
 }
 
-/// `{ key = value, ... }` of values already written.
+/// Formats already formatted values as `{ key = value, ... }`.
 pub(crate) fn inline<K: AsRef<str>>(pairs: impl IntoIterator<Item = (K, String)>) -> String {
     let pairs: Vec<String> =
         pairs.into_iter().map(|(k, value)| format!("{} = {value}", key(k.as_ref()))).collect();

@@ -1,5 +1,5 @@
-//! The request asked about, as agents admit it: one host, a canonical path, and no header that they
-//! drop.
+//! Normalizes the request to explain as agents would: one host, a canonical path, and no stripped
+//! headers.
 
 use super::{WhyBackend, WhyHttp};
 use crate::inspect::visible_path;
@@ -10,23 +10,23 @@ use crate::route::Found;
 use crate::state::MeshState;
 use crate::{compile, path};
 
-/// The header by which routes and rules name the host.
+/// The header by which routes and rules match the host.
 pub(super) const HOST: &str = "host";
 
-/// A request as it is admitted.
+/// A request after normalization.
 pub(super) struct Canonical<'a> {
     pub(super) method: &'a str,
     pub(super) before: &'a str,
     pub(super) path: String,
     pub(super) query: Option<&'a str>,
-    /// The host is always among them.
+    /// The headers, which always include the host.
     pub(super) headers: Vec<(String, Vec<u8>)>,
-    /// Whether nobody said for which host the request is.
+    /// Whether the query gave no host, so that the service's name was assumed.
     is_host_assumed: bool,
 }
 
 impl<'a> Canonical<'a> {
-    /// `http`, as a call of `service`; one that names no host is for the service's name.
+    /// Normalizes `http` as a request to `service`. The host defaults to the service's name.
     pub(super) fn of(http: &'a WhyHttp, service: &ServiceName, is_trusted_proxy: bool) -> Self {
         let (before, query) = match http.path.split_once('?') {
             Some((path, query)) => (path, Some(query)),
@@ -49,7 +49,7 @@ impl<'a> Canonical<'a> {
         }
     }
 
-    /// Says for which host the request was taken, if nobody said so and it makes a difference.
+    /// Returns a note about the assumed host, if none was given and the host affects the result.
     pub(super) fn note(
         &self, state: &MeshState, routes: &ServiceRoutes, found: &Found<'_>, to: &[WhyBackend],
     ) -> Option<String> {
@@ -61,18 +61,18 @@ impl<'a> Canonical<'a> {
     }
 }
 
-/// The host as agents forward it: in lower case, with its port if it gives one.
+/// Returns the host as agents forward it: lowercase, with its port if it has one.
 fn canonical(host: &str) -> String {
     match path::host_and_port(host) {
         Ok((name, Some(port))) => format!("{name}:{port}"),
         Ok((name, None)) => name.into_owned(),
-        // no agent lets it pass, so no rule is about it
+        // Agents reject such a host, so no rule can match it.
         Err(_) => host.to_owned(),
     }
 }
 
-/// Whether a route of the service called, the answer that the caller's agent gives, or a rule or
-/// limit of who is called in the end goes by the host.
+/// Returns whether the host affects a route of the destination service, a redirect, or a rule or
+/// limit of a backend.
 fn host_matters(
     state: &MeshState, routes: &ServiceRoutes, found: &Found<'_>, to: &[WhyBackend],
 ) -> bool {

@@ -1,4 +1,4 @@
-//! What the caller's agent does to a request besides choosing where it goes, in words.
+//! Describes the route actions that the caller's agent applies to a request.
 
 use super::AccessRequest;
 use super::normalize::HOST;
@@ -14,24 +14,24 @@ use crate::resource::{CompiledRoute, ServiceRoutes};
 use crate::route::{Found, RouteRequest};
 use crate::state::MeshState;
 
-/// Who calls, as the callee's agent tells the application.
+/// The header in which the destination's agent passes the caller's identity to the application.
 const CALLER: &str = "x-mesh-caller";
-/// Marks copies.
+/// The header that marks mirrored requests.
 const MIRROR: &str = "x-mesh-mirror";
 
-/// A request as it goes on, and what was done to it.
+/// A request after its route actions, with a description of each.
 pub(super) struct Steered {
-    /// Canonical.
+    /// The canonical path.
     pub(super) path: String,
-    /// Names in lower case.
+    /// The headers, with lowercase names.
     pub(super) headers: Vec<(String, Vec<u8>)>,
-    /// Whether it does not go on at all: it is answered.
+    /// Whether the agent responds directly instead of forwarding.
     pub(super) answered: bool,
-    /// In the order in which it is done.
+    /// The actions, in the order in which they are applied.
     pub(super) steps: Vec<String>,
 }
 
-/// What becomes of `request`, which `found` takes.
+/// Applies the actions of the route `found` to `request`.
 pub(super) fn steered(
     found: &Found<'_>, routes: &ServiceRoutes, request: &RouteRequest<'_>,
 ) -> Result<Steered, PathError> {
@@ -45,7 +45,7 @@ pub(super) fn steered(
     if let Found::Route(route) = found {
         steered.by(route, request)?;
     }
-    // the callee's agent says who calls before it decides
+    // The destination's agent adds the caller header before authorizing.
     steered.headers.push((CALLER.to_owned(), request.caller.to_string().into_bytes()));
     Ok(steered)
 }
@@ -69,7 +69,7 @@ impl Steered {
             }
             if let Some(host) = &rewrite.host {
                 self.steps.push(format!("its host becomes {host}"));
-                // rules look at the new one
+                // Rules see the rewritten host.
                 self.headers.retain(|(name, _)| name != HOST);
                 self.headers.push((HOST.to_owned(), host.clone().into_bytes()));
             }
@@ -92,7 +92,7 @@ impl Steered {
     }
 }
 
-/// What `fault` does to calls of `protocol`.
+/// Describes the effect of `fault` on traffic of `protocol`.
 pub(super) fn failing(fault: &Fault, protocol: Option<Protocol>) -> String {
     let mut parts = Vec::new();
     parts.extend(fault.abort.map(|abort| {
@@ -130,7 +130,7 @@ fn changed(changes: &FieldChanges) -> String {
     removed.chain(set).chain(added).collect::<Vec<_>>().join(", ")
 }
 
-/// Where copies go, and whether they get in: the copy's own service decides.
+/// Describes where mirrored requests go, and whether the rules of that service allow them.
 pub(super) fn copied(
     state: &MeshState, called: &ServiceName, mirror: &Mirror, asking: &AccessRequest<'_>,
 ) -> Option<String> {

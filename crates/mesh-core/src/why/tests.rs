@@ -1,4 +1,4 @@
-//! The answers for a small mesh.
+//! Tests of `why` on a small mesh.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use super::*;
@@ -65,7 +65,7 @@ fn ask(world: &World, from: &str, to: &str, http: Option<(&str, &str)>) -> WhyAn
 }
 
 #[test]
-fn calls_out_of_the_mesh_need_a_rule_and_no_endpoint() {
+fn external_service_needs_rule_but_no_endpoint() {
     let mut world = world();
     let mail = "[external.mail]\nhosts = [\"a.example:25\"]\n[[allow.mail]]\nfrom = [\"web\"]\n";
     world.policy("mail.toml", mail);
@@ -76,7 +76,7 @@ fn calls_out_of_the_mesh_need_a_rule_and_no_endpoint() {
 }
 
 #[test]
-fn limits_that_count_the_call_are_named() {
+fn applicable_limits_are_listed() {
     let mut world = world();
     let limits = "[[limit.orders]]\nname = \"all\"\nrate = \"100/s\"\nscope = \"mesh\"\n\
         [[limit.orders]]\nname = \"posts\"\nrate = \"9/m\"\nhttp = [{ methods = [\"POST\"] }]\n\
@@ -104,7 +104,7 @@ fn reason(answer: &WhyAnswer) -> String {
 }
 
 #[test]
-fn an_allowed_call_names_rule_file_and_line() {
+fn allowed_request_names_rule_file_and_line() {
     let answer = ask(&world(), "web", "orders", Some(("GET", "/v2/x")));
     assert!(answer.allowed);
     let access::Reason::Rule(rule) = &answer.backends[0].decision.reason else {
@@ -125,7 +125,7 @@ fn an_allowed_call_names_rule_file_and_line() {
 }
 
 #[test]
-fn a_denied_call_says_what_would_have_allowed_it() {
+fn denied_request_lists_rules_that_would_allow_it() {
     let world = world();
     let answer = ask(&world, "batch", "orders", Some(("GET", "/v2/x")));
     assert!(!answer.allowed);
@@ -143,7 +143,7 @@ fn a_denied_call_says_what_would_have_allowed_it() {
 }
 
 #[test]
-fn the_path_is_judged_as_it_is_forwarded() {
+fn canonical_path_is_authorized() {
     let world = world();
     let cases = [
         ("/v2/x", "/v2/x", "allow.orders/readers"),
@@ -165,7 +165,7 @@ fn the_path_is_judged_as_it_is_forwarded() {
 }
 
 #[test]
-fn a_service_nobody_knows_is_denied_and_noted() {
+fn unknown_service_is_denied_with_note() {
     let answer = ask(&world(), "web", "nowhere", None);
     assert!(!answer.allowed);
     assert_eq!((reason(&answer).as_str(), answer.protocol), ("default", None));
@@ -176,13 +176,14 @@ fn a_service_nobody_knows_is_denied_and_noted() {
 }
 
 #[test]
-fn opaque_services_do_not_tell_requests_apart() {
+fn opaque_services_ignore_http_details() {
     let world = world();
     let answer = ask(&world, "web", "db", Some(("GET", "/a/../b")));
     assert!(answer.allowed);
     assert_eq!((answer.path_before, answer.path_after), (None, None));
     assert!(answer.notes[0].starts_with("db declares no HTTP protocol"), "{:?}", answer.notes);
-    // an HTTP service asked about without a request: no HTTP allow grants, an HTTP deny refuses
+    // For an HTTP service with no request given, HTTP allow rules do not match and HTTP deny rules
+    // do.
     let answer = ask(&world, "web", "orders", None);
     assert_eq!((answer.allowed, reason(&answer).as_str()), (false, "deny.orders/no-admin"));
     assert!(answer.notes[0].starts_with("orders speaks HTTP"), "{:?}", answer.notes);
@@ -191,7 +192,7 @@ fn opaque_services_do_not_tell_requests_apart() {
 }
 
 #[test]
-fn endpoints_that_are_out_say_why() {
+fn unusable_endpoints_give_reason() {
     let mut world = world();
     world.host("n-3", "orders-3", "orders", &[("version", "2")]);
     world.done(&agent("n-2"), set_health("n-2", &[("orders-2", Health::Critical)]));
@@ -218,7 +219,7 @@ fn endpoints_that_are_out_say_why() {
 }
 
 #[test]
-fn every_backend_with_a_share_must_take_the_call() {
+fn every_weighted_backend_must_allow_request() {
     let mut world = world();
     let split = |weight: u32| {
         let to = format!(
@@ -253,7 +254,7 @@ fn each_backend_has_the_circuit_of_its_own_service() {
 }
 
 #[test]
-fn a_denied_identity_is_refused_before_any_rule() {
+fn revoked_identity_is_denied_regardless_of_rules() {
     let mut world = world();
     let web: SpiffeId = name("spiffe://td.mesh.internal/ns/default/dc/dc1/svc/web");
     world.done(&admin(), revoke(Revoked::Identity(web.clone())));
@@ -264,7 +265,7 @@ fn a_denied_identity_is_refused_before_any_rule() {
 }
 
 #[test]
-fn callers_of_any_kind_can_be_asked_about() {
+fn node_and_spiffe_callers_are_supported() {
     let world = world();
     let node = WhyQuery { from: WhyCaller::Node(name("n-1")), ..asked("web", "db", None) };
     assert!(why(&world.state, &node).unwrap().allowed);
@@ -274,7 +275,7 @@ fn callers_of_any_kind_can_be_asked_about() {
 }
 
 #[test]
-fn a_fault_is_told_in_the_words_of_its_protocol() {
+fn fault_description_depends_on_protocol() {
     for (protocol, http, want) in [
         ("tcp", None, "on purpose 5 % are refused"),
         ("http", Some(("GET", "/")), "on purpose 5 % fail with 503"),
@@ -324,7 +325,7 @@ http = [{ header = { x-any = { present = true } } }]
 "#;
 
 #[test]
-fn a_steered_call_is_decided_as_it_comes_out() {
+fn request_is_authorized_after_route_actions() {
     let mut world = world();
     world.host("n-1", "shop-1", "shop", &[]);
     world.policy("shop.toml", STEERED);
@@ -388,7 +389,7 @@ http = [{ header = { host = "inner.example" } }]
 "#;
 
 #[test]
-fn rules_see_the_host_and_the_headers_that_agents_pass_on() {
+fn rules_see_host_and_forwarded_headers() {
     let mut world = world();
     world.policy("shop.toml", HOSTS);
     type Case = (&'static str, &'static [(&'static str, &'static str)], &'static str, usize);
@@ -438,7 +439,7 @@ http = [{ header = { x-mesh-caller = { present = true }, x-mesh-mirror = "1" } }
 "#;
 
 #[test]
-fn rules_see_what_agents_say_of_a_call() {
+fn rules_see_headers_added_by_agents() {
     let mut world = world();
     world.policy("shop.toml", TOLD);
     for (caller, want) in [("web", "allow.shop/web"), ("batch", "default")] {
@@ -449,7 +450,7 @@ fn rules_see_what_agents_say_of_a_call() {
 }
 
 #[test]
-fn weight_zone_and_balancer_are_shown_and_connections_are_split() {
+fn tcp_split_shows_weight_zone_and_balancer() {
     let mut world = world();
     let mut heavy = crate::testing::spec("db-1", "db", &[("version", "17")]);
     heavy.weight = 300;

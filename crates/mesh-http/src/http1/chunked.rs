@@ -1,4 +1,4 @@
-//! The chunked coding (RFC 9112 §7.1), read by a state machine that takes one spelling only.
+//! A strict state machine for decoding the chunked transfer coding (RFC 9112 §7.1).
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -7,12 +7,12 @@ use crate::limits::{CHUNK_LINE_FREE, CHUNK_LINE_MAX, CHUNK_LINES_EXCESS_MAX, HEA
 use crate::message::{Fields, is_value};
 use crate::trailers;
 
-/// Where a chunked body is read.
+/// A decoder for a chunked body.
 #[derive(Debug)]
 pub(super) struct Chunked {
     state: State,
     trailers: Parsing,
-    /// Bytes of size lines beyond what the data warrants.
+    /// Bytes of size lines in excess of what the amount of data justifies.
     excess: u64,
 }
 
@@ -22,22 +22,22 @@ enum State {
     Size,
     /// Within a chunk, with bytes still to come.
     Data(u64),
-    /// Before the CRLF behind a chunk.
+    /// Before the CRLF that follows a chunk.
     DataEnd,
     /// After the last chunk. Holds the number of bytes already searched for the end of the trailers.
     Trailers(usize),
-    /// After all of it.
+    /// After the end of the body.
     End,
 }
 
-/// What a step gave.
+/// The result of one decoding step.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Bytes are wanted.
+    /// More input is needed.
     More,
-    /// Data.
+    /// Body data.
     Data(Bytes),
-    /// The trailers that may be forwarded, if there were any; nothing follows.
+    /// The end of the body, with any trailers that may be forwarded.
     End(Option<Fields>),
 }
 
@@ -46,10 +46,10 @@ impl Chunked {
         Self { state: State::Size, trailers, excess: 0 }
     }
 
-    /// Takes what it can from `input`.
+    /// Decodes the next piece of `input`.
     ///
     /// # Errors
-    /// What is no chunked body; nothing more can be read then.
+    /// Fails on invalid chunked encoding, after which nothing more can be read.
     pub(super) fn step(&mut self, input: &mut BytesMut) -> Result<Step, &'static str> {
         loop {
             match self.state {
@@ -82,7 +82,7 @@ impl Chunked {
         }
     }
 
-    /// A size line: hexadecimal digits, and perhaps an extension, which is dropped.
+    /// Parses a size line: hexadecimal digits and an optional extension, which is discarded.
     fn size(&mut self, input: &mut BytesMut) -> Result<Option<u64>, &'static str> {
         let window = input.get(..CHUNK_LINE_MAX).unwrap_or(input);
         let Some(lf) = window.iter().position(|b| *b == b'\n') else {
@@ -130,7 +130,7 @@ impl Chunked {
 
 const LONG_LINE: &str = "a chunk's size line is too long";
 
-/// The trailers that may be forwarded.
+/// Parses the trailers and returns those that may be forwarded.
 fn forwarded(bytes: &[u8], preserve_case: bool) -> Result<Option<Fields>, &'static str> {
     let lines = bytes.iter().filter(|byte| **byte == b'\n').count();
     let mut fields = vec![httparse::EMPTY_HEADER; lines.min(HEADERS_MAX)];
@@ -150,7 +150,7 @@ mod tests {
 
     use super::*;
 
-    /// All that `bytes` hold, given in parts that end at `cuts`.
+    /// Decodes `bytes`, delivered in pieces that end at `cuts`.
     fn read(bytes: &[u8], cuts: &[usize]) -> Result<(Vec<u8>, Option<Fields>, usize), String> {
         let mut chunked = Chunked::new(Parsing::DEFAULT);
         let (mut input, mut data) = (BytesMut::new(), Vec::new());
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_become_bytes() {
+    fn chunks_are_decoded() {
         let text = b"5\r\nhello\r\n0a;x=y\r\n, 12345678\r\n0\r\nX-Sum: 7\r\nHost: evil\r\n\r\nGET";
         let (data, trailers, left) = read(text, &[]).unwrap();
         assert_eq!(data, b"hello, 12345678");
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn b_smug_other_spellings_of_chunks_are_refused() {
+    fn smuggling_malformed_chunks_are_rejected() {
         let cases: &[&[u8]] = &[
             b"0x1\r\na\r\n0\r\n\r\n",
             b"+1\r\na\r\n0\r\n\r\n",
@@ -231,7 +231,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_read_does_not_depend_on_how_it_arrives(
+        fn decoding_is_independent_of_input_splits(
             chunks in prop::collection::vec(prop::collection::vec(any::<u8>(), 1..40), 0..8),
             trailer in any::<bool>(),
             cuts in prop::collection::vec(any::<usize>(), 0..20),
@@ -249,7 +249,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_make_it_panic_or_depend_on_their_cuts(
+        fn arbitrary_input_never_panics_or_depends_on_splits(
             bytes in prop::collection::vec(prop::sample::select(b"0123aF\r\n;:x \0".to_vec()), 0..60),
             cuts in prop::collection::vec(any::<usize>(), 0..20),
         ) {

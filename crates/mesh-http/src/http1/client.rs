@@ -1,4 +1,4 @@
-//! [`Client`]: calls to applications over connections that are kept, without a task for each.
+//! An HTTP/1.1 client for applications. It pools connections and needs no task per connection.
 
 mod download;
 mod pool;
@@ -40,21 +40,21 @@ impl Transport for TcpStream {
     }
 }
 
-/// The connections to applications on this host, kept while idle.
+/// An HTTP/1.1 client with a pool of idle connections to applications on this host.
 #[derive(Debug)]
 pub struct Client<IO = TcpStream>(Pool<IO>);
 
-/// What an application made of a request.
+/// An application's response to a request.
 #[derive(Debug)]
 pub enum Sent<IO = TcpStream> {
-    /// It answered.
+    /// A regular response.
     Answered(Response<RecvBody>),
-    /// It answered 101: the connection leaves HTTP for the protocol that was asked for.
+    /// A 101 response. The connection switches to the requested protocol.
     Switched(Response<Raw<IO>>),
 }
 
 impl<IO> Sent<IO> {
-    /// The status of the answer.
+    /// Returns the response status.
     pub fn status(&self) -> StatusCode {
         match self {
             Self::Answered(response) => response.status,
@@ -62,7 +62,7 @@ impl<IO> Sent<IO> {
         }
     }
 
-    /// The answer, if it is one of HTTP.
+    /// Returns the response, unless the connection switched protocols.
     pub fn answer(&self) -> Option<&Response<RecvBody>> {
         match self {
             Self::Answered(response) => Some(response),
@@ -72,7 +72,7 @@ impl<IO> Sent<IO> {
 }
 
 impl<IO: Transport> Sent<IO> {
-    /// The same over what `change` makes of its transport.
+    /// Maps the transport of a switched connection with `change`.
     pub fn over<T>(self, change: impl FnOnce(IO) -> T) -> Sent<T> {
         match self {
             Self::Answered(response) => Sent::Answered(response),
@@ -81,26 +81,26 @@ impl<IO: Transport> Sent<IO> {
     }
 }
 
-/// Why an application did not answer.
+/// Why a request to an application got no response.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendError {
-    /// It saw nothing of the request.
+    /// The connection failed, so the application saw nothing of the request.
     #[error("cannot connect to the application on {address}")]
     Connect {
-        /// Where.
+        /// The application's address.
         address: SocketAddr,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// It closed the connection before it answered.
+    /// The application closed the connection before responding.
     #[error("the application closed the connection before it answered")]
     Closed,
-    /// The request's body broke off.
+    /// The request body was aborted.
     #[error("the request broke off: {0}")]
     Request(String),
-    /// What it sent is no answer that has one reading.
+    /// The response is malformed or ambiguous.
     #[error("the application's answer is malformed: {0}")]
     Answer(&'static str),
 }
@@ -112,28 +112,30 @@ impl<IO> Default for Client<IO> {
 }
 
 impl Client {
-    /// Sends `request`, in origin form, to the application on `address`. A kept connection that
-    /// turns out to be closed is replaced, unless the application may have acted on the request. One
-    /// with the field `upgrade` may be answered 101, no other.
+    /// Sends `request`, in origin form, to the application on `address`.
+    ///
+    /// If a pooled connection turns out to be closed, the request is retried on a new one, unless
+    /// the application may have acted on it. A 101 response is only accepted for a request with an
+    /// `upgrade` header.
     ///
     /// # Errors
-    /// [`SendError`]
+    /// Returns `SendError` if there is no valid response.
     pub fn send<B>(
         self: &Arc<Self>, address: SocketAddr, request: Request<B>,
     ) -> impl Future<Output = Result<Sent, SendError>>
     where
         B: Body + Send + 'static,
     {
-        // no `async fn`, which holds its arguments twice
+        // Not an `async fn`, which would store its arguments twice.
         self.send_by(address, request, async move || connect(address).await)
     }
 }
 
 impl<IO: Transport> Client<IO> {
-    /// [`Client::send`] over a connection that `connect` makes where none to `address` is kept.
+    /// Like `send`, but calls `connect` if no connection to `address` is pooled.
     ///
     /// # Errors
-    /// [`SendError`]
+    /// Returns `SendError` if there is no valid response.
     pub async fn send_by<B>(
         self: &Arc<Self>, address: SocketAddr, request: Request<B>,
         connect: impl AsyncFnOnce() -> Result<IO, SendError>,
@@ -144,7 +146,7 @@ impl<IO: Transport> Client<IO> {
         self.send_to(Upstream::at(address), request, connect).await
     }
 
-    /// [`Client::send_by`], as `upstream` says.
+    /// Like `send_by`, with the options in `upstream`.
     pub fn send_to<B>(
         self: &Arc<Self>, upstream: Upstream<'_>, request: Request<B>,
         connect: impl AsyncFnOnce() -> Result<IO, SendError>,
@@ -176,7 +178,7 @@ impl<IO: Transport> Client<IO> {
                     outcome => return outcome.map_err(|(why, _)| why),
                 };
             }
-            // boxed, for most calls find a connection
+            // Boxed, because most requests find a pooled connection.
             let stream = Box::pin(connect()).await?;
             call.exchange(Box::new(State::new(stream)), interim).await.map_err(|(why, _)| why)
         }
@@ -187,7 +189,7 @@ impl<IO: Transport> Client<IO> {
         self.0.close(key);
     }
 
-    /// Closes what was idle for too long, and forgets applications that have nothing else.
+    /// Closes connections that were idle for too long, and removes empty pool entries.
     pub fn prune(&self) {
         self.0.prune();
     }
@@ -196,7 +198,7 @@ impl<IO: Transport> Client<IO> {
 /// Connects to the application on `address`.
 ///
 /// # Errors
-/// [`SendError::Connect`]
+/// Returns `SendError::Connect` on failure or timeout.
 pub async fn connect(address: SocketAddr) -> Result<TcpStream, SendError> {
     let failed = |source| SendError::Connect { address, source };
     let connecting = timeout(APP_CONNECT, TcpStream::connect(address)).await;
@@ -206,18 +208,18 @@ pub async fn connect(address: SocketAddr) -> Result<TcpStream, SendError> {
     Ok(stream)
 }
 
-/// How the body of a request ends, and a head that says so.
+/// Chooses the framing of a request body and sets the headers to match.
 fn frame(method: &Method, fields: &mut Fields, body: &impl Body) -> Ending {
     fields.remove(name::TRANSFER_ENCODING);
     if let Some(length) = settle_length(fields) {
         return Ending::Length(length);
     }
     if !body.is_end() {
-        // said in so many words, or a GET would lose its body
+        // Declare the encoding explicitly, or a GET would lose its body.
         fields.set(name::TRANSFER_ENCODING, b"chunked");
         return Ending::Chunked;
     }
-    // RFC 9110 §8.6: methods that mean something by a body say when there is none
+    // RFC 9110 §8.6: methods that define a meaning for a body declare when it is empty.
     if [Method::POST, Method::PUT, Method::PATCH].contains(method) {
         fields.set(name::CONTENT_LENGTH, b"0");
     }
@@ -234,7 +236,7 @@ fn put_head(out: &mut BytesMut, method: &Method, target: &str, fields: &Fields) 
     out.put_slice(b"\r\n");
 }
 
-/// A request on its way.
+/// A request in flight.
 struct Call<B, IO> {
     client: Arc<Client<IO>>,
     key: PoolKey,
@@ -247,13 +249,13 @@ struct Call<B, IO> {
     upload: Upload<B>,
 }
 
-/// The body of a request, as far as it was not sent yet.
+/// The unsent part of a request body.
 struct Upload<B> {
     body: B,
     writer: Writer,
-    /// The application takes no more of it; it may answer all the same.
+    /// The application stopped accepting the body. It may still respond.
     broken: bool,
-    /// How many parts of it were read.
+    /// The number of parts read from the body.
     parts: u64,
 }
 
@@ -262,17 +264,18 @@ where
     B: Body + Send + 'static,
     IO: Transport,
 {
-    /// Whether the application lacked a body that is still all here: it cannot have acted.
+    /// Returns whether the request has a body of which nothing was consumed, in which case the
+    /// application cannot have acted on it.
     fn is_whole(&self) -> bool {
         self.upload.parts == 0 && !self.upload.writer.ended
     }
 
-    /// Sends the request on `state` and waits for the answer's head. Gives the call back if
-    /// nothing of an answer came.
+    /// Sends the request on `state` and waits for the response head. If the connection closes
+    /// before any response bytes arrive, the request is returned for a retry.
     async fn exchange(
         mut self, mut state: Box<State<IO>>, interim: &dyn Interim,
     ) -> Result<Sent<IO>, (SendError, Option<Self>)> {
-        // one that was tried on a closed connection begins anew
+        // Reset this for a retry after a closed connection.
         self.upload.broken = false;
         put_head(state.output.buffer(), &self.method, &self.target, &self.fields);
         let (mut looked, mut informed) = (0, false);
@@ -313,7 +316,7 @@ where
         }
     }
 
-    /// The connection as the application sees it now, if it was asked to.
+    /// Validates a 101 response against the request and returns the raw connection.
     async fn switched(
         mut self, mut state: Box<State<IO>>, reply: Reply,
     ) -> Result<Response<Raw<IO>>, SendError> {
@@ -350,12 +353,13 @@ where
     }
 }
 
-/// An answer that another one follows. 101 is the last: what follows it is no HTTP.
+/// Returns whether another response follows this one. A 101 is final, because what follows it is
+/// not HTTP.
 fn is_preliminary(status: StatusCode) -> bool {
     status.is_informational() && status != StatusCode::SWITCHING_PROTOCOLS
 }
 
-/// Takes an answer's head off the input, if all of it is there.
+/// Takes a response head from the input, if it is complete.
 fn take_reply(
     input: &mut BytesMut, looked: &mut usize, method: &Method, parsing: Parsing,
 ) -> Result<Option<Reply>, &'static str> {
@@ -375,7 +379,7 @@ impl<B> Upload<B>
 where
     B: Body,
 {
-    /// Sends what can be sent; ready once all of it was.
+    /// Sends as much of the body as possible. Ready once all of it is sent.
     fn poll<IO: Transport>(
         &mut self, state: &mut State<IO>, cx: &mut Context<'_>,
     ) -> Poll<Result<(), String>> {
@@ -393,7 +397,7 @@ where
                 return Poll::Pending;
             }
             match ready!(state.poll_flush(cx)) {
-                // it may have answered before it closed
+                // The application may have responded before it closed.
                 Err(_) => self.broken = true,
                 Ok(()) if self.writer.ended => return Poll::Ready(Ok(())),
                 Ok(()) if waits => return Poll::Pending,

@@ -1,4 +1,4 @@
-//! [`Conn`]: a transport with what was read and not yet taken, and what is to be written.
+//! An HTTP/1.1 connection: a transport with its read and write buffers.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -28,64 +28,64 @@ use crate::{Interim, Transport, poll_write_slices};
 /// A connection, shared with the body that is read from it.
 pub(super) struct Conn<IO>(Mutex<State<IO>>);
 
-/// Reading and writing do not share a waker: a body may be read by another task than the one that
-/// writes.
+/// The state of a connection. Reading and writing use separate wakers, because the body may be read
+/// by a different task than the one that writes.
 pub(super) struct State<IO> {
     pub(super) io: IO,
-    /// Read and not yet taken.
+    /// Bytes that were read but not consumed yet.
     pub(super) input: BytesMut,
     pub(super) output: Output,
     body: Remaining,
-    /// Counts exchanges, so that the body of an earlier one takes nothing of a later.
+    /// Counts exchanges, so that the body of an earlier one cannot consume data of a later one.
     turn: u64,
-    /// `100 Continue` is owed before the body is waited for.
+    /// `100 Continue` must be sent before waiting for the body.
     continues: bool,
     /// The client holds its body back until it is sent `100 Continue`.
     awaits_continue: bool,
     /// Interim responses may be sent: the client speaks HTTP/1.1 and has no final response yet.
     takes_interim: bool,
-    /// The client said that this request is its last.
+    /// The client announced that this request is its last.
     is_last: bool,
-    /// Nobody reads the rest of the body.
+    /// The body's reader was dropped.
     is_abandoned: bool,
     /// When to check again that a client whose input has ended is still there.
     half_closed: Option<Pin<Box<Sleep>>>,
-    /// Waits for the body: to be woken when it gives nothing any more.
+    /// The task waiting for the body, which is woken when the exchange ends.
     reader: Option<Waker>,
-    /// Waits for the client to leave: to be woken once the body was read.
+    /// The task waiting for the client to disconnect, which is woken once the body is read.
     watcher: Option<Waker>,
 }
 
-/// What is still to come of the body under way.
+/// The unread remainder of the current body.
 #[derive(Debug)]
 enum Remaining {
     Nothing,
     Length(u64),
     /// Boxed, so that an idle connection stays small.
     Chunked(Box<Chunked>),
-    /// All until the other side closes.
+    /// Everything until the peer closes.
     Close,
-    /// It can no longer be read.
+    /// The body can no longer be read.
     Failed(BodyError),
 }
 
-/// What is to be written, in this order.
+/// Pending output, in the order of the fields.
 #[derive(Debug, Default)]
 pub(super) struct Output {
     first: BytesMut,
-    /// Data that is written where it lies.
+    /// Data that is written without copying.
     data: Bytes,
     then: BytesMut,
 }
 
 impl Output {
-    /// Where what is copied goes.
+    /// Returns the buffer to append to.
     pub(super) fn buffer(&mut self) -> &mut BytesMut {
         if self.data.is_empty() { &mut self.first } else { &mut self.then }
     }
 
-    /// Adds data; large data is not copied. At most one call between two flushes once
-    /// [`Output::is_full`].
+    /// Appends data, without copying if it is large. Once `is_full` is true, call this at most once
+    /// before flushing.
     pub(super) fn data(&mut self, data: Bytes) {
         if data.len() < COPIED_MAX || !self.data.is_empty() {
             self.buffer().extend_from_slice(&data);
@@ -94,7 +94,8 @@ impl Output {
         }
     }
 
-    /// Whether to write before more is added: it would go ahead of a rest of `then`.
+    /// Returns whether the caller must flush before adding more, which could otherwise overtake the
+    /// remainder of `then`.
     pub(super) fn is_full(&self) -> bool {
         !self.data.is_empty() || !self.then.is_empty() || self.first.len() >= GATHERED_MAX
     }
@@ -105,7 +106,7 @@ impl Output {
 
     fn advance(&mut self, mut len: usize) {
         let first = len.min(self.first.len());
-        // an advance takes of the capacity
+        // `advance` would reduce the capacity, so clear when possible.
         if first == self.first.len() {
             self.first.clear()
         } else {
@@ -115,7 +116,7 @@ impl Output {
         let data = len.min(self.data.len());
         self.data.advance(data);
         if self.data.is_empty() {
-            // lets go of the buffer it was read into
+            // Release the buffer that the data was read into.
             self.data = Bytes::new();
         }
         self.then.advance(len - data);
@@ -135,7 +136,8 @@ impl<IO: Transport> Conn<IO> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What it is once it left HTTP; nothing while somebody still reads a body from it.
+    /// Converts the connection for use outside of HTTP. Returns `None` while a body still refers to
+    /// it.
     pub(super) fn into_raw(self: Arc<Self>) -> Option<Raw<IO>> {
         let state = Arc::into_inner(self)?.0.into_inner();
         Some(state.unwrap_or_else(PoisonError::into_inner).into_raw())
@@ -182,7 +184,7 @@ impl<IO: Transport> Source for Conn<IO> {
     }
 }
 
-/// What is put into the output here is written by the task that waits for the final response.
+/// Output queued here is written by the task that waits for the final response.
 impl<IO: Transport> Interim for Conn<IO> {
     fn send(&self, status: StatusCode, fields: Fields) {
         let mut state = self.lock();
@@ -231,7 +233,7 @@ impl<IO: Transport> State<IO> {
         }
     }
 
-    /// Expects a body that ends as `ending` says.
+    /// Starts receiving a body with the framing `ending`.
     pub(super) fn receives(&mut self, ending: Ending, trailers: Parsing) {
         self.body = match ending {
             Ending::None | Ending::Length(0) => Remaining::Nothing,
@@ -241,17 +243,17 @@ impl<IO: Transport> State<IO> {
         };
     }
 
-    /// Whether the body was read to its end.
+    /// Returns whether the body was read to its end.
     pub(super) fn is_read(&self) -> bool {
         matches!(self.body, Remaining::Nothing)
     }
 
-    /// Whether more of the body can be read.
+    /// Returns whether more of the body can be read.
     fn is_read_from(&self) -> bool {
         !matches!(self.body, Remaining::Nothing | Remaining::Failed(_))
     }
 
-    /// What is wrong with the body, if its framing is broken.
+    /// Returns the body's framing error, if any.
     pub(super) fn malformed(&self) -> Option<&'static str> {
         match self.body {
             Remaining::Failed(BodyError::Malformed(why)) => Some(why),
@@ -259,12 +261,12 @@ impl<IO: Transport> State<IO> {
         }
     }
 
-    /// Whether nothing is to be read or written any more, and nothing came that nobody asked for.
+    /// Returns whether there is nothing left to read or write, and no unsolicited input.
     pub(super) fn is_at_rest(&self) -> bool {
         self.is_read() && self.input.is_empty() && self.output.is_empty()
     }
 
-    /// Begins the exchange of the request with `head`; the exchange's number.
+    /// Begins the exchange for the request with `head`, and returns its number.
     pub(super) fn begin(&mut self, head: &Head, trailers: impl FnOnce() -> Parsing) -> u64 {
         self.turn += 1;
         self.continues = head.expects_continue && self.input.is_empty();
@@ -279,24 +281,26 @@ impl<IO: Transport> State<IO> {
         self.turn
     }
 
-    /// Ends the exchange: its body gives nothing any more. Whether all of it was read.
+    /// Ends the exchange, after which its body yields no more data. Returns whether the body was
+    /// fully read.
     pub(super) fn finish(&mut self) -> bool {
         self.turn += 1;
         wake(&mut self.reader);
         self.is_read()
     }
 
-    /// From now on an answer is under way, and `100 Continue` comes too late.
+    /// Marks the final response as started, so that no interim response is sent any more.
     pub(super) fn answers(&mut self) {
         (self.continues, self.takes_interim) = (false, false);
     }
 
-    /// Whether the client was never told to send its body, so that nobody knows whether it will.
+    /// Returns whether the client is still waiting for `100 Continue`, in which case it is unknown
+    /// whether it will send its body.
     pub(super) fn awaits_continue(&self) -> bool {
         self.awaits_continue
     }
 
-    /// Ready once the body has ended or failed, or nobody reads it any more.
+    /// Ready once the body has ended, failed or been abandoned.
     pub(super) fn poll_reader_done(&mut self, cx: &Context<'_>) -> Poll<()> {
         if self.is_abandoned || !self.is_read_from() {
             return Poll::Ready(());
@@ -305,7 +309,7 @@ impl<IO: Transport> State<IO> {
         Poll::Pending
     }
 
-    /// The whole body, if it came with its head.
+    /// Returns the whole body, if it arrived with the head.
     pub(super) fn take_whole(&mut self) -> Option<Bytes> {
         let Remaining::Length(length) = self.body else { return None };
         let len = usize::try_from(length).ok().filter(|len| *len <= self.input.len())?;
@@ -313,7 +317,7 @@ impl<IO: Transport> State<IO> {
         Some(self.input.split_to(len).freeze())
     }
 
-    /// Reads at rest, into a buffer on the stack: what rests holds none.
+    /// Reads through a buffer on the stack, so that an idle connection holds no heap buffer.
     pub(super) fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let mut space = [const { std::mem::MaybeUninit::uninit() }; HEAD_READ_SIZE];
         let mut read = ReadBuf::uninit(&mut space);
@@ -322,8 +326,8 @@ impl<IO: Transport> State<IO> {
         Poll::Ready(Ok(read.filled().len()))
     }
 
-    /// Ready once the client is gone. Takes what further requests it sends meanwhile, within
-    /// bounds; while a body is still to be read, its reader sees the end.
+    /// Ready once the client has disconnected. Buffers pipelined requests meanwhile, up to a limit.
+    /// While a body is still being read, its reader detects the disconnect.
     pub(super) fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.is_read_from() {
             keep(&mut self.watcher, cx);
@@ -342,8 +346,8 @@ impl<IO: Transport> State<IO> {
         Poll::Pending
     }
 
-    /// After the end of the client's input: ready once it no longer reads either. Where the transport
-    /// cannot tell, only a client that announced its last request is taken to be half-closed.
+    /// After EOF from the client: ready once it has stopped reading too. If the transport cannot
+    /// tell, only a client that announced its last request counts as half-closed.
     #[cold]
     fn poll_fully_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
@@ -359,7 +363,7 @@ impl<IO: Transport> State<IO> {
         }
     }
 
-    /// Writes what is to be written.
+    /// Writes all pending output.
     pub(super) fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.output.is_empty() {
             let slices = self.output.slices();
@@ -371,13 +375,13 @@ impl<IO: Transport> State<IO> {
         Pin::new(&mut self.io).poll_flush(cx)
     }
 
-    /// The connection as it is outside of HTTP. What was to be written must have been.
+    /// Converts the connection for use outside of HTTP. The output must already be flushed.
     pub(super) fn into_raw(self) -> Raw<IO> {
         debug_assert!(self.output.is_empty(), "the last head was sent");
         Raw::after(self.io, self.input)
     }
 
-    /// Gives the memory of empty buffers back.
+    /// Releases the memory of empty buffers.
     pub(super) fn rest(&mut self) {
         if self.input.is_empty() {
             self.input = BytesMut::new();
@@ -423,7 +427,7 @@ impl<IO: Transport> State<IO> {
         }
     }
 
-    /// Reads more of the body, having told the client that it is wanted.
+    /// Reads more of the body, after sending `100 Continue` if it is due.
     fn poll_more(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         if self.continues {
             if self.output.is_empty() {
@@ -432,16 +436,17 @@ impl<IO: Transport> State<IO> {
             match self.poll_flush(cx) {
                 Poll::Ready(Ok(())) => (self.continues, self.awaits_continue) = (false, false),
                 Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
-                // the rest of it goes out once there is room, or before the answer
+                // The remainder is written when the socket has capacity, or before the response.
                 Poll::Pending => {}
             }
         }
-        // parts of a body share a buffer until it is full, or a byte at a time would take one each
+        // Body parts share a buffer until it is full. Otherwise a client that sends single bytes
+        // would cause one allocation each.
         if self.input.capacity() - self.input.len() < READ_LEAST {
             self.input.reserve(READ_SIZE);
         }
         let read = poll_read_buf(Pin::new(&mut self.io), cx, &mut self.input);
-        // one that is waited for may be waited for long: it holds no buffer, if nobody shares it
+        // The wait may be long, so release the buffer unless it is shared.
         if read.is_pending() && self.input.is_empty() && self.input.try_reclaim(READ_SIZE) {
             self.input = BytesMut::new();
         }
@@ -455,7 +460,8 @@ mod tests {
     use super::*;
     use crate::http1::writer::Writer;
 
-    /// What a transport gets that takes `step` bytes at a time, if more is put whenever it may be.
+    /// Returns the bytes received by a transport that accepts `step` bytes at a time, with the
+    /// output refilled whenever allowed.
     fn written(chunks: &[Bytes], step: usize) -> BytesMut {
         let (mut output, mut writer) = (Output::default(), Writer::new(Ending::Chunked, false));
         let (mut chunks, mut wire) = (chunks.iter().cloned(), BytesMut::new());
@@ -475,11 +481,11 @@ mod tests {
     }
 
     #[test]
-    fn chunks_leave_in_order_however_few_bytes_are_taken_at_a_time() {
+    fn chunks_stay_ordered_under_partial_writes() {
         let lens = [COPIED_MAX, COPIED_MAX + 1, 3, COPIED_MAX, COPIED_MAX];
         let chunks: Vec<Bytes> =
             (b'a'..).zip(lens).map(|(byte, len)| Bytes::from(vec![byte; len])).collect();
-        // so that each byte is the last one taken, the line end behind a chunk too
+        // These steps make every byte the last one of some write, including the CRLF after a chunk.
         for step in (1..=64).chain(COPIED_MAX - 10..COPIED_MAX + 20) {
             let (mut wire, mut parser) = (written(&chunks, step), Chunked::new(Parsing::DEFAULT));
             for chunk in &chunks {

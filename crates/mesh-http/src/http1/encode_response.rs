@@ -1,4 +1,4 @@
-//! Answers as bytes: how their bodies are framed, their heads, their chunks.
+//! Serializes HTTP/1.1 responses: body framing, heads and chunks.
 
 use bytes::{BufMut, BytesMut};
 use http::{Method, StatusCode, Version};
@@ -7,20 +7,20 @@ use crate::Body;
 use crate::framing::{is_plain_number, length_of};
 use crate::message::{Fields, name};
 
-/// How an answer's body ends on the wire.
+/// How a message body is delimited on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ending {
-    /// There is none, whatever the head says.
+    /// There is no body, regardless of the headers.
     None,
-    /// After so many bytes.
+    /// The body has this many bytes.
     Length(u64),
-    /// With a last chunk.
+    /// The body uses chunked encoding.
     Chunked,
-    /// With the connection: the client knows no chunks.
+    /// The body ends when the connection closes, for peers without chunked encoding.
     Close,
 }
 
-/// The request that is answered.
+/// The parts of a request that affect how its response is encoded.
 #[derive(Clone, Debug)]
 pub(super) struct Asked {
     pub(super) method: Method,
@@ -28,20 +28,21 @@ pub(super) struct Asked {
 }
 
 impl Asked {
-    /// Whether an answer of this status is the last thing that is HTTP (RFC 9110 §7.8, §9.3.6).
+    /// Returns whether a response with this status takes the connection out of HTTP (RFC 9110 §7.8,
+    /// §9.3.6).
     pub(super) fn is_left_by(&self, status: StatusCode) -> bool {
         status == StatusCode::SWITCHING_PROTOCOLS
             || (self.method == Method::CONNECT && status.is_success())
     }
 
-    /// Of what is no request.
+    /// Returns a stand-in for a request that could not be parsed.
     pub(super) fn nothing() -> Self {
         Self { method: Method::GET, version: Version::HTTP_11 }
     }
 }
 
-/// Decides how the body ends and makes the head say so; nothing that an application said about its
-/// own connection is left in it.
+/// Chooses the body framing and sets the headers to match. The application's own `Connection` and
+/// `Transfer-Encoding` headers are removed.
 pub(super) fn frame(
     asked: &Asked, status: StatusCode, fields: &mut Fields, body: &impl Body,
 ) -> Ending {
@@ -64,7 +65,7 @@ pub(super) fn frame(
         return Ending::None;
     }
     let known = if body.is_end() { Some(0) } else { body.length() };
-    // HTTP/2 allows trailers after a declared length. HTTP/1.1 has them only after chunks.
+    // HTTP/2 allows trailers after a declared length. HTTP/1.1 has them only with chunked encoding.
     if known.is_none() && asked.version == Version::HTTP_11 && fields.contains(name::TRAILER) {
         fields.remove(name::CONTENT_LENGTH);
         fields.set(name::TRANSFER_ENCODING, b"chunked");
@@ -83,7 +84,8 @@ pub(super) fn frame(
     Ending::Close
 }
 
-/// Puts a head into `out`; `keep` says whether the connection goes on. After 101 it does, as another.
+/// Writes a response head to `out`. `keep` specifies whether the connection stays open. After a 101
+/// it always does, with the new protocol.
 pub(super) fn head(
     out: &mut BytesMut, asked: &Asked, status: StatusCode, fields: &Fields, keep: bool,
 ) {
@@ -100,7 +102,7 @@ pub(super) fn head(
     out.put_slice(b"\r\n");
 }
 
-/// Puts an interim response into `out`.
+/// Writes an interim response to `out`.
 pub(super) fn interim(out: &mut BytesMut, status: StatusCode, fields: &Fields) {
     status_and_fields(out, status, fields);
     out.put_slice(b"\r\n");
@@ -117,7 +119,7 @@ fn status_and_fields(out: &mut BytesMut, status: StatusCode, fields: &Fields) {
     put_fields(out, fields);
 }
 
-/// Puts a chunk's size line into `out`; its data and a CRLF follow.
+/// Writes a chunk's size line to `out`. The caller appends the data and a CRLF.
 pub(super) fn chunk_size(out: &mut BytesMut, len: usize) {
     let mut digits = [0_u8; 16];
     let (mut at, mut left) = (digits.len(), len);
@@ -135,7 +137,7 @@ pub(super) fn chunk_size(out: &mut BytesMut, len: usize) {
     out.put_slice(b"\r\n");
 }
 
-/// Puts the last chunk into `out`, with the trailers behind it.
+/// Writes the last chunk and the trailers to `out`.
 pub(super) fn last_chunk(out: &mut BytesMut, trailers: Option<&Fields>) {
     out.put_slice(b"0\r\n");
     if let Some(trailers) = trailers {
@@ -144,9 +146,9 @@ pub(super) fn last_chunk(out: &mut BytesMut, trailers: Option<&Fields>) {
     out.put_slice(b"\r\n");
 }
 
-/// Puts the lines of `fields` into `out`.
+/// Writes `fields` to `out` as header lines.
 pub(super) fn put_fields(out: &mut BytesMut, fields: &Fields) {
-    // two bytes more a line than in the block
+    // Each line takes two bytes more than in the block.
     out.reserve(fields.block().len() + 2 * fields.len());
     let mut put = |name: &[u8], value: &[u8]| {
         out.put_slice(name);
@@ -170,7 +172,7 @@ mod tests {
     use crate::testing::Parts;
 
     #[test]
-    fn every_answer_ends_in_one_way() {
+    fn every_response_has_unambiguous_framing() {
         let get = Asked::nothing();
         let head = Asked { method: Method::HEAD, ..Asked::nothing() };
         let old = Asked { version: Version::HTTP_10, ..Asked::nothing() };

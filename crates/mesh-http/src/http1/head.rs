@@ -1,4 +1,4 @@
-//! The head of a request, from bytes that hold the whole of it.
+//! Parses a complete HTTP/1.1 request head.
 
 use std::mem::MaybeUninit;
 
@@ -24,11 +24,11 @@ pub(super) struct Head {
     pub(super) expects_continue: bool,
 }
 
-/// Where the head that `bytes` begin with ends, looking from `from` on: the length with its blank
-/// line, or nothing yet.
+/// Searches `bytes` from offset `from` for the end of the head. Returns the head's length including
+/// the blank line, or `None` if it is incomplete.
 ///
 /// # Errors
-/// A line that ends in LF alone: some take it for the end of a line, some do not.
+/// Rejects a bare LF, because parsers disagree on whether it ends a line.
 pub(super) fn end(bytes: &[u8], from: usize) -> Result<Option<usize>, Reject> {
     let mut at = from;
     while let Some(found) = bytes.get(at..).and_then(|rest| rest.iter().position(|b| *b == b'\n')) {
@@ -44,7 +44,7 @@ pub(super) fn end(bytes: &[u8], from: usize) -> Result<Option<usize>, Reject> {
     Ok(None)
 }
 
-/// How the fields of a header section or of trailers are read.
+/// Options for parsing a header or trailer section.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Parsing {
     pub(super) max_bytes: usize,
@@ -58,11 +58,11 @@ impl Parsing {
         Self { max_bytes: crate::HEAD_BYTES_MAX, preserve_case: false };
 }
 
-/// Room for a parser to put fields.
+/// Storage for the parser's header fields.
 pub(super) type Slots<'a, 'b> = &'a mut [MaybeUninit<httparse::Header<'b>>];
 
-/// Runs `parse` with room for the usual number of fields, and again with room for the most if it has
-/// too little.
+/// Runs `parse` with capacity for the usual number of fields, and again with the maximum if that is
+/// not enough.
 pub(super) fn with_slots<'b, T>(
     parse: impl Fn(Slots<'_, 'b>) -> Result<T, Reject>,
 ) -> Result<T, Reject> {
@@ -74,10 +74,10 @@ pub(super) fn with_slots<'b, T>(
     }
 }
 
-/// Reads `bytes`, the whole of a head.
+/// Parses `bytes`, which hold exactly one request head.
 ///
 /// # Errors
-/// What is no request, or has two readings.
+/// Rejects malformed and ambiguous requests.
 pub(super) fn parse(bytes: &[u8], preserve_case: bool) -> Result<Head, Reject> {
     with_slots(|slots| parse_into(bytes, None, preserve_case, slots)).or_else(|reject| {
         // httparse takes only UTF-8 in a target, so it is given one in ASCII of the same length.
@@ -108,7 +108,7 @@ fn parse_into<'b>(
     let method = request.method.and_then(|text| Method::from_bytes(text.as_bytes()).ok());
     let method = method.ok_or(Reject::bad("method is no token"))?;
     let target = target(unmasked.unwrap_or(request.path.unwrap_or_default().as_bytes()))?;
-    // with room for the trace that is added to most
+    // Reserve capacity for the trace header that is added to most requests.
     let fields = fields_of(request.headers, bytes.len() + SPARE_HEADER_BYTES, preserve_case)?;
     let framing = framing::of_request(version, &fields)?;
     let keep_alive = keeps(version, &fields);
@@ -150,13 +150,13 @@ fn target(bytes: &[u8]) -> Result<Target, Reject> {
     let uri = start.parse::<Uri>().ok().filter(|_| !start.contains('#'));
     let uri = uri.filter(|uri| rest.is_empty() || uri.scheme().is_some());
     let uri = uri.ok_or(Reject::bad("target is no path, URI or authority"))?;
-    // A path that is left out is the root (RFC 9110 §4.2.3).
+    // An omitted path means the root (RFC 9110 §4.2.3).
     let root = if rest.starts_with('/') { "" } else { uri.path() };
     let authority = uri.authority().map(|authority| authority.as_str().to_owned());
     Ok(Target { authority, path_and_query: format!("{root}{rest}") })
 }
 
-/// The fields of a head that has `len` bytes.
+/// Converts the parsed fields of a head that is `len` bytes long.
 pub(super) fn fields_of(
     parsed: &[httparse::Header<'_>], len: usize, preserve_case: bool,
 ) -> Result<Fields, Reject> {
@@ -178,7 +178,7 @@ pub(super) fn fields_of(
     Ok(fields)
 }
 
-/// Whether the connection goes on after this message (RFC 9112 §9.3).
+/// Returns whether the connection persists after this message (RFC 9112 §9.3).
 pub(super) fn keeps(version: Version, fields: &Fields) -> bool {
     let says = |option: &str| {
         let values = fields.get_all(name::CONNECTION);
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_head_is_read_whole() {
+    fn simple_head_is_parsed() {
         let head =
             read("POST /a?b=1 HTTP/1.1\r\nHost: orders\r\nContent-Length: 3\r\n\r\n").unwrap();
         assert_eq!((head.method, head.target), (Method::POST, Target::path("/a?b=1")));
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_is_found_however_it_arrives() {
+    fn head_end_is_found_incrementally() {
         let bytes = b"GET / HTTP/1.1\r\nA: b\r\n\r\nGET";
         let mut from = 0;
         for len in 0..bytes.len() {
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn b_smug_heads_with_two_readings_are_refused() {
+    fn smuggling_ambiguous_heads_are_rejected() {
         let cases = [
             ("GET / HTTP/1.1\nHost: a\r\n\r\n", 400),
             ("GET / HTTP/1.1\r\nHost: a\n\r\n", 400),
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_fields_fit_into_a_link() {
+    fn header_names_are_limited_to_255_bytes() {
         for (len, want) in [(255, None), (256, Some(400))] {
             let head = format!("GET / HTTP/1.1\r\n{}: x\r\n\r\n", "a".repeat(len));
             assert_eq!(read(&head).err(), want, "{len}");
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn targets_are_taken_apart() {
+    fn targets_are_split_into_authority_and_path() {
         let cases = [
             ("/a?b=1", None, "/a?b=1"),
             ("//a?", None, "//a?"),
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_are_kept_as_the_version_says() {
+    fn keep_alive_follows_version_and_connection_header() {
         let cases = [
             ("1.1", "", true),
             ("1.1", "Connection: Close\r\n", false),

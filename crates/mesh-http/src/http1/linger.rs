@@ -1,7 +1,8 @@
-//! What the server does with input that still arrives after a response.
+//! Handles input that still arrives after the server has sent its response.
 //!
-//! Closing a socket with unread input makes the kernel send a reset, and the client may then lose the
-//! response (RFC 9112 §9.6). Many clients read nothing until they have written their whole request.
+//! Closing a socket with unread input makes the kernel send a reset, and the client may then lose
+//! the response (RFC 9112 §9.6). Many clients read nothing until they have written their whole
+//! request.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -19,21 +20,22 @@ use crate::limits::{DISCARD_PAUSE, DISCARD_TIME, LINGER, LINGER_BYTES_MAX};
 pub(super) enum Linger {
     /// Only what has already arrived.
     Buffered,
-    /// For a moment: nothing more is expected.
+    /// Briefly, because no more input is expected.
     Briefly,
     /// For as long as an upload may go on after its response.
     Upload,
 }
 
-/// Ends the output.
+/// Shuts down the sending side. Returns whether that succeeded.
 pub(super) async fn shut<IO: Transport>(conn: &Conn<IO>) -> bool {
     let closing = poll_fn(|cx| Pin::new(&mut conn.lock().io).poll_shutdown(cx));
     timeout(LINGER, closing).await.is_ok_and(|closed| closed.is_ok())
 }
 
-/// Ends the output, and discards input for as long as `linger` says.
+/// Shuts down the sending side, then discards input for as long as `linger` specifies.
 pub(super) async fn close<IO: Transport>(conn: &Conn<IO>, linger: Linger) {
-    // A failure shows in the first read, and an output that was already shut is none.
+    // Ignore the result: a real failure shows up in the first read, and a repeated shutdown is
+    // harmless.
     shut(conn).await;
     let (time, pause, mut left) = match linger {
         Linger::Buffered => (LINGER, Duration::ZERO, LINGER_BYTES_MAX),
@@ -61,8 +63,8 @@ pub(super) async fn close<IO: Transport>(conn: &Conn<IO>, linger: Linger) {
     }
 }
 
-/// Lets a request body that was answered early come to its end: its reader goes on for as long as it
-/// wants, and the rest is discarded within the limits of [`Linger::Upload`].
+/// Lets a request body finish after an early response. Its reader continues for as long as it
+/// wants, and the rest is discarded within the limits of `Linger::Upload`.
 pub(super) async fn finish_upload<IO: Transport>(conn: &Conn<IO>) {
     poll_fn(|cx| conn.lock().poll_reader_done(cx)).await;
     let next = || timeout(DISCARD_PAUSE, poll_fn(|cx| conn.lock().poll_body(cx)));

@@ -1,4 +1,4 @@
-//! The head of an application's answer, from bytes that hold the whole of it.
+//! Parses a complete HTTP/1.1 response head from an application.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::Reject;
 use crate::framing::{is_plain_number, length_of};
 use crate::message::{Fields, name};
 
-/// The head of an answer.
+/// A response head.
 #[derive(Debug)]
 pub(super) struct Reply {
     pub(super) status: StatusCode,
@@ -21,10 +21,10 @@ pub(super) struct Reply {
     pub(super) keep_alive: bool,
 }
 
-/// Reads `bytes`, the whole of the head of an answer to a request by `method`.
+/// Parses `bytes`, which hold exactly the head of the response to a `method` request.
 ///
 /// # Errors
-/// What is no answer, or has two readings.
+/// Rejects malformed and ambiguous responses.
 pub(super) fn parse(
     bytes: &[u8], method: &Method, preserve_case: bool,
 ) -> Result<Reply, &'static str> {
@@ -73,7 +73,7 @@ fn parse_into<'b>(
     Ok((version, status, fields))
 }
 
-/// How long the application says that it keeps an idle connection (RFC 2068 §19.7.1.1).
+/// Returns the idle timeout that the application announces in `Keep-Alive` (RFC 2068 §19.7.1.1).
 pub(super) fn keep_alive_timeout(fields: &Fields) -> Option<Duration> {
     let mut parameters = fields.get(name::KEEP_ALIVE)?.split(|byte| *byte == b',');
     parameters.find_map(|parameter| {
@@ -83,13 +83,14 @@ pub(super) fn keep_alive_timeout(fields: &Fields) -> Option<Duration> {
     })
 }
 
-/// A 204 that does may well be followed by one, and that would be taken for the next answer.
+/// Returns whether the headers announce a body. A 204 that does so may be followed by one, which
+/// would be mistaken for the next response.
 fn promises_body(fields: &Fields) -> bool {
     let length = fields.get(name::CONTENT_LENGTH);
     fields.contains(name::TRANSFER_ENCODING) || length.is_some_and(|length| length != b"0")
 }
 
-/// RFC 9112 §6.3, but for the readings that are two.
+/// Determines the body framing as in RFC 9112 §6.3, but rejects the ambiguous cases.
 fn ending(
     method: &Method, status: StatusCode, version: Version, fields: &mut Fields,
 ) -> Result<Ending, &'static str> {
@@ -115,7 +116,7 @@ fn ending(
     })
 }
 
-/// The one length; the same said twice becomes one (RFC 9110 §8.6).
+/// Returns the declared length. Identical duplicates are merged (RFC 9110 §8.6).
 fn length(fields: &mut Fields) -> Result<Option<u64>, &'static str> {
     let mut values = fields.get_all(name::CONTENT_LENGTH);
     let Some(first) = values.next() else { return Ok(None) };
@@ -127,7 +128,7 @@ fn length(fields: &mut Fields) -> Result<Option<u64>, &'static str> {
         }
         plain = false;
     }
-    // once, and in one spelling
+    // Rewrite the header so that it appears once, in canonical form.
     if !plain {
         fields.set_number(name::CONTENT_LENGTH, length);
     }
@@ -140,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_answer_is_read_in_one_way() {
+    fn response_framing_is_unambiguous() {
         type Case<'a> = (&'a str, Option<(Ending, bool)>);
         let cases: &[Case<'_>] = &[
             ("1.1 200 OK\r\nContent-Length: 3\r\n", Some((Ending::Length(3), true))),

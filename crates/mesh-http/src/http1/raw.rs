@@ -1,4 +1,4 @@
-//! [`Raw`]: a connection whose bytes are nobody's business any more.
+//! A connection whose bytes are relayed without being parsed.
 
 use std::io;
 use std::pin::Pin;
@@ -9,27 +9,27 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::Transport;
 
-/// A connection that left HTTP, or never spoke it.
+/// A connection that switched away from HTTP, or never used it.
 #[derive(Debug)]
 pub struct Raw<IO> {
     io: IO,
-    /// What was read behind the last head.
+    /// Bytes that were read past the last head.
     early: Bytes,
 }
 
 impl<IO: Transport> Raw<IO> {
-    /// A connection of which nothing was read.
+    /// Wraps a connection from which nothing has been read.
     pub fn new(io: IO) -> Self {
         Self { io, early: Bytes::new() }
     }
 
-    /// The same, carried by what `change` makes of its transport.
+    /// Maps the transport with `change`.
     pub fn map<T>(self, change: impl FnOnce(IO) -> T) -> Raw<T> {
         Raw { io: change(self.io), early: self.early }
     }
 
     pub fn after(io: IO, early: BytesMut) -> Self {
-        // an empty one would hold its buffer
+        // An empty `Bytes` would keep its buffer alive.
         let early = if early.is_empty() { Bytes::new() } else { early.freeze() };
         Self { io, early }
     }

@@ -1,4 +1,5 @@
-//! One connection of a client: request after request, each answered before the next is begun.
+//! Serves one HTTP/1.1 client connection. Each request gets its response before the next one is
+//! started.
 
 use std::future::poll_fn;
 use std::mem;
@@ -25,42 +26,42 @@ use crate::limits::{HEAD_BYTES_MIN, PAUSE, PLACES_MAX};
 use crate::message::{Body, Fields, Request, Response, name};
 use crate::{RecvBody, Reject, Service, Transport};
 
-/// How a connection is served.
+/// Settings for serving a connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Config<'a> {
-    /// How long a connection may rest before a request.
+    /// The idle timeout before a request.
     pub rest: Duration,
-    /// How long a head may take from its first byte on.
+    /// The timeout for a request head, measured from its first byte.
     pub head: Duration,
-    /// Shared with other connections.
+    /// The allocation budget shared with other connections.
     pub places: &'a Places,
 }
 
-/// How many connections keep the memory of their last call for the next one. The others make it
-/// anew, so that many connections with a call now and then do not hold much.
+/// Limits how many connections retain the allocation of their last request for the next one. The
+/// others allocate per request, so that many mostly idle connections use little memory.
 #[derive(Debug, Default)]
 pub struct Places(AtomicUsize);
 
 impl Places {
-    /// None is kept yet.
+    /// Creates a cache with no retained allocations.
     pub const fn new() -> Self {
         Self(AtomicUsize::new(0))
     }
 
-    /// One more, until dropped; none if there are enough.
+    /// Reserves a slot until the result is dropped. Returns `None` at the limit.
     pub fn keep(&self) -> Option<Kept<'_>> {
         let kept = Kept(self);
         (self.0.fetch_add(1, Ordering::Relaxed) < PLACES_MAX).then_some(kept)
     }
 
-    /// How many are.
+    /// Returns the number of reserved slots.
     #[cfg(any(test, feature = "testing"))]
     pub fn kept(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// The memory of one call, kept for another.
+/// A permit to retain one request's allocation for reuse.
 pub struct Kept<'a>(&'a Places);
 
 impl Drop for Kept<'_> {
@@ -72,39 +73,38 @@ impl Drop for Kept<'_> {
 /// How a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Served {
-    /// Between two requests, or after the last.
+    /// The connection closed between requests or after the last one.
     Done,
-    /// The client left while it was answered.
+    /// The client disconnected before its response was complete.
     Gone,
-    /// What it sent is no request; it was told so.
+    /// The client sent an invalid request and got an error response.
     Refused,
-    /// An answer could not be ended; the connection was reset.
+    /// A response could not be completed, so the connection was reset.
     Aborted,
 }
 
-/// What became of a connection.
+/// The result of serving a connection.
 #[derive(Debug)]
 pub enum Outcome<IO, B> {
-    /// It ended.
+    /// The connection ended.
     Ended(Served),
-    /// The client was answered 101, or 200 to CONNECT, with this body: what it sends from now on is
-    /// no HTTP.
+    /// The client got a 101, or a 2xx to CONNECT, with this body. Its further bytes are not HTTP.
     Switched(Raw<IO>, B),
 }
 
-/// What comes next on a connection.
+/// The next event on a connection.
 enum Next {
     Request(Head),
     Refuse(Reject),
     Close,
 }
 
-/// Serves `io` until the client leaves, `closing` is cancelled and what is under way is done, or the
-/// service answers 101, or CONNECT with success.
+/// Serves `io` until the client disconnects, `closing` is cancelled and the request in flight has
+/// finished, or the service responds with 101 or accepts a CONNECT.
 pub fn serve<IO: Transport, S: Service>(
     io: IO, service: &S, config: &Config<'_>, closing: &CancellationToken,
 ) -> impl Future<Output = Outcome<IO, S::Body>> {
-    // made before it is awaited, for an `async fn` holds its arguments twice
+    // Created outside the async block, because an `async fn` would store its arguments twice.
     let conn = Conn::new(io);
     async move {
         let serving = Serving(&conn);
@@ -112,7 +112,7 @@ pub fn serve<IO: Transport, S: Service>(
         drop(serving);
         match last {
             Last::Ended(served) => Outcome::Ended(served),
-            // what asks for another protocol has no body that somebody could still be reading
+            // An upgrade request has no body that could still be in use.
             Last::Switched(body) => match conn.into_raw() {
                 Some(raw) => Outcome::Switched(raw, body),
                 None => Outcome::Ended(Served::Aborted),
@@ -121,7 +121,7 @@ pub fn serve<IO: Transport, S: Service>(
     }
 }
 
-/// The last exchange of a connection.
+/// The outcome of a connection's last exchange.
 enum Last<B> {
     Ended(Served),
     Switched(B),
@@ -133,7 +133,7 @@ async fn serve_requests<IO: Transport, S: Service>(
     loop {
         let head = match next(conn, service, config, closing).await {
             Next::Request(head) => head,
-            // boxed here and below, as what is over once the connection rests
+            // These futures are boxed so that they take no space while the connection is idle.
             last => return Last::Ended(Box::pin(end(conn, service, last)).await),
         };
         match Box::pin(exchanges(conn, service, head, config, closing)).await {
@@ -157,7 +157,7 @@ async fn serve_requests<IO: Transport, S: Service>(
     }
 }
 
-/// Requests that follow each other closely, from `head` on: they share their memory and one timer.
+/// Serves back-to-back requests, starting with `head`. They share one allocation and one timer.
 async fn exchanges<IO: Transport, S: Service>(
     conn: &Arc<Conn<IO>>, service: &S, mut head: Head, config: &Config<'_>,
     closing: &CancellationToken,
@@ -176,7 +176,8 @@ async fn exchanges<IO: Transport, S: Service>(
             if let Poll::Ready(next) = poll_whole(&mut conn.lock(), service, cx) {
                 return Poll::Ready(next);
             }
-            // the first look may come right after this exchange, the second finds a pause
+            // The first tick may come right after this exchange, so only the second one indicates a
+            // pause.
             while timer.as_mut().poll(cx).is_ready() {
                 if !mem::take(&mut is_fresh) {
                     return Poll::Ready(None);
@@ -193,7 +194,7 @@ async fn exchanges<IO: Transport, S: Service>(
     }
 }
 
-/// What comes next, if it comes in one piece; `None` leaves it to [`next`].
+/// Returns the next event if the head arrives in one piece. `None` leaves it to `wait_for_head`.
 fn poll_whole<IO: Transport>(
     state: &mut State<IO>, service: &impl Service, cx: &mut Context<'_>,
 ) -> Poll<Option<Next>> {
@@ -207,7 +208,7 @@ fn poll_whole<IO: Transport>(
     })
 }
 
-/// Ends a connection on which no request comes next.
+/// Closes a connection on which no valid request follows.
 async fn end<IO: Transport, S: Service>(conn: &Conn<IO>, service: &S, last: Next) -> Served {
     let Next::Refuse(reject) = last else {
         shut(conn).await;
@@ -218,8 +219,8 @@ async fn end<IO: Transport, S: Service>(conn: &Conn<IO>, service: &S, last: Next
     if told.is_ok() { Served::Refused } else { Served::Gone }
 }
 
-/// A connection as long as it is served: whoever still reads a body from it then, in whatever
-/// task, does not keep it open.
+/// A guard that ends the current exchange when serving stops, so that a task that is still reading
+/// the body cannot keep the connection open.
 struct Serving<'a, IO: Transport>(&'a Conn<IO>);
 
 impl<IO: Transport> Drop for Serving<'_, IO> {
@@ -228,19 +229,19 @@ impl<IO: Transport> Drop for Serving<'_, IO> {
     }
 }
 
-/// What follows an exchange.
+/// What to do after an exchange.
 enum After<B> {
-    /// The next request.
+    /// Wait for the next request.
     Next,
-    /// Nothing.
+    /// Close the connection.
     Close(Linger),
-    /// The client sends nothing more, or what is no request.
+    /// The client sends nothing more, or sent an invalid request.
     End(Next),
-    /// Another protocol, under an answer with this body.
+    /// Switch protocols. This is the response's body.
     Switched(B),
 }
 
-/// One request and its answer.
+/// Serves one request.
 async fn exchange<IO: Transport, S: Service>(
     conn: &Arc<Conn<IO>>, service: &S, head: Head, closing: &CancellationToken,
 ) -> Result<After<S::Body>, Served> {
@@ -254,12 +255,13 @@ async fn exchange<IO: Transport, S: Service>(
         Framing::Length(length) => RecvBody::new(Arc::<Conn<IO>>::clone(conn), turn, Some(length)),
         Framing::Chunked => RecvBody::new(Arc::<Conn<IO>>::clone(conn), turn, None),
     };
-    // RFC 9112 §9.6: nothing follows it, not even the empty line that some put behind a body
+    // RFC 9112 §9.6: nothing follows this request, not even the empty line that some clients send
+    // after a body.
     let is_last = !head.keep_alive && body.is_end() && head.method != Method::CONNECT;
     let Head { method, target, version, fields, keep_alive, .. } = head;
     let request = Request { method, target, version, fields, upgrade: None, body };
     let answer = {
-        // pinned first: `select!` would copy all of its state
+        // Pin it first, because `select!` would copy all of its state.
         let call = pin!(service.call_with(request, &**conn));
         tokio::select! {
             biased;
@@ -271,20 +273,21 @@ async fn exchange<IO: Transport, S: Service>(
         return switch(conn, &asked, answer).await.map(After::Switched);
     }
     let malformed = conn.lock().malformed();
-    // whatever was made of it: the request itself was none
+    // A malformed body overrides the service's response.
     let answer = malformed.map_or(answer, |why| service.refuse_called(&Reject::bad(why)));
     let mut says = answer.fields.get_all(name::CONNECTION);
     let closes = says.any(|value| value.eq_ignore_ascii_case(b"close"));
     drop(says);
-    // The rest of the body will stay unread if nobody holds it. A client that still waits for
-    // `100 Continue` may or may not send it, unless it has to for a login that needs this connection.
+    // The rest of the body will stay unread if no reader holds it. A client that is still waiting
+    // for `100 Continue` may or may not send it, unless it has to for an authentication handshake
+    // that needs this connection.
     let (unread, is_in_doubt) = {
         let state = conn.lock();
         let is_unwanted = malformed.is_some() || Arc::strong_count(conn) == 1;
         let is_in_doubt = state.awaits_continue() && !continues_login(&answer.fields);
         (!state.is_read() && is_unwanted, !state.is_read() && is_in_doubt)
     };
-    // what follows a CONNECT that was refused may be meant for its other end
+    // Bytes after a rejected CONNECT may be meant for the tunnel.
     let keep = keep_alive && !closes && !unread && !is_in_doubt && asked.method != Method::CONNECT;
     let keep = keep && !closing.is_cancelled();
     let kept = respond(conn, &asked, answer, keep).await?;
@@ -312,7 +315,8 @@ fn continues_login(fields: &Fields) -> bool {
         .any(|one| has_token(one, b"ntlm ") || has_token(one, b"negotiate "))
 }
 
-/// While the response is awaited: writes interim responses, and is ready once the client is gone.
+/// While waiting for the response, writes interim responses. Ready once the client has
+/// disconnected.
 fn poll_waiting<IO: Transport>(conn: &Conn<IO>, cx: &mut Context<'_>) -> Poll<()> {
     let mut state = conn.lock();
     if !state.output.is_empty() && matches!(state.poll_flush(cx), Poll::Ready(Err(_))) {
@@ -337,7 +341,7 @@ async fn after_early_response<IO: Transport, B>(
     }
 }
 
-/// Writes the head of an answer that leaves HTTP; its body.
+/// Writes the head of a response that switches protocols, and returns its body.
 async fn switch<IO: Transport, B: Body>(
     conn: &Conn<IO>, asked: &Asked, answer: Response<B>,
 ) -> Result<B, Served> {
@@ -386,8 +390,8 @@ async fn next<IO: Transport>(
     timeout(config.head, whole).await.unwrap_or(Next::Refuse(slow))
 }
 
-/// Whether nothing of a request came yet. One empty line before it is of a client that ends bodies
-/// with it (RFC 9112 §2.2).
+/// Returns whether no byte of a request has arrived. One leading empty line is skipped, because
+/// some clients send it after a body (RFC 9112 §2.2).
 fn is_resting<IO: Transport>(conn: &Conn<IO>, blank: &mut bool) -> bool {
     let mut state = conn.lock();
     if !*blank && state.input.starts_with(b"\r\n") {
@@ -397,7 +401,7 @@ fn is_resting<IO: Transport>(conn: &Conn<IO>, blank: &mut bool) -> bool {
     state.input.is_empty()
 }
 
-/// Takes the head off the input, if all of it is there.
+/// Takes the head from the input, if it is complete.
 fn take_head<IO>(
     state: &mut State<IO>, service: &impl Service, looked: &mut usize,
 ) -> Option<Next> {
@@ -417,7 +421,7 @@ fn take_head<IO>(
     }
 }
 
-/// Writes an answer to its end; whether the connection can go on.
+/// Writes a complete response. Returns whether the connection can be reused.
 async fn respond<IO: Transport, B>(
     conn: &Conn<IO>, asked: &Asked, answer: Response<B>, keep: bool,
 ) -> Result<bool, Served>
@@ -435,7 +439,7 @@ where
     let mut writer = Writer::new(ending, false);
     poll_fn(|cx| {
         loop {
-            // the lock is not held here: the body may be read from this very connection
+            // Do not hold the lock here, because the body may be read from this same connection.
             let mut waits = false;
             while !writer.ended && !conn.lock().output.is_full() {
                 let Poll::Ready(part) = body.poll_part(cx) else {
@@ -451,7 +455,7 @@ where
             match flushed {
                 Err(_) => return Poll::Ready(Err(Served::Gone)),
                 Ok(()) if writer.ended => return Poll::Ready(Ok(keep)),
-                // an answer may be silent for long
+                // The body may stall for a long time, so watch for a disconnect.
                 Ok(()) if waits => return conn.lock().poll_gone(cx).map(|()| Err(Served::Gone)),
                 Ok(()) => {}
             }

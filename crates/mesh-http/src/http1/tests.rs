@@ -1,4 +1,4 @@
-//! The server over a pipe in memory: what a client sees, byte by byte.
+//! Byte-level tests of the server over an in-memory pipe.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
@@ -21,7 +21,7 @@ use crate::message::{Fields, Part, Request, Response};
 use crate::testing::{AppBody, PLACES, Parts, collect};
 use crate::{RecvBody, Reject, Service, Transport};
 
-/// Answers by path, and notes what it saw.
+/// A service that responds according to the path and records the requests.
 #[derive(Default)]
 struct App {
     seen: Mutex<Vec<String>>,
@@ -31,7 +31,7 @@ fn ok(body: impl Into<AppBody>) -> Response<AppBody> {
     Response::new(StatusCode::OK, body.into())
 }
 
-/// `ok` with one field.
+/// Like `ok`, with one header.
 fn ok_with(name: &'static str, value: &str, text: &'static str) -> Response<AppBody> {
     let mut answer = ok(Parts::full(text));
     answer.fields.set(name, value.as_bytes());
@@ -46,7 +46,7 @@ impl App {
             "/early" => ok(Parts::full("no")),
             "/never" => std::future::pending().await,
             "/silent" => ok(Parts::open()),
-            // as over a link: another task reads the body
+            // Another task reads the body, as happens with a link.
             "/elsewhere" => {
                 tokio::spawn(collect(body));
                 std::future::pending().await
@@ -128,7 +128,7 @@ impl Client {
         self.io.write_all(text.as_bytes()).await.unwrap();
     }
 
-    /// What arrives until it ends in `end`.
+    /// Reads until the received text ends with `end`.
     async fn until(&mut self, end: &str) -> String {
         let mut seen = Vec::new();
         while !seen.ends_with(end.as_bytes()) {
@@ -138,7 +138,7 @@ impl Client {
         String::from_utf8(seen).unwrap()
     }
 
-    /// What arrives until the connection ends, and how it ended.
+    /// Reads until the connection closes, and returns the text and how it ended.
     async fn rest(mut self) -> (String, Served) {
         let mut seen = Vec::new();
         let read = timeout(Duration::from_secs(5), self.io.read_to_end(&mut seen)).await;
@@ -149,7 +149,7 @@ impl Client {
 }
 
 #[tokio::test]
-async fn requests_follow_each_other_on_one_connection() {
+async fn requests_share_one_connection() {
     let mut client = Client::new();
     client.send("\r\nPOST /a HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\nhiGET /b HT").await;
     let first = client.until("POST /a hi").await;
@@ -164,7 +164,7 @@ async fn requests_follow_each_other_on_one_connection() {
 }
 
 #[tokio::test]
-async fn chunked_bodies_go_both_ways_with_their_trailers() {
+async fn chunked_bodies_and_trailers_work_both_ways() {
     let mut client = Client::new();
     client.send("POST /echo HTTP/1.1\r\nTransfer-Encoding: chunked\r\nTE: trailers\r\n\r\n").await;
     client.send("3\r\nabc\r\n").await;
@@ -179,7 +179,7 @@ async fn chunked_bodies_go_both_ways_with_their_trailers() {
 }
 
 #[tokio::test]
-async fn a_client_of_http_1_0_gets_no_chunks() {
+async fn http_1_0_client_gets_no_chunks() {
     let mut client = Client::new();
     client.send("GET /chunks HTTP/1.0\r\n\r\n").await;
     let (answer, served) = client.rest().await;
@@ -188,21 +188,22 @@ async fn a_client_of_http_1_0_gets_no_chunks() {
 }
 
 #[tokio::test]
-async fn the_body_is_asked_for_once_it_is_wanted() {
+async fn continue_is_sent_when_body_is_read() {
     let mut client = Client::new();
     let head = "POST /a HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n";
     client.send(head).await;
     assert_eq!(client.until("\r\n\r\n").await, "HTTP/1.1 100 Continue\r\n\r\n");
     client.send("hi").await;
     assert!(client.until("POST /a hi").await.starts_with("HTTP/1.1 200 OK\r\n"));
-    // an answer without the body: nothing is asked for, and the connection cannot go on
+    // If the service responds without reading the body, no 100 is sent and the connection must
+    // close.
     client.send(&head.replace("/a", "/early")).await;
     let (answer, _) = client.rest().await;
     assert_eq!(answer, "HTTP/1.1 200 OK\r\ncontent-length: 2\r\nconnection: close\r\n\r\nno");
 }
 
 #[tokio::test]
-async fn an_unread_body_is_never_taken_for_a_request() {
+async fn unread_body_is_never_parsed_as_request() {
     let mut client = Client::new();
     let smuggled = "GET /smuggled HTTP/1.1\r\n\r\n";
     client.send("POST /early HTTP/1.1\r\nContent-Length: 26\r\n\r\n").await;
@@ -214,7 +215,7 @@ async fn an_unread_body_is_never_taken_for_a_request() {
 }
 
 #[tokio::test]
-async fn heads_that_are_refused_end_the_connection() {
+async fn rejected_head_closes_connection() {
     let large = format!("GET / HTTP/1.1\r\nA: {}\r\n\r\n", "x".repeat(70_000));
     let cases = [
         ("GET / HTTP/1.1\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n", 400),
@@ -237,7 +238,7 @@ async fn heads_that_are_refused_end_the_connection() {
 }
 
 #[tokio::test]
-async fn a_broken_body_is_an_error_and_not_an_end() {
+async fn malformed_body_is_an_error_not_eof() {
     for (sent, why) in [
         ("3\r\nabc\r\nzz\r\n", "a chunk's size is no hexadecimal number"),
         ("3\r\nabcd\r\n0\r\n\r\n", "a chunk is longer than its size"),
@@ -256,7 +257,7 @@ async fn a_broken_body_is_an_error_and_not_an_end() {
 }
 
 #[tokio::test]
-async fn answers_of_another_length_than_declared_are_cut_and_not_kept() {
+async fn response_with_wrong_length_aborts_connection() {
     for (path, sent) in [("/short", "abc"), ("/long", "")] {
         let mut client = Client::new();
         client.send(&format!("GET {path} HTTP/1.1\r\n\r\nGET /b HTTP/1.1\r\n\r\n")).await;
@@ -268,7 +269,7 @@ async fn answers_of_another_length_than_declared_are_cut_and_not_kept() {
 }
 
 #[tokio::test]
-async fn a_call_ends_when_its_client_leaves() {
+async fn request_is_cancelled_on_client_disconnect() {
     let mut client = Client::new();
     client.send("GET /never HTTP/1.1\r\n\r\nGET /b HTTP/1.1\r\n\r\n").await;
     tokio::time::sleep(Duration::from_millis(20)).await;
@@ -278,7 +279,7 @@ async fn a_call_ends_when_its_client_leaves() {
 }
 
 #[tokio::test]
-async fn b_slow_a_head_that_drips_is_refused_and_a_resting_client_is_not() {
+async fn slow_head_times_out_but_idle_client_does_not() {
     let mut client = Client::with(Duration::from_millis(300));
     tokio::time::sleep(Duration::from_millis(400)).await;
     client.send("GET /a HTTP/1.1\r\n\r\n").await;
@@ -293,7 +294,7 @@ async fn b_slow_a_head_that_drips_is_refused_and_a_resting_client_is_not() {
 }
 
 #[tokio::test]
-async fn closing_ends_what_rests_and_lets_what_is_under_way_finish() {
+async fn closing_drops_idle_connections_and_finishes_in_flight_requests() {
     let client = Client::new();
     client.closing.cancel();
     assert_eq!(client.rest().await, (String::new(), Served::Done));
@@ -313,7 +314,7 @@ async fn closing_ends_what_rests_and_lets_what_is_under_way_finish() {
 }
 
 #[tokio::test]
-async fn large_answers_arrive_whole() {
+async fn large_responses_arrive_intact() {
     let mut client = Client::new();
     client.send("GET /big HTTP/1.1\r\n\r\nHEAD /big HTTP/1.1\r\nConnection: close\r\n\r\n").await;
     let (answer, _) = client.rest().await;

@@ -1,16 +1,16 @@
-//! [`Writer`]: bodies as bytes.
+//! Serializes HTTP/1.1 message bodies.
 
 use super::conn::Output;
 use super::encode_response::{Ending, chunk_size, last_chunk};
 use crate::message::Part;
 use crate::trailers;
 
-/// Puts a body into the form its head promised.
+/// Encodes a body with the framing that its head declared.
 pub(super) struct Writer {
     ending: Ending,
-    /// Whether the body is a request's, which may have fewer trailers.
+    /// Whether this is a request body, for which fewer trailers are allowed.
     is_request: bool,
-    /// Nothing more is to be put.
+    /// Whether the body is complete.
     pub(super) ended: bool,
 }
 
@@ -19,10 +19,10 @@ impl Writer {
         Self { ending, is_request, ended: matches!(ending, Ending::None | Ending::Length(0)) }
     }
 
-    /// Puts the next part of the body, or its end, into `output`.
+    /// Writes the next part of the body, or its end, to `output`.
     ///
     /// # Errors
-    /// Why the message cannot be ended as its head promised.
+    /// Fails if the body is aborted or does not match the declared length.
     pub(super) fn put<E: std::fmt::Display>(
         &mut self, output: &mut Output, part: Option<Result<Part, E>>,
     ) -> Result<(), String> {

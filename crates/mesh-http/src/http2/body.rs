@@ -1,4 +1,4 @@
-//! Bodies on their way: [`Receiver`] gives what comes on a stream, [`Upload`] sends one.
+//! Receives and sends bodies on HTTP/2 streams.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,11 +13,11 @@ use crate::body::{BodyError, Source};
 use crate::message::{Body, Fields, Part};
 use crate::{Interim, trailers};
 
-/// What comes on a stream. Dropped, the rest of it is thrown away.
+/// The incoming body of a stream. Dropping it discards the rest.
 pub(super) struct Receiver {
     conn: Arc<Conn>,
     stream: u32,
-    /// All of it was given; the stream may be no more.
+    /// Whether the whole body was delivered. The stream may no longer exist.
     ended: AtomicBool,
     /// Set if the client expects `100 Continue`: whether it is owed before the body is waited for.
     continues: Option<Arc<AtomicBool>>,
@@ -27,7 +27,7 @@ pub(super) struct Receiver {
 pub(super) struct Informer<'a> {
     pub(super) conn: &'a Conn,
     pub(super) stream: u32,
-    /// Shared with the stream's [`Receiver`].
+    /// Shared with the stream's `StreamBodyReceiver`.
     pub(super) continues: Option<Arc<AtomicBool>>,
 }
 
@@ -82,14 +82,14 @@ impl Drop for Receiver {
 /// A body that is sent on a stream.
 pub(super) struct Upload<B> {
     body: B,
-    /// Bytes still to come, if a length was declared.
+    /// The remaining bytes, if a length was declared.
     left: Option<u64>,
-    /// What the body gave and no window took yet.
+    /// Data that is waiting for flow-control window.
     data: Bytes,
     state: Sending,
-    /// Whether any of the body was asked for.
+    /// Whether the body has been polled.
     pub(super) begun: bool,
-    /// Whether the body is a request's, which may have fewer trailers.
+    /// Whether this is a request body, for which fewer trailers are allowed.
     is_request: bool,
 }
 
@@ -97,17 +97,17 @@ pub(super) struct Upload<B> {
 enum Sending {
     /// More of the body is to come.
     Open,
-    /// What there is is the last of it.
+    /// The buffered data is the last of the body.
     Last,
     Done,
 }
 
-/// Why a body was not sent to its end.
+/// Why a body was not sent completely.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Broken {
-    /// Its stream is gone.
+    /// The stream is gone.
     Gone(Gone),
-    /// It broke off, or is not what was declared.
+    /// The body was aborted, or does not match its declared length.
     Body(String),
 }
 
@@ -115,7 +115,7 @@ impl<B> Upload<B>
 where
     B: Body,
 {
-    /// `ended` says that the head was the end already.
+    /// Creates an upload. `ended` specifies that the headers already ended the stream.
     pub(super) fn new(body: B, left: Option<u64>, ended: bool, is_request: bool) -> Self {
         let state = if ended { Sending::Done } else { Sending::Open };
         Self { body, left, data: Bytes::new(), state, begun: false, is_request }
@@ -125,7 +125,7 @@ where
         self.state == Sending::Done
     }
 
-    /// Sends what can be sent; ready once all of it was.
+    /// Sends as much as possible. Ready once the whole body is sent.
     pub(super) fn poll(
         &mut self, conn: &Conn, stream: u32, cx: &mut Context<'_>,
     ) -> Poll<Result<(), Broken>> {
@@ -140,7 +140,7 @@ where
                 continue;
             }
             self.begun = true;
-            // no lock is held here: the body may be read from this very connection
+            // Do not hold the lock here, because the body may be read from this same connection.
             match self.body.poll_part(cx) {
                 Poll::Ready(part) => {
                     let trailers = self.take(part.transpose()).map_err(Broken::Body)?;
@@ -162,7 +162,7 @@ where
         Poll::Ready(Ok(()))
     }
 
-    /// Takes a part of the body, or its end; trailers come back.
+    /// Accepts a part of the body, or its end. Returns the trailers to send, if any.
     fn take(&mut self, part: Result<Option<Part>, B::Error>) -> Result<Option<Fields>, String> {
         const SHORT: &str = "body is shorter than its length";
         let Some(part) = part.map_err(|error| error.to_string())? else {

@@ -1,4 +1,4 @@
-//! [`Client`]: calls to applications, many at once on a connection.
+//! An HTTP/2 client for applications, which multiplexes requests over pooled connections.
 
 mod request;
 
@@ -27,21 +27,22 @@ use crate::limits::{
 use crate::message::{Body, Fields, Request, Response, Target};
 use crate::{PoolKey, RecvBody, Transport, Upstream};
 
-/// Runs the connections: whoever gives it owns them, and awaits them.
+/// Spawns a connection's task. The provider owns the tasks and awaits them.
 type Spawn = Box<dyn Fn(Pin<Box<dyn Future<Output = ()> + Send>>) + Send + Sync>;
 
-/// A connection that is being made.
+/// A pending connection attempt.
 pub type Connecting<'a, IO> = Pin<Box<dyn Future<Output = Result<IO, SendError>> + Send + 'a>>;
 
-/// Makes a connection.
+/// A function that opens a connection.
 type Connect<'a, IO> = dyn Fn() -> Connecting<'a, IO> + Sync + 'a;
 
-/// The connections to applications on this host: one for each, more once it takes no more
-/// streams. Dropped, they end as soon as nothing is under way on them.
+/// An HTTP/2 client with a pool of connections to applications on this host. It opens one
+/// connection per application, and more when the stream limit is reached. On drop, the connections
+/// close once their streams have finished.
 pub struct Client {
     apps: Arc<Mutex<HashMap<PoolKey, Arc<App>>>>,
     spawn: Spawn,
-    /// Whether requests say that they come by TLS.
+    /// Whether requests use the `https` scheme.
     is_secure: bool,
 }
 
@@ -49,42 +50,44 @@ pub struct Client {
 struct App {
     key: PoolKey,
     conns: Mutex<Vec<Arc<Conn>>>,
-    /// Whoever holds it may connect: those who come meanwhile share what it makes. Who gave up leaves
-    /// it to the next one, so that an application that hangs is not connected to again and again.
+    /// The holder of this lock may connect, and concurrent requests share the result. A cancelled
+    /// request leaves its pending connection to the next one, so that a hung application is not
+    /// dialled repeatedly.
     connecting: tokio::sync::Mutex<Option<Greeting>>,
-    /// A stream became free, or a connection.
+    /// Notified when a stream or a connection slot becomes available.
     freed: Arc<Notify>,
-    /// Counts connections that could not be made.
+    /// Counts failed connection attempts.
     failed: AtomicU64,
 }
 
-/// A connection whose application has not greeted yet.
+/// A connection that is waiting for the application's initial SETTINGS.
 struct Greeting {
     conn: Arc<Conn>,
-    /// How long that is waited for, whoever waits.
+    /// The handshake deadline, which all waiters share.
     until: Instant,
 }
 
 impl Client {
-    /// `spawn` runs what is given to it to its end.
+    /// Creates a client. `spawn` must run each future to completion.
     pub fn new(
         spawn: impl Fn(Pin<Box<dyn Future<Output = ()> + Send>>) + Send + Sync + 'static,
     ) -> Self {
         Self { apps: Arc::default(), spawn: Box::new(spawn), is_secure: false }
     }
 
-    /// The same, whose connections are all by TLS.
+    /// Marks all of the client's connections as using TLS.
     #[must_use]
     pub fn over_tls(mut self) -> Self {
         self.is_secure = true;
         self
     }
 
-    /// Sends `request` to the application on `address`. One that the application surely has not
-    /// looked at is sent again, as long as none of its body was.
+    /// Sends `request` to the application on `address`. A request that the application definitely
+    /// did not process is retried, as long as none of its body was sent.
     ///
     /// # Errors
-    /// [`SendError`]; [`SendError::Connect`] if the application saw nothing of the request.
+    /// Returns `SendError`, and specifically `SendError::Connect` if the application saw nothing of
+    /// the request.
     pub async fn send<B>(
         &self, address: SocketAddr, request: Request<B>,
     ) -> Result<Response<RecvBody>, SendError>
@@ -95,10 +98,10 @@ impl Client {
         self.send_by(address, request, &connect).await
     }
 
-    /// [`Client::send`] over connections that `connect` makes where none to `address` has room.
+    /// Like `send`, but calls `connect` if no connection to `address` has capacity.
     ///
     /// # Errors
-    /// As [`Client::send`].
+    /// Same as `send`.
     pub async fn send_by<B, IO>(
         &self, address: SocketAddr, request: Request<B>, connect: &Connect<'_, IO>,
     ) -> Result<Response<RecvBody>, SendError>
@@ -109,7 +112,7 @@ impl Client {
         self.send_to(Upstream::at(address), request, connect).await
     }
 
-    /// [`Client::send_by`], as `upstream` says.
+    /// Like `send_by`, with the options in `upstream`.
     pub async fn send_to<B, IO>(
         &self, upstream: Upstream<'_>, request: Request<B>, connect: &Connect<'_, IO>,
     ) -> Result<Response<RecvBody>, SendError>
@@ -126,7 +129,7 @@ impl Client {
                 Some(stream) => stream,
                 None => {
                     let until = *until.get_or_insert_with(|| Instant::now() + APP_STREAM_WAIT);
-                    // boxed, for most calls find room
+                    // Boxed, because most requests find a free stream.
                     let opening =
                         Box::pin(timeout_at(until, self.open(&upstream, &mut call, connect)));
                     opening.await.map_err(|_| unseen(address, "it takes no more streams"))??
@@ -151,13 +154,13 @@ impl Client {
         app.iter().for_each(|app| app.close());
     }
 
-    /// Forgets the keys of requests that were cancelled before they had a connection.
+    /// Removes the entries left by requests that were cancelled before they had a connection.
     pub fn prune(&self) {
         let mut apps = self.apps.lock().unwrap_or_else(PoisonError::into_inner);
         apps.retain(|_, app| Arc::strong_count(app) > 1 || !app.lock().is_empty());
     }
 
-    /// Opens a stream, on a new connection if need be.
+    /// Opens a stream, on a new connection if necessary.
     async fn open<B, IO>(
         &self, upstream: &Upstream<'_>, call: &mut Call<B>, connect: &Connect<'_, IO>,
     ) -> Result<(Arc<Conn>, u32), SendError>
@@ -176,15 +179,16 @@ impl Client {
             }
             let failed = app.failed.load(Ordering::Relaxed);
             let mut begun = app.connecting.lock().await;
-            // somebody may have connected meanwhile
+            // Another request may have connected meanwhile.
             if let Some(stream) = app.open(call) {
                 return Ok(stream);
             }
             if app.failed.load(Ordering::Relaxed) != failed {
-                // each of those who wait would find out by itself, one after another
+                // Fail now, or every waiter would repeat the failed attempt in sequence.
                 return Err(unseen(address, "no connection to it could be made just now"));
             }
-            // one that ended while nobody waited says nothing of the next one
+            // A connection that closed while no request was waiting is no evidence about the next
+            // one.
             begun.take_if(|begun| !app.runs(&begun.conn));
             if begun.is_some() || app.has_room() {
                 let made = self.greet(&mut begun, accepts, &app, connect).await;
@@ -208,8 +212,8 @@ impl Client {
         Arc::clone(apps.entry(key.clone()).or_insert(Arc::new(App::new(key.clone()))))
     }
 
-    /// Waits for the application to say how many streams it takes: on the connection that was `begun`,
-    /// or on a new one.
+    /// Waits for the application's initial SETTINGS, on the pending connection in `begun` or on a
+    /// new one.
     async fn greet<IO: Transport>(
         &self, begun: &mut Option<Greeting>, accepts: Accepts, app: &Arc<App>,
         connect: &Connect<'_, IO>,
@@ -246,7 +250,7 @@ impl Client {
         Err(unseen(app.key.address, "it does not greet as HTTP/2"))
     }
 
-    /// Has a connection run until nothing is left of it.
+    /// Spawns the task that drives a connection until it closes.
     fn run(&self, stream: impl Transport, accepts: Accepts, app: &Arc<App>) -> Arc<Conn> {
         let timing = Timing { rest: APP_REST, head: APP_HEAD };
         let mut pump = Pump::new(stream, Role::Client, timing, accepts);
@@ -307,21 +311,22 @@ impl App {
         self.lock().iter().for_each(|conn| conn.with(super::conn::State::go));
     }
 
-    /// Whether `conn` has not ended.
+    /// Returns whether `conn` is still open.
     fn runs(&self, conn: &Arc<Conn>) -> bool {
         let runs = |other: &Arc<Conn>| Arc::ptr_eq(other, conn) && conn.lock().over().is_none();
         self.lock().iter().any(runs)
     }
 
-    /// Whether one more connection may be made.
+    /// Returns whether another connection may be opened.
     fn has_room(&self) -> bool {
         let conns = self.lock();
-        // those that only end what is under way take no calls, and may do so for long
+        // Draining connections accept no requests and may last a long time, so they count
+        // separately.
         let open = conns.iter().filter(|conn| !conn.lock().is_going()).count();
         open < APP_CONNECTIONS_MAX && conns.len() < APP_CONNECTIONS_ALL_MAX
     }
 
-    /// Opens a stream on the first connection that has room.
+    /// Opens a stream on the first connection that has capacity.
     fn open<B>(&self, call: &mut Call<B>) -> Option<(Arc<Conn>, u32)>
     where
         B: Body + Send + 'static,
@@ -335,13 +340,13 @@ impl App {
     }
 }
 
-/// The application saw nothing of a request.
+/// Returns the error for a request that the application never saw.
 fn unseen(address: SocketAddr, why: &'static str) -> SendError {
     let source = std::io::Error::new(std::io::ErrorKind::ConnectionRefused, why);
     SendError::Connect { address, source }
 }
 
-/// The fields of a request's head, which are the same on every connection.
+/// Encodes a request's header block, which is the same on every connection.
 fn head_of(method: &Method, target: &Target, fields: &Fields, is_secure: bool) -> Bytes {
     let mut head = BytesMut::with_capacity(256);
     super::head::put_request(&mut head, (method, is_secure), target, fields);

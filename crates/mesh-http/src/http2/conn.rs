@@ -1,7 +1,7 @@
-//! [`Conn`]: all that is known of one connection, without its transport.
+//! The state of one HTTP/2 connection, without its transport.
 //!
-//! Bytes that were read go in by [`State::receive`]; frames to be written come out of
-//! [`State::out`]. Whoever works on it does so under a short lock; its driver moves the bytes.
+//! Input goes in through `receive`, and frames to write come out of `out`. Users hold the lock only
+//! briefly, and the connection's driver performs the I/O.
 
 mod incoming;
 mod outgoing;
@@ -29,19 +29,19 @@ use crate::message::Request;
 /// A connection, shared by its driver and its streams.
 pub(super) struct Conn(Mutex<State>);
 
-/// Which side this is.
+/// The local side of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
     Client,
     Server,
 }
 
-/// What this side accepts.
+/// The limits that this side advertises.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Accepts {
-    /// Bytes of a header section, counted as RFC 9113 §6.5.2 does.
+    /// The maximum size of a header section, counted as in RFC 9113 §6.5.2.
     pub(super) header_bytes: usize,
-    /// Concurrent streams; of a server.
+    /// The maximum number of concurrent streams, for a server.
     pub(super) streams: usize,
 }
 
@@ -54,50 +54,51 @@ impl Default for Accepts {
 pub(super) struct State {
     role: Role,
     accepts: Accepts,
-    /// What is to be written.
+    /// Pending output.
     pub(super) out: Output,
-    /// Something came or left.
+    /// Whether any bytes were received or sent since the last check.
     pub(super) moved: bool,
     streams: Streams,
-    /// Streams that did not end before their time.
+    /// The number of streams that have not been reset.
     live: usize,
     decoder: Decoder,
-    /// The block of fields that is not whole yet.
+    /// The incomplete header block, if any.
     block: Option<Block>,
     greeting: Greeting,
-    /// The last stream that was opened.
+    /// The id of the most recently opened stream.
     last: u32,
-    /// Streams that ended, the last ones: the first bit says that it was this side that ended them,
-    /// so that more may come on them.
+    /// The ids of recently closed streams. The top bit marks those closed by this side, on which
+    /// frames may still arrive.
     ended: VecDeque<u32>,
-    /// The highest stream that this side ended and that no longer fits into `ended`.
+    /// The highest id closed by this side that has been evicted from `ended`.
     forgotten: u32,
-    /// Requests that nobody has taken yet.
+    /// Requests that have not been handed to the service yet.
     accepted: VecDeque<(u32, Accepted)>,
-    /// Bytes of data that came and were not allowed anew yet.
+    /// Data bytes received since the last connection WINDOW_UPDATE.
     came: u32,
-    /// Bytes that the other side takes.
+    /// The connection's send window.
     send_window: i64,
-    /// The window its streams begin with, and how many it takes at once.
+    /// The peer's initial stream window and, below, its concurrent stream limit.
     peer_window: u32,
     peer_streams: usize,
-    /// Streams that wait for room, in order.
+    /// Streams that are waiting for send capacity, in order.
     queue: VecDeque<u32>,
-    /// Streams that were woken for their share of it, and have not taken it.
+    /// The number of streams that were granted capacity and have not used it yet.
     granted: usize,
     budget: Budget,
     going: Going,
     over: Option<Over>,
-    /// When the driver's turn began, once somebody asked: a clock takes as long as a small frame.
+    /// The start time of the driver's current poll, read lazily because a clock read costs as much
+    /// as a small frame.
     turn: Option<Instant>,
-    /// To be woken when something is to be written, unless it is at work.
+    /// The driver's waker, which is used when there is output and the driver is not running.
     driver: Option<Waker>,
     driven: bool,
-    /// What waits for a stream to become free.
+    /// Notified when a stream becomes available.
     pub(super) freed: Option<Arc<tokio::sync::Notify>>,
 }
 
-/// How far the two sides have greeted each other.
+/// The progress of the preface and SETTINGS exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Greeting {
     Preface,
@@ -105,56 +106,56 @@ enum Greeting {
     Done,
 }
 
-/// Whether new streams are taken.
+/// Whether new streams are accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Going {
-    /// They are.
+    /// New streams are accepted.
     No,
-    /// They are, but the other side was told to stop.
+    /// The first GOAWAY was sent, but new streams are still accepted.
     Announced,
-    /// Only up to this one.
+    /// Only streams up to this id are accepted.
     After(u32),
-    /// This side, a client, was told to stop.
+    /// This side is a client and received GOAWAY.
     Told,
 }
 
 /// How a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Over {
-    /// What came on it is no HTTP/2, or too much of something.
+    /// The peer violated the protocol or exceeded a limit.
     Refused,
-    /// The other side left within something.
+    /// The peer disconnected with streams in flight.
     Gone,
-    /// It left while nothing was under way.
+    /// The peer disconnected while the connection was idle.
     Left,
 }
 
-/// A request that came.
+/// A received request.
 #[derive(Debug)]
 pub(super) enum Accepted {
     Request {
         head: Box<Request<()>>,
-        /// It has no body.
+        /// The request has no body.
         ended: bool,
     },
-    /// One that is not served.
+    /// A request that gets an error response.
     Refused(Reject),
 }
 
-/// A block of fields whose frames still come.
+/// A header block that is waiting for CONTINUATION frames.
 struct Block {
     stream: u32,
     bytes: BytesMut,
     frames: usize,
     end_stream: bool,
-    /// What is wrong with it anyway.
+    /// A stream error that is already known.
     fault: Option<&'static str>,
 }
 
-/// What a PING carries that asks whether all requests sent before GOAWAY have come.
+/// The payload of the PING that confirms that all requests sent before GOAWAY have arrived.
 const DRAINED: [u8; 8] = *b"drained?";
 
-/// Says of a stream that this side ended it.
+/// The flag bit for a stream that this side closed.
 const BY_US: u32 = 1 << 31;
 
 impl Conn {
@@ -197,8 +198,8 @@ impl Conn {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Works on the connection, and lets its driver know if something is to be written, or if there
-    /// is nothing to wait for any more.
+    /// Runs `work` on the state, then wakes the driver if there is output or the connection is
+    /// finished.
     pub(super) fn with<T>(&self, work: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.lock();
         let result = work(&mut state);
@@ -211,7 +212,7 @@ impl Conn {
 }
 
 impl State {
-    /// Says what this side takes. A server does so once it was greeted.
+    /// Sends this side's SETTINGS. A server does so after receiving the preface.
     fn greet(&mut self) {
         let list = u32::try_from(self.accepts.header_bytes).unwrap_or_default();
         let streams = u32::try_from(self.accepts.streams).unwrap_or_default();
@@ -226,13 +227,13 @@ impl State {
         });
     }
 
-    /// From now on the driver is at work: it sees for itself what is to be written.
+    /// Marks the driver as running, so that it need not be woken for new output.
     pub(super) fn enter(&mut self) {
         self.driven = true;
         self.turn = None;
     }
 
-    /// The driver rests, unless there is something to write.
+    /// Parks the driver unless there is output to write. Returns whether there is.
     pub(super) fn leave(&mut self, cx: &Context<'_>, writes: bool) -> bool {
         let due = writes && !self.out.is_empty();
         if !due {
@@ -242,13 +243,13 @@ impl State {
         due
     }
 
-    /// Whether nothing is under way.
+    /// Returns whether there are no streams.
     pub(super) fn is_resting(&self) -> bool {
         self.streams.is_empty() && self.accepted.is_empty()
     }
 
-    /// Whether the head of a message is under way, or the greeting, or another frame than data;
-    /// `cut` is what there is of the next frame.
+    /// Returns whether a header block, the initial SETTINGS or a non-DATA frame is incomplete.
+    /// `cut` is the partial next frame.
     pub(super) fn awaits_head(&self, cut: &[u8]) -> bool {
         let greets = self.greeting == Greeting::Settings && self.role == Role::Server;
         let is_data = || Header::read(cut).is_some_and(|header| header.is_data());
@@ -259,7 +260,7 @@ impl State {
         self.over
     }
 
-    /// Takes a request that came, and was not given up since.
+    /// Takes the next received request that has not been reset.
     pub(super) fn accept(&mut self) -> Option<(u32, Accepted)> {
         while let Some((id, accepted)) = self.accepted.pop_front() {
             if self.streams.get(&id).is_some_and(|stream| stream.gone.is_none()) {
@@ -270,8 +271,8 @@ impl State {
         None
     }
 
-    /// Takes all whole frames of `bytes`, and says how many bytes that were. Data may stay where
-    /// it is if `whole` holds it.
+    /// Processes all complete frames in `bytes` and returns the number of bytes consumed. If
+    /// `whole` owns the buffer, data may be shared without copying.
     pub(super) fn receive(&mut self, bytes: &[u8], whole: Option<&Bytes>) -> usize {
         self.moved = true;
         let mut at = 0;
@@ -289,7 +290,7 @@ impl State {
         bytes.len()
     }
 
-    /// Takes one frame, or the preface, from `bytes`.
+    /// Processes one frame, or the preface, from `bytes`.
     fn next(&mut self, bytes: &[u8], whole: Option<&Bytes>) -> Result<usize, (usize, Fault)> {
         if self.greeting == Greeting::Preface {
             let begun = PREFACE.get(..bytes.len()).unwrap_or(PREFACE);
@@ -311,7 +312,7 @@ impl State {
         taken.map(|()| len).map_err(|fault| (len, fault))
     }
 
-    /// Whether a frame may come now, judged by its first bytes.
+    /// Checks from its header whether a frame is allowed at this point.
     fn expect(&mut self, header: &Header) -> Result<(), Fault> {
         if self.greeting == Greeting::Settings {
             if !header.is_settings() {
@@ -391,7 +392,7 @@ impl State {
         Ok(())
     }
 
-    /// Ends what the fault says.
+    /// Resets the stream or closes the connection, according to `fault`.
     fn punish(&mut self, fault: Fault) {
         match fault {
             Fault::Connection { code, why } => self.fail(code, why),
@@ -406,7 +407,8 @@ impl State {
         }
     }
 
-    /// Whether a stream was never opened. One that came too late was, though it was not taken.
+    /// Returns whether a stream was never opened. One that arrived after GOAWAY counts as opened,
+    /// although it was not accepted.
     fn is_idle(&self, id: u32) -> bool {
         id.is_multiple_of(2) || (id > self.last && !self.is_late(id))
     }
@@ -415,37 +417,38 @@ impl State {
         self.role == Role::Server && id > self.last && matches!(self.going, Going::After(_))
     }
 
-    /// How a stream ended that is no more: by this side, or as it should; or it was skipped.
+    /// Returns whether a closed stream was closed by this side, or `None` if it was skipped or is
+    /// no longer remembered.
     fn how_ended(&self, id: u32) -> Option<bool> {
         let ended = self.ended.iter().rev().find(|ended| *ended & !BY_US == id)?;
         Some(ended & BY_US != 0)
     }
 
-    /// Forgets a stream.
+    /// Removes a stream.
     pub(super) fn forget(&mut self, id: u32, by_us: bool) {
         let Some(mut stream) = self.streams.remove(&id) else { return };
         if stream.gone.is_none() {
             self.live -= 1;
         }
         if self.role == Role::Client {
-            // who still sends the rest of the request
+            // Wake the task that is still sending the request.
             wake(&mut stream.sender);
         }
         self.granted -= usize::from(stream.granted);
         if stream.queued {
-            // or it would take the turn of one that is there
+            // A stale queue entry would take the turn of a live stream.
             self.queue.retain(|waits| *waits != id);
         }
         self.remember(id, by_us);
         self.notify_freed();
     }
 
-    /// Whether memory is held only for what is still to come.
+    /// Returns whether spare memory is held for future traffic.
     pub(super) fn holds_room(&self) -> bool {
         self.out.holds_room() || (self.streams.capacity() > 0 && self.is_resting())
     }
 
-    /// Gives it back.
+    /// Releases the spare memory.
     pub(super) fn tidy(&mut self) {
         self.out.tidy();
         if self.is_resting() {
@@ -454,7 +457,7 @@ impl State {
         }
     }
 
-    /// Whether anything came or left since this was asked last.
+    /// Returns whether any bytes were received or sent since the previous call.
     pub(super) fn take_moved(&mut self) -> bool {
         std::mem::take(&mut self.moved)
     }
@@ -474,12 +477,12 @@ impl State {
         }
     }
 
-    /// Whether the other side has said what it takes.
+    /// Returns whether the peer's initial SETTINGS have arrived.
     pub(super) fn is_greeted(&self) -> bool {
         self.greeting == Greeting::Done
     }
 
-    /// Whether a client may open one more stream.
+    /// Returns whether a client may open another stream.
     pub(super) fn has_room(&self) -> bool {
         self.over.is_none()
             && self.is_greeted()

@@ -1,4 +1,5 @@
-//! [`Pump`]: moves the bytes of one connection between its transport and its state.
+//! The I/O driver of an HTTP/2 connection, which moves bytes between the transport and the
+//! connection state.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -19,27 +20,27 @@ use crate::limits::{
 };
 use crate::{Transport, poll_write_slices};
 
-/// A connection and its transport.
+/// Drives a connection over its transport.
 pub(super) struct Pump<IO> {
     io: IO,
     pub(super) conn: Arc<Conn>,
-    /// The begin of a frame whose rest has not come.
+    /// The start of an incomplete frame.
     input: BytesMut,
-    /// What is being written.
+    /// The output that is being written.
     output: Output,
     clock: Clock,
-    /// Nothing more is written: bytes that were thrown away since.
+    /// Set once the sending side is shut down: the number of input bytes discarded since.
     closing: Option<usize>,
 }
 
 /// How a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ended {
-    /// Nothing was under way.
+    /// The connection had no streams in flight.
     Resting,
-    /// The other side left, or takes nothing any more.
+    /// The peer disconnected or stopped reading.
     Gone,
-    /// What it sent is not taken.
+    /// The peer violated the protocol or exceeded a limit.
     Refused,
 }
 
@@ -55,15 +56,15 @@ impl<IO: Transport> Pump<IO> {
         }
     }
 
-    /// Tells the other side that the connection will end; what is on its way is still taken.
+    /// Starts a graceful shutdown. Requests that are already in transit are still accepted.
     pub(super) fn drain(&mut self) {
         if self.clock.drain() {
             self.conn.lock().announce();
         }
     }
 
-    /// Moves bytes until there is nothing to move, having `work` use them in between; ready once
-    /// the connection is over.
+    /// Performs I/O until none is possible, calling `work` between reads and writes. Ready once the
+    /// connection has ended.
     pub(super) fn poll(
         &mut self, cx: &mut Context<'_>, mut work: impl FnMut(&mut Context<'_>),
     ) -> Poll<Ended> {
@@ -79,7 +80,8 @@ impl<IO: Transport> Pump<IO> {
         Poll::Pending
     }
 
-    /// Reads, works and writes in turns; whether there may be more to do at once.
+    /// Alternates between reading, `work` and writing. Returns whether more may be possible
+    /// immediately.
     fn poll_rounds(
         &mut self, cx: &mut Context<'_>, work: &mut impl FnMut(&mut Context<'_>),
     ) -> bool {
@@ -98,7 +100,7 @@ impl<IO: Transport> Pump<IO> {
         true
     }
 
-    /// Feeds what the transport has to the connection; whether there may be more.
+    /// Feeds available input to the connection. Returns whether there may be more.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> bool {
         {
             let state = self.conn.lock();
@@ -118,7 +120,7 @@ impl<IO: Transport> Pump<IO> {
         }
     }
 
-    /// Reads while no frame is cut: nothing is held while it is waited for.
+    /// Reads through a stack buffer when no frame is incomplete, so that waiting holds no memory.
     fn read_whole(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let mut space = [const { MaybeUninit::uninit() }; FRAMES_READ_SIZE];
         let mut read = ReadBuf::uninit(&mut space);
@@ -129,7 +131,7 @@ impl<IO: Transport> Pump<IO> {
         Poll::Ready(Ok(bytes.len()))
     }
 
-    /// Reads on behind the begin of a frame. Data stays in the buffer that it is read into.
+    /// Continues reading an incomplete frame. Data stays in the buffer that it is read into.
     fn read_on(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         if self.input.capacity() - self.input.len() < READ_LEAST {
             self.input.reserve(READ_SIZE);
@@ -137,7 +139,7 @@ impl<IO: Transport> Pump<IO> {
         let len = ready!(poll_read_buf(Pin::new(&mut self.io), cx, &mut self.input))?;
         let whole = self.input.split().freeze();
         let taken = self.conn.lock().receive(&whole, Some(&whole));
-        // what follows is read behind it, into the same buffer unless data was left in it
+        // Reuse the buffer for the next read, unless body data still refers to it.
         self.input = match whole.try_into_mut() {
             Ok(mut whole) => {
                 whole.advance(taken);
@@ -151,11 +153,11 @@ impl<IO: Transport> Pump<IO> {
         Poll::Ready(Ok(len))
     }
 
-    /// Writes what there is; whether all of it was.
+    /// Writes pending output. Returns whether all of it was written.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> bool {
         loop {
             if self.output.is_empty() {
-                // what was written makes room for what comes next
+                // Swap the buffers, so that the drained one is reused.
                 let mut state = self.conn.lock();
                 std::mem::swap(&mut self.output, &mut state.out);
                 state.moved |= !self.output.is_empty();
@@ -187,7 +189,7 @@ impl<IO: Transport> Pump<IO> {
         }
     }
 
-    /// Whether the connection is over, and how.
+    /// Returns how the connection ended, if it has.
     fn over(&self) -> Option<Ended> {
         let state = self.conn.lock();
         match state.over() {
@@ -199,9 +201,9 @@ impl<IO: Transport> Pump<IO> {
         }
     }
 
-    /// Says that nothing more comes, once all was written, however slowly the other side takes it.
-    /// What still comes is thrown away for a while: closed at once, the kernel would answer it with
-    /// a reset, and the last frames might be lost.
+    /// Shuts down the sending side once all output is written, however slowly the peer reads.
+    /// Further input is discarded for a while, because closing immediately would make the kernel
+    /// send a reset, and the last frames might be lost.
     fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if matches!(self.conn.lock().over(), Some(Over::Gone | Over::Left)) {
             return Poll::Ready(());

@@ -1,4 +1,4 @@
-//! What can be wrong with a stream or a connection, by the RFC's codes.
+//! HTTP/2 stream and connection errors.
 
 /// An error code (RFC 9113 §7).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -13,7 +13,7 @@ pub(super) enum Code {
     Cancel,
     Compression,
     Calm,
-    /// Of no meaning here.
+    /// A code without special handling.
     Other(u32),
 }
 
@@ -51,12 +51,12 @@ impl Code {
     }
 }
 
-/// What the other side did wrong, and what ends by it.
+/// A protocol error by the peer, and its scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// The connection.
+    /// A connection error.
     Connection { code: Code, why: &'static str },
-    /// One stream.
+    /// A stream error.
     Stream { id: u32, code: Code, why: &'static str },
 }
 

@@ -1,4 +1,4 @@
-//! [`Budget`]: how much of what carries no message a connection may send.
+//! Rate limits on control frames and stream resets, which protect against floods.
 
 use tokio::time::Instant;
 
@@ -8,7 +8,8 @@ use crate::limits::{
     RESETS_MAX,
 };
 
-/// Two buckets, filled by time: one also by frames that carry messages, one by answers.
+/// Two token buckets that refill over time. Frames that carry messages also refill the frame
+/// bucket, and responses refill the reset bucket.
 #[derive(Debug)]
 pub(super) struct Budget {
     frames: Bucket,
@@ -20,7 +21,7 @@ struct Bucket {
     left: u32,
     most: u32,
     a_second: u32,
-    /// Since when time has not filled it.
+    /// The time of the last refill.
     since: Instant,
 }
 
@@ -36,38 +37,38 @@ impl Default for Budget {
 }
 
 impl Budget {
-    /// A frame came or went that carries a message.
+    /// Credits a sent or received frame that carries part of a message.
     pub(super) fn message(&mut self) {
         let left = self.frames.left.saturating_add(IDLE_FRAMES_A_FRAME);
         self.frames.left = left.min(self.frames.most);
     }
 
-    /// A call was answered.
+    /// Credits a response.
     pub(super) fn answer(&mut self) {
         self.resets.left = self.resets.most.min(self.resets.left + 1);
     }
 
-    /// A frame came that carries none.
+    /// Charges a received frame that carries no message.
     ///
     /// # Errors
-    /// Too many of them did.
+    /// Fails if there were too many.
     pub(super) fn frame(&mut self) -> Result<(), Fault> {
         let took = self.frames.take(1, Instant::now);
         took.ok_or(Fault::connection(Code::Calm, "too many frames without a message"))
     }
 
-    /// The other side gave a stream up before its answer, as soon as it was opened.
+    /// Charges a stream that the peer reset right after opening it, before the response.
     ///
     /// # Errors
-    /// Too many ended before their answer.
+    /// Fails if too many streams ended before their response.
     pub(super) fn reset(&mut self) -> Result<(), Fault> {
         self.end(1)
     }
 
-    /// A stream ended by what the other side did wrong.
+    /// Charges a stream that ended because of the peer's error.
     ///
     /// # Errors
-    /// Too many ended before their answer.
+    /// Fails if too many streams ended before their response.
     pub(super) fn fault(&mut self) -> Result<(), Fault> {
         self.end(FAULT_RESETS)
     }
@@ -79,7 +80,7 @@ impl Budget {
 }
 
 impl Bucket {
-    /// Takes `count`; the clock is asked only once there are not as many.
+    /// Takes `count` tokens. The clock is only read if there are not enough.
     fn take(&mut self, count: u32, now: impl Fn() -> Instant) -> Option<()> {
         if self.left < count {
             let now = now();
@@ -103,9 +104,9 @@ mod tests {
 
     use super::*;
 
-    /// Time stands still, unless it is told to pass.
+    /// The clock is paused and only advances explicitly.
     #[tokio::test(start_paused = true)]
-    async fn a_budget_ends_and_comes_back() {
+    async fn budget_is_exhausted_and_refills() {
         let mut budget = Budget::default();
         for _ in 0..RESETS_MAX {
             budget.reset().unwrap();
@@ -129,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn time_fills_a_bucket_from_the_beginning_and_no_further_than_it_was() {
+    fn bucket_refills_over_time_up_to_capacity() {
         let start = Instant::now();
         let mut bucket = Bucket { left: 1, most: 10, a_second: 5, since: start };
         assert_eq!([bucket.take(1, || start), bucket.take(1, || start)], [Some(()), None]);

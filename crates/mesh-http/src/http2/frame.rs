@@ -1,17 +1,17 @@
-//! Frames as bytes (RFC 9113 §4 and §6): read strictly, written plainly.
+//! Strict parsing and simple encoding of HTTP/2 frames (RFC 9113 §4 and §6).
 
 use bytes::{BufMut, BytesMut};
 
 use super::error::{Code, Fault};
 use crate::limits::FRAME_MAX;
 
-/// What a client begins a connection with (RFC 9113 §3.4).
+/// The client connection preface (RFC 9113 §3.4).
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Bytes of a frame's header.
+/// The size of a frame header, in bytes.
 pub(super) const HEADER_LEN: usize = 9;
 
-/// The largest window there is.
+/// The maximum flow-control window.
 pub(super) const WINDOW_LIMIT: u32 = 0x7fff_ffff;
 
 const DATA: u8 = 0;
@@ -34,20 +34,20 @@ const PRIORITIZED: u8 = 0x20;
 /// The first nine bytes of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Header {
-    /// Bytes behind it.
+    /// The payload length.
     pub(super) len: usize,
     kind: u8,
     flags: u8,
     stream: u32,
 }
 
-/// A frame, borrowed from the bytes it came in.
+/// A frame that borrows from the input buffer.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Frame<'a> {
     Data {
         stream: u32,
         data: &'a [u8],
-        /// What counts against the windows: the data and its padding.
+        /// The flow-controlled size: the data and its padding.
         flow: u32,
         end: bool,
     },
@@ -56,7 +56,7 @@ pub(super) enum Frame<'a> {
         block: &'a [u8],
         end_stream: bool,
         end_headers: bool,
-        /// The stream it is said to depend on; of no other meaning (RFC 9113 §5.3.2).
+        /// The declared stream dependency, which is only validated (RFC 9113 §5.3.2).
         depends_on: Option<u32>,
     },
     Priority {
@@ -86,43 +86,43 @@ pub(super) enum Frame<'a> {
         block: &'a [u8],
         end_headers: bool,
     },
-    /// Of a kind that does not exist: ignored (RFC 9113 §4.1).
+    /// A frame of unknown type, which is ignored (RFC 9113 §4.1).
     Unknown,
 }
 
-/// What a SETTINGS frame changes, of what has a meaning here.
+/// The values in a SETTINGS frame that this implementation uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Settings {
-    /// Streams that the sender takes at once.
+    /// SETTINGS_MAX_CONCURRENT_STREAMS.
     pub(super) streams: Option<u32>,
-    /// The window that streams begin with.
+    /// SETTINGS_INITIAL_WINDOW_SIZE.
     pub(super) window: Option<u32>,
 }
 
 impl Header {
-    /// The header that `bytes` begin with, if all of it is there.
+    /// Reads the header at the start of `bytes`, if it is complete.
     pub(super) fn read(bytes: &[u8]) -> Option<Self> {
         let &[a, b, c, kind, flags, s0, s1, s2, s3] = bytes.first_chunk::<HEADER_LEN>()?;
         Some(Self {
             len: u32::from_be_bytes([0, a, b, c]) as usize,
             kind,
             flags,
-            // the first bit means nothing (RFC 9113 §4.1)
+            // The reserved bit is ignored (RFC 9113 §4.1).
             stream: u32::from_be_bytes([s0 & 0x7f, s1, s2, s3]),
         })
     }
 
-    /// Whether it continues a block of fields.
+    /// Returns whether this is a CONTINUATION frame.
     pub(super) fn is_continuation(&self) -> bool {
         self.kind == CONTINUATION
     }
 
-    /// Whether it carries data.
+    /// Returns whether this is a DATA frame.
     pub(super) fn is_data(&self) -> bool {
         self.kind == DATA
     }
 
-    /// Whether it is SETTINGS and no acknowledgement of them.
+    /// Returns whether this is a SETTINGS frame other than an acknowledgement.
     pub(super) fn is_settings(&self) -> bool {
         self.kind == SETTINGS && self.flags & ACK == 0
     }
@@ -131,10 +131,10 @@ impl Header {
         self.flags & flag != 0
     }
 
-    /// Whether a frame of this length may come, judged before its payload is waited for.
+    /// Checks the frame's length before its payload is awaited.
     ///
     /// # Errors
-    /// A frame larger than was agreed (RFC 9113 §4.2).
+    /// Fails if the frame exceeds the maximum frame size (RFC 9113 §4.2).
     pub(super) fn check(&self) -> Result<(), Fault> {
         if self.len > FRAME_MAX {
             return Err(Fault::connection(Code::FrameSize, "frame is larger than 16 KiB"));
@@ -142,10 +142,10 @@ impl Header {
         Ok(())
     }
 
-    /// The frame of this header with `payload`, which has its length.
+    /// Parses `payload`, which must have the length given in this header.
     ///
     /// # Errors
-    /// What RFC 9113 §6 forbids of a frame by itself.
+    /// Fails on anything that RFC 9113 §6 forbids within a single frame.
     pub(super) fn parse<'a>(&self, payload: &'a [u8]) -> Result<Frame<'a>, Fault> {
         let on_stream = matches!(
             self.kind,
@@ -218,7 +218,7 @@ impl Header {
         Ok(Frame::Priority { stream: self.stream, depends_on })
     }
 
-    /// What is between the length of the padding and the padding (RFC 9113 §6.1).
+    /// Strips the pad length and the padding (RFC 9113 §6.1).
     fn unpadded<'a>(&self, payload: &'a [u8]) -> Result<&'a [u8], Fault> {
         if !self.has(PADDED) {
             return Ok(payload);
@@ -247,7 +247,7 @@ impl Header {
 }
 
 impl Settings {
-    /// Takes one entry; of several of a kind the last stands (RFC 9113 §6.5.3).
+    /// Applies one entry. If an identifier repeats, the last value wins (RFC 9113 §6.5.3).
     fn take(&mut self, kind: u16, value: u32) -> Result<(), Fault> {
         match kind {
             2 if value > 1 => return Err(protocol("SETTINGS_ENABLE_PUSH is neither 0 nor 1")),
@@ -263,7 +263,8 @@ impl Settings {
             8 if value > 1 => {
                 return Err(protocol("SETTINGS_ENABLE_CONNECT_PROTOCOL is neither 0 nor 1"));
             }
-            // pushes, a table and frames larger than are sent here, and the unknown
+            // Ignore unknown settings and those for unused features: push, the dynamic table and
+            // larger frames.
             _ => {}
         }
         Ok(())
@@ -298,20 +299,20 @@ fn put_header(out: &mut BytesMut, len: usize, kind: u8, flags: u8, stream: u32) 
     out.put_slice(&header(len, kind, flags, stream));
 }
 
-/// Puts the header of a DATA frame; its `len` bytes follow.
+/// Writes the header of a DATA frame. The caller appends its `len` bytes.
 pub(super) fn put_data(out: &mut BytesMut, stream: u32, len: usize, end: bool) {
     put_header(out, len, DATA, if end { END_STREAM } else { 0 }, stream);
 }
 
-/// Makes room for the header of HEADERS; where it is.
+/// Reserves space for a HEADERS frame header and returns its offset.
 pub(super) fn begin_headers(out: &mut BytesMut) -> usize {
     let at = out.len();
     put_header(out, 0, HEADERS, 0, 0);
     at
 }
 
-/// Ends the block of fields that was put behind the header at `at`, cut into as many frames as it
-/// needs.
+/// Completes the header block written after the frame header at `at`, splitting it into
+/// CONTINUATION frames as needed.
 pub(super) fn end_headers(out: &mut BytesMut, at: usize, stream: u32, end: bool) {
     let len = out.len() - at - HEADER_LEN;
     let first = len.min(FRAME_MAX);
@@ -334,7 +335,7 @@ pub(super) fn put_reset(out: &mut BytesMut, stream: u32, code: Code) {
     out.put_u32(code.number());
 }
 
-/// Puts SETTINGS with these entries.
+/// Writes a SETTINGS frame with these entries.
 pub(super) fn put_settings(out: &mut BytesMut, entries: &[(u16, u32)]) {
     put_header(out, entries.len() * 6, SETTINGS, 0, 0);
     for (kind, value) in entries {
@@ -352,7 +353,7 @@ pub(super) fn put_ping(out: &mut BytesMut, payload: [u8; 8], ack: bool) {
     out.put_slice(&payload);
 }
 
-/// Puts GOAWAY; `why` is for whoever debugs the other side.
+/// Writes a GOAWAY frame with `why` as its debug data.
 pub(super) fn put_goaway(out: &mut BytesMut, last: u32, code: Code, why: &str) {
     put_header(out, 8 + why.len(), GOAWAY, 0, 0);
     out.put_u32(last);

@@ -1,5 +1,5 @@
-//! [`Calls`]: the calls under way on one connection. Each has a place of some KiB, in which a later
-//! one runs again.
+//! The in-flight requests of one connection. Each future takes an allocation of a few KiB, which
+//! later requests reuse.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -11,25 +11,26 @@ use tokio::time::{Instant, Sleep, sleep};
 use crate::http1::{Kept, Places};
 use crate::limits::PAUSE;
 
-/// See the module. Empty, it still takes memory: have none while there is nothing under way.
+/// A set of request futures with reusable allocations. An empty set still uses memory, so drop it
+/// while the connection is idle.
 pub(super) struct Calls<'a, F> {
     running: FuturesUnordered<Running<'a, F>>,
-    /// Places of calls that are over.
+    /// The allocations of finished requests.
     spare: Vec<(Pin<Box<F>>, Kept<'a>)>,
     places: &'a Places,
-    /// Gives spare places back that none was taken of for a while.
+    /// Frees the spare allocations when none has been reused for a while.
     timer: Option<Pin<Box<Sleep>>>,
     taken: bool,
 }
 
 impl<'a, F: Future<Output = ()>> Calls<'a, F> {
-    /// None yet; of their places those are kept that `places` has room for.
+    /// Creates an empty set that retains allocations as far as `places` allows.
     pub(super) fn new(places: &'a Places) -> Self {
         let (running, spare) = (FuturesUnordered::new(), Vec::new());
         Self { running, spare, places, timer: None, taken: false }
     }
 
-    /// Begins one more.
+    /// Adds a request future.
     pub(super) fn push(&mut self, call: F) {
         let running = match self.spare.pop() {
             Some((mut place, kept)) => {
@@ -42,7 +43,7 @@ impl<'a, F: Future<Output = ()>> Calls<'a, F> {
         self.running.push(running);
     }
 
-    /// Works on all of them; ready once there is neither a call nor a spare place.
+    /// Polls all futures. Ready once there are no futures and no spare allocations.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while let Poll::Ready(Some(over)) = self.running.poll_next_unpin(cx) {
             let Running { place, kept } = over;
@@ -55,7 +56,7 @@ impl<'a, F: Future<Output = ()>> Calls<'a, F> {
         if self.running.is_empty() { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Ready once no spare place was taken for a while, and for twice that at most.
+    /// Ready once no spare allocation was reused for between one and two timer periods.
     fn poll_unused(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(PAUSE)));
         loop {
@@ -68,7 +69,7 @@ impl<'a, F: Future<Output = ()>> Calls<'a, F> {
     }
 }
 
-/// A call in its place, which it gives back when it is over.
+/// A request future that yields its allocation when it completes.
 struct Running<'a, F> {
     place: Option<Pin<Box<F>>>,
     kept: Option<Kept<'a>>,
@@ -95,7 +96,7 @@ mod tests {
     use crate::limits::PLACES_MAX;
 
     #[tokio::test(start_paused = true)]
-    async fn b_limits_places_are_used_again_and_given_back() {
+    async fn allocations_are_reused_and_freed() {
         let places = Places::new();
         let mut calls = Calls::new(&places);
         for round in 0..10 {
@@ -117,7 +118,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn b_limits_few_places_are_kept_and_none_behind_a_call_that_lasts() {
+    async fn spare_allocations_are_limited_and_freed_during_long_request() {
         let places = Places::new();
         let mut calls = Calls::new(&places);
         let most = PLACES_MAX + 20;

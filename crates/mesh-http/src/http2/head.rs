@@ -1,4 +1,4 @@
-//! Heads and trailers: fields with one reading, or none (RFC 9113 §8).
+//! Validates and encodes HTTP/2 headers and trailers, rejecting anything ambiguous (RFC 9113 §8).
 
 use bytes::BytesMut;
 use http::{Method, StatusCode, Version};
@@ -11,25 +11,26 @@ use crate::message::{
     FieldError, Fields, Request, Response, Target, is_authority, is_name, is_target, is_value, name,
 };
 
-/// Why a block of fields is not taken.
+/// Why a header block is not accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum HeadError {
-    /// It is no message: its stream ends.
+    /// The message is malformed, so its stream is reset.
     Malformed(&'static str),
-    /// It is one that is not served; it is told so.
+    /// The request is well-formed but unsupported, and gets an error response.
     Refused(Reject),
 }
 
-/// What one block holds, as it came.
+/// The decoded contents of one header block.
 #[derive(Debug, Default)]
 pub(super) struct Block {
-    /// The values of pseudo-fields, one after another.
+    /// The pseudo-header values, concatenated.
     values: Vec<u8>,
     pseudo: [Option<(usize, usize)>; PSEUDO.len()],
     fields: Fields,
-    /// How many of them are crumbs of a cookie.
+    /// The number of `cookie` fields.
     crumbs: usize,
-    /// How many there were, crumbs as one, and how large they are by RFC 9113 §6.5.2.
+    /// The number of fields, with all cookies counted as one, and below their size by RFC 9113
+    /// §6.5.2.
     count: usize,
     size: usize,
     max_size: usize,
@@ -40,7 +41,8 @@ pub(super) struct Block {
 
 const PSEUDO: [&[u8]; 6] =
     [b":method", b":scheme", b":authority", b":path", b":status", b":protocol"];
-/// Bytes that fields mostly take besides what their block is long, and pseudo-fields in all.
+/// The typical extra capacity for decoded fields, and below the typical total size of the
+/// pseudo-headers.
 const FIELDS_ROOM: usize = 256;
 const PSEUDO_ROOM: usize = 96;
 const METHOD: usize = 0;
@@ -50,14 +52,15 @@ const PATH: usize = 3;
 const STATUS: usize = 4;
 const PROTOCOL: usize = 5;
 
-/// Reads `block`. All of it is read whatever is in it, for the next one depends on it.
+/// Decodes `block`. It is always decoded completely, because the next block depends on the HPACK
+/// state.
 ///
 /// # Errors
-/// What is no block of fields: the connection cannot go on.
+/// Fails on an HPACK error, which is fatal for the connection.
 pub(super) fn block(
     decoder: &mut Decoder, block: &[u8], max_size: usize,
 ) -> Result<Block, &'static str> {
-    // what the table knows is short here, and the proxy adds to it
+    // Indexed fields expand when decoded, and the proxy adds headers.
     let fields = Fields::with_capacity(block.len() * 2 + FIELDS_ROOM);
     let values = Vec::with_capacity(PSEUDO_ROOM);
     let mut whole = Block { fields, values, max_size, ..Block::default() };
@@ -67,7 +70,7 @@ pub(super) fn block(
 
 impl Block {
     fn take(&mut self, name: &[u8], value: &[u8]) {
-        // browsers send each cookie by itself: their size bounds them
+        // Browsers send each cookie as a separate field, so only their size is limited.
         let is_crumb = self.crumbs > 0 && name == name::COOKIE.as_bytes();
         self.count += usize::from(!is_crumb);
         self.size = self.size.saturating_add(name.len() + value.len() + 32);
@@ -119,13 +122,13 @@ impl Block {
         Ok(())
     }
 
-    /// Whether they are of an answer's head.
+    /// Returns whether the block has pseudo-headers, which trailers do not.
     #[cfg(test)]
     pub(super) fn is_head(&self) -> bool {
         self.pseudo.iter().any(Option::is_some)
     }
 
-    /// What was found wrong on the way; if nothing was, cookies are made one.
+    /// Reports any error found while decoding. Otherwise joins the cookies.
     fn check(&mut self) -> Result<(), HeadError> {
         if let Some(why) = self.malformed {
             return Err(HeadError::Malformed(why));
@@ -141,7 +144,7 @@ impl Block {
         Err(HeadError::Refused(reject))
     }
 
-    /// RFC 9113 §8.2.3: everywhere else the crumbs of a cookie are one field.
+    /// Joins the `cookie` fields into one, as other HTTP versions require (RFC 9113 §8.2.3).
     fn join_cookies(&mut self) -> Result<(), HeadError> {
         let crumbs: Vec<&[u8]> = self.fields.get_all(name::COOKIE).collect();
         let whole = crumbs.join(&b"; "[..]);
@@ -160,7 +163,7 @@ fn is_blank(byte: &u8) -> bool {
     matches!(byte, b' ' | b'\t')
 }
 
-/// RFC 9113 §8.2.2.
+/// Returns whether `name` is a connection-specific header (RFC 9113 §8.2.2).
 fn is_of_connection(name: &[u8]) -> bool {
     matches!(
         name,
@@ -172,10 +175,10 @@ const fn malformed(why: &'static str) -> HeadError {
     HeadError::Malformed(why)
 }
 
-/// A request's head, and the length of its body if it is declared.
+/// Returns a request's head and its declared body length, if any.
 ///
 /// # Errors
-/// What is no request, has two readings, or is not served.
+/// Fails if the request is malformed, ambiguous or unsupported.
 pub(super) fn request(mut block: Block) -> Result<(Request<()>, Option<u64>), HeadError> {
     block.check()?;
     let method = block.pseudo(METHOD).ok_or(malformed(":method is missing"))?;
@@ -207,7 +210,7 @@ pub(super) fn request(mut block: Block) -> Result<(Request<()>, Option<u64>), He
     Ok((request, length))
 }
 
-/// A path from its root, and the query (RFC 9113 §8.3.1), byte for byte.
+/// Validates an absolute path and query (RFC 9113 §8.3.1), and keeps them byte for byte.
 fn target(bytes: &[u8], method: &Method) -> Result<String, HeadError> {
     if !is_target(bytes) {
         return Err(malformed(":path has a space or a control character"));
@@ -220,7 +223,7 @@ fn target(bytes: &[u8], method: &Method) -> Result<String, HeadError> {
 }
 
 fn authority<'a>(bytes: &'a [u8], fields: &Fields) -> Result<&'a str, HeadError> {
-    // gRPC clients put their whole target here, whatever it looks like. Admission deals with that.
+    // gRPC clients put their whole target here, in any format. Request normalization handles that.
     let is_grpc =
         || fields.get(name::CONTENT_TYPE).is_some_and(|kind| kind.starts_with(b"application/grpc"));
     match str::from_utf8(bytes) {
@@ -230,7 +233,7 @@ fn authority<'a>(bytes: &'a [u8], fields: &Fields) -> Result<&'a str, HeadError>
     }
 }
 
-/// One host, however often it is said (RFC 9113 §8.3.1).
+/// Checks that `host` appears at most once and agrees with `:authority` (RFC 9113 §8.3.1).
 fn one_host(fields: &Fields, authority: Option<&str>) -> Result<(), HeadError> {
     let mut hosts = fields.get_all(name::HOST);
     let Some(host) = hosts.next() else { return Ok(()) };
@@ -243,7 +246,7 @@ fn one_host(fields: &Fields, authority: Option<&str>) -> Result<(), HeadError> {
     Ok(())
 }
 
-/// The declared length, said once.
+/// Returns the declared length, which must appear only once.
 fn length(fields: &Fields) -> Result<Option<u64>, HeadError> {
     let mut values = fields.get_all(name::CONTENT_LENGTH);
     let Some(only) = values.next() else { return Ok(None) };
@@ -253,10 +256,10 @@ fn length(fields: &Fields) -> Result<Option<u64>, HeadError> {
     length_of(only).map(Some).ok_or(malformed("content-length is no number"))
 }
 
-/// An answer's head, and the length of its body if it is declared.
+/// Returns a response's head and its declared body length, if any.
 ///
 /// # Errors
-/// What is no answer, or has two readings.
+/// Fails if the response is malformed or ambiguous.
 pub(super) fn response(mut block: Block) -> Result<(Response<()>, Option<u64>), &'static str> {
     block.check().map_err(why)?;
     let status = block.pseudo(STATUS).ok_or(":status is missing")?;
@@ -270,10 +273,10 @@ pub(super) fn response(mut block: Block) -> Result<(Response<()>, Option<u64>), 
     Ok((Response { status, fields: block.fields, body: () }, length))
 }
 
-/// Trailers, of which those that may be forwarded are kept.
+/// Returns the trailers that may be forwarded.
 ///
 /// # Errors
-/// What are no trailers.
+/// Fails if the block is not valid as trailers.
 pub(super) fn trailers(mut block: Block) -> Result<Option<Fields>, &'static str> {
     block.check().map_err(why)?;
     if block.pseudo.iter().any(Option::is_some) {
@@ -289,7 +292,7 @@ fn why(error: HeadError) -> &'static str {
     }
 }
 
-/// Puts the fields of an answer's head into `out`.
+/// Encodes a response's headers into `out`.
 pub(super) fn put_response(out: &mut BytesMut, status: StatusCode, fields: &Fields) {
     match status.as_u16() {
         200 => put_indexed(out, 8),
@@ -304,7 +307,7 @@ pub(super) fn put_response(out: &mut BytesMut, status: StatusCode, fields: &Fiel
     put_fields(out, fields);
 }
 
-/// Puts the fields of a request's head into `out`: Host goes as `:authority`.
+/// Encodes a request's headers into `out`. Host is sent as `:authority`.
 pub(super) fn put_request(
     out: &mut BytesMut, (method, is_secure): (&Method, bool), target: &Target, fields: &Fields,
 ) {
@@ -326,7 +329,7 @@ pub(super) fn put_request(
     put_each(out, fields.iter().filter(|(name, _)| *name != name::HOST.as_bytes()));
 }
 
-/// Puts fields into `out`, but for those that RFC 9113 §8.2.2 forbids.
+/// Encodes fields into `out`, except those that RFC 9113 §8.2.2 forbids.
 pub(super) fn put_fields(out: &mut BytesMut, fields: &Fields) {
     put_each(out, fields.iter());
 }

@@ -1,13 +1,13 @@
-//! Fields as bytes (RFC 7541), on libraries: their tables and forms, our bounds.
+//! HPACK (RFC 7541), built on libraries with added limits.
 //!
-//! `loona-hpack` keeps the tables, but builds a new Huffman table for every string (tens of
-//! microseconds each, so a hundred bytes would buy milliseconds), takes a change of its table's
-//! size within a block, and knows no bound of what it decodes. So a block is looked through first:
-//! what is not allowed ends there, and strings in Huffman's code are replaced by plain ones with
+//! `loona-hpack` maintains the tables, but it builds a new Huffman table for every string (tens of
+//! microseconds each, so a hundred bytes of input could cost milliseconds), accepts table size
+//! changes in the middle of a block, and does not limit its output. Each block is therefore scanned
+//! first: invalid input is rejected, and Huffman-coded strings are replaced with literal ones using
 //! the tables of `octets`.
 //!
-//! What is sent uses the static table and literals only: on loopback bytes cost next to nothing,
-//! a search through a dynamic table does, and a block stays the same on every connection.
+//! The encoder uses only the static table and literals. Bytes are almost free on loopback while
+//! searching a dynamic table is not, and an encoded block is then valid on every connection.
 
 use std::borrow::Cow;
 
@@ -17,7 +17,7 @@ use octets::Octets;
 
 use crate::limits::{STRING_BYTES_MAX, TABLE_BYTES_MAX};
 
-/// Reads blocks of fields, one after another.
+/// Decodes a connection's header blocks in sequence.
 pub(super) struct Decoder(loona_hpack::Decoder<'static>);
 
 impl Decoder {
@@ -27,10 +27,10 @@ impl Decoder {
         Self(inner)
     }
 
-    /// Gives every field of `block` to `take`, in order.
+    /// Calls `take` for every field of `block`, in order.
     ///
     /// # Errors
-    /// What is no block of fields: nothing can be read with these tables any more.
+    /// Fails on an invalid block, after which this decoder is unusable.
     pub(super) fn decode(
         &mut self, block: &[u8], mut take: impl FnMut(&[u8], &[u8]),
     ) -> Result<(), &'static str> {
@@ -40,23 +40,25 @@ impl Decoder {
     }
 }
 
-/// A part of a block that is being looked through.
+/// A cursor for the validation pass over a block.
 struct Reader<'a> {
     block: &'a [u8],
     at: usize,
-    /// The block with plain strings, up to `copied`; empty as long as there were no others.
+    /// The block with Huffman strings decoded, up to `copied`. It stays empty until the first such
+    /// string.
     plain: Vec<u8>,
     copied: usize,
 }
 
-/// `block` with every string in plain.
+/// Validates `block` and returns it with all Huffman strings decoded.
 fn plain(block: &[u8]) -> Result<Cow<'_, [u8]>, &'static str> {
     let mut reader = Reader { block, at: 0, plain: Vec::new(), copied: 0 };
     let (mut fields, mut resized) = (0, 0);
     while let Some(&first) = block.get(reader.at) {
         if first & 0xe0 == 0x20 {
             resized += 1;
-            // RFC 7541 §4.2: at the beginning, and twice if it shrank in between
+            // RFC 7541 §4.2: a size update is allowed only at the start, and twice if the size
+            // shrank in between.
             if fields > 0 || resized > 2 {
                 return Err("the table's size changes within a block");
             }
@@ -87,7 +89,7 @@ fn plain(block: &[u8]) -> Result<Cow<'_, [u8]>, &'static str> {
 }
 
 impl Reader<'_> {
-    /// An integer behind a prefix of so many bits (RFC 7541 §5.1).
+    /// Reads an integer with a prefix of `prefix` bits (RFC 7541 §5.1).
     fn integer(&mut self, prefix: u32) -> Result<usize, &'static str> {
         const CUT: &str = "an integer ends within its block";
         let mask = (1_usize << prefix) - 1;
@@ -127,7 +129,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Copies what is plain already, up to `end`.
+    /// Copies the unchanged input up to `end`.
     fn copy(&mut self, end: usize) {
         if self.plain.is_empty() {
             self.plain.reserve(self.block.len() * 2);
@@ -141,18 +143,18 @@ fn put_integer(out: &mut impl std::io::Write, value: usize, prefix: u8, first: u
     debug_assert!(put.is_ok(), "memory takes all");
 }
 
-/// Puts a field that stands in the static table as a whole.
+/// Encodes a field whose name and value are both in the static table.
 pub(super) fn put_indexed(out: &mut BytesMut, index: u8) {
     out.put_u8(0x80 | index);
 }
 
-/// Puts a field whose name has this index in the static table, in no table itself.
+/// Encodes a literal field without indexing, with its name at `index` in the static table.
 pub(super) fn put_named(out: &mut BytesMut, index: u8, value: &[u8]) {
     put_index(out, index);
     put_string(out, value);
 }
 
-/// Puts a field, in no table.
+/// Encodes a literal field without indexing.
 pub(super) fn put_field(out: &mut BytesMut, name: &[u8], value: &[u8]) {
     match static_name(name) {
         Some(index) => put_index(out, index),
@@ -164,7 +166,8 @@ pub(super) fn put_field(out: &mut BytesMut, name: &[u8], value: &[u8]) {
     put_string(out, value);
 }
 
-/// A name of the static table, which has 61: behind a prefix of 4 bits one more byte holds any.
+/// Encodes a static table index. The table has 61 entries, so a 4-bit prefix and one more byte
+/// suffice.
 fn put_index(out: &mut BytesMut, index: u8) {
     match index.checked_sub(15) {
         None => out.extend_from_slice(&[index]),
@@ -174,14 +177,14 @@ fn put_index(out: &mut BytesMut, index: u8) {
 
 fn put_string(out: &mut BytesMut, text: &[u8]) {
     match u8::try_from(text.len()) {
-        // the short way to say what is nearly always said
+        // Fast path for the common case of a short string.
         Ok(len @ ..0x7f) => out.extend_from_slice(&[len]),
         Ok(_) | Err(_) => put_integer(&mut out.writer(), text.len(), 7, 0),
     }
     out.extend_from_slice(text);
 }
 
-/// Where a name stands in the static table (RFC 7541, appendix A).
+/// Returns the index of `name` in the static table (RFC 7541, appendix A).
 fn static_name(name: &[u8]) -> Option<u8> {
     Some(match name {
         b"accept" => 19,

@@ -1,4 +1,4 @@
-//! [`Output`]: the frames of one turn, which leave in one write.
+//! The output buffer of an HTTP/2 connection, which batches frames into one write.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -8,7 +8,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use super::frame::put_data;
 use crate::limits::{SLICED_LEAST, SLICES_MAX, WINDOW_GATHERED_MAX};
 
-/// What is to be written, in order: large data lies where it came from, the rest is gathered.
+/// Pending output, in order. Large data is referenced without copying, and the rest is coalesced.
 #[derive(Debug, Default)]
 pub(super) struct Output {
     parts: VecDeque<Bytes>,
@@ -16,15 +16,15 @@ pub(super) struct Output {
     len: usize,
 }
 
-/// Bytes first made room for.
+/// The initial buffer capacity.
 const ROOM: usize = 2 << 10;
-/// Bytes that are too few to begin with.
+/// An empty buffer with less capacity than this is grown before use.
 const ROOM_LEAST: usize = 256;
-/// Bytes of a buffer that is used again, at most.
+/// The maximum buffer capacity that is retained for reuse.
 const ROOM_KEPT: usize = 32 << 10;
 
 impl Output {
-    /// Has `put` add what is copied.
+    /// Lets `put` append to the buffer.
     pub(super) fn put<T>(&mut self, put: impl FnOnce(&mut BytesMut) -> T) -> T {
         if self.tail.is_empty() && self.tail.capacity() < ROOM_LEAST {
             self.tail.reserve(ROOM);
@@ -55,12 +55,12 @@ impl Output {
         self.len == 0
     }
 
-    /// Whether data waits for a write before more is added.
+    /// Returns whether the output should be written before more data is added.
     pub(super) fn is_full(&self) -> bool {
         self.len >= WINDOW_GATHERED_MAX
     }
 
-    /// The first parts.
+    /// Returns the first slices to write, and their count.
     pub(super) fn slices(&self) -> ([IoSlice<'_>; SLICES_MAX], usize) {
         let mut slices = [IoSlice::new(&[]); SLICES_MAX];
         let parts = self.parts.iter().map(Bytes::as_ref).chain([self.tail.as_ref()]);
@@ -72,7 +72,7 @@ impl Output {
         (slices, count)
     }
 
-    /// Forgets the first `len` bytes, which were written.
+    /// Removes the first `len` bytes, which were written.
     pub(super) fn advance(&mut self, mut len: usize) {
         self.len = self.len.saturating_sub(len);
         while let Some(first) = self.parts.front_mut() {
@@ -90,12 +90,12 @@ impl Output {
         }
     }
 
-    /// Whether memory is held though there is nothing to write.
+    /// Returns whether memory is held although there is nothing to write.
     pub(super) fn holds_room(&self) -> bool {
         self.is_empty() && self.tail.capacity() > 0
     }
 
-    /// Gives that back.
+    /// Releases the memory if there is nothing to write.
     pub(super) fn tidy(&mut self) {
         if self.is_empty() {
             *self = Self::default();
@@ -107,7 +107,7 @@ impl Output {
 mod tests {
     use super::*;
 
-    /// What would be written, in parts of at most `step` bytes.
+    /// Returns the bytes produced by writes of at most `step` bytes each.
     fn written(mut output: Output, step: usize) -> Vec<u8> {
         let mut all = Vec::new();
         while !output.is_empty() {
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_leave_in_order_however_they_are_cut() {
+    fn frames_stay_ordered_under_partial_writes() {
         let fill = || {
             let mut output = Output::default();
             output.put(|out| out.extend_from_slice(b"head"));
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn large_data_stays_where_it_lies() {
+    fn large_data_is_not_copied() {
         let data = Bytes::from(vec![0; SLICED_LEAST]);
         let at = data.as_ptr();
         let mut output = Output::default();

@@ -1,4 +1,4 @@
-//! One connection of a client: all its requests at once, in one task.
+//! Serves one HTTP/2 client connection, with all of its requests in a single task.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -20,7 +20,8 @@ use crate::http1::{Config, Served};
 use crate::message::{Body, Fields, Response, name};
 use crate::{RecvBody, Service, Transport};
 
-/// Serves `io` until the client leaves, or `closing` is cancelled and what is under way is done.
+/// Serves `io` until the client disconnects, or `closing` is cancelled and the requests in flight
+/// have finished.
 pub async fn serve<IO: Transport, S: Service>(
     io: IO, service: &S, config: &Config<'_>, closing: &CancellationToken,
 ) -> Served {
@@ -56,7 +57,7 @@ pub async fn serve<IO: Transport, S: Service>(
     }
 }
 
-/// One request and its answer.
+/// Serves one request.
 async fn exchange<S: Service>(conn: &Arc<Conn>, service: &S, id: u32, accepted: Accepted) {
     let (method, answer) = match accepted {
         Accepted::Refused(reject) => (Method::GET, Some(service.refuse(&reject))),
@@ -82,7 +83,7 @@ async fn exchange<S: Service>(conn: &Arc<Conn>, service: &S, id: u32, accepted: 
     conn.with(|state| state.finish(id, code));
 }
 
-/// What `call` gives, unless its stream ends before.
+/// Returns the output of `call`, or `None` if its stream ends first.
 async fn unless_gone<F: Future>(
     conn: &Conn, id: u32, mut call: std::pin::Pin<&mut F>,
 ) -> Option<F::Output> {
@@ -98,7 +99,7 @@ async fn unless_gone<F: Future>(
     .await
 }
 
-/// Sends an answer to its end; the code to end the stream with if it has not ended by itself.
+/// Sends a complete response. Returns the code to reset the stream with if it is still open.
 async fn respond<B>(conn: &Conn, id: u32, method: &Method, answer: Response<B>) -> Code
 where
     B: Body,
@@ -125,15 +126,15 @@ where
     }
 }
 
-/// How an answer's body ends.
+/// The framing of a response body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Ending {
     length: Option<u64>,
-    /// There is none, whatever the head says.
+    /// There is no body, regardless of the headers.
     bodiless: bool,
 }
 
-/// Decides how the body ends and makes the head say so.
+/// Chooses the body framing and sets the headers to match.
 fn ending(method: &Method, status: StatusCode, fields: &mut Fields, body: &impl Body) -> Ending {
     let mut declared = fields.get_all(name::CONTENT_LENGTH);
     let length = match (declared.next(), declared.next()) {
@@ -150,7 +151,7 @@ fn ending(method: &Method, status: StatusCode, fields: &mut Fields, body: &impl 
         return Ending { length: None, bodiless: true };
     }
     let known = if body.is_end() { Some(0) } else { body.length() };
-    // the head of one that is empty ends the stream
+    // An empty body needs no length, because its headers end the stream.
     if let (None, Some(known @ 1..)) = (length, known) {
         fields.set_number(name::CONTENT_LENGTH, known);
     }

@@ -1,4 +1,4 @@
-//! [`Stream`]: one request and its answer on a connection.
+//! The state of one HTTP/2 stream.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -11,80 +11,80 @@ use super::error::Code;
 use crate::limits::{SHARE, SLICED_LEAST, STREAM_WINDOW};
 use crate::message::{Fields, Fifo, Response};
 
-/// A stream, from its head to the end of both its bodies.
+/// A stream, from its first headers to the end of both bodies.
 #[derive(Debug)]
 pub(super) struct Stream {
     pub(super) incoming: Incoming,
-    /// Bytes that the other side takes; below nothing after it made its window smaller.
+    /// The send window. It is negative if the peer reduced the initial window size.
     pub(super) window: i64,
-    /// The head of an answer was put.
+    /// Whether the response headers are queued.
     pub(super) answered: bool,
-    /// The end of what is sent was put.
+    /// Whether END_STREAM is queued.
     pub(super) sent: bool,
-    /// Waits for room, for an answer's head, or for the stream's end.
+    /// The task waiting for send capacity, the response headers or the end of the stream.
     pub(super) sender: Option<Waker>,
-    /// Stands in the queue of those who wait for room.
+    /// Whether the stream is in the queue for send capacity.
     pub(super) queued: bool,
-    /// Was woken for its share, and has not taken it.
+    /// Whether the stream was granted its share of capacity and has not used it yet.
     pub(super) granted: bool,
-    /// Bytes it may still gather while others wait.
+    /// The bytes that the stream may still queue while others are waiting.
     pub(super) share: usize,
-    /// Since when the other side's windows leave no room.
+    /// When the stream became blocked by flow control.
     pub(super) stalled: Option<Instant>,
-    /// Bytes of data that it took so far.
+    /// The data bytes sent so far.
     pub(super) given: usize,
-    /// When its client opened it.
+    /// When the client opened the stream.
     pub(super) opened: Option<Instant>,
-    /// How it ended before its time.
+    /// Why the stream ended prematurely, if it did.
     pub(super) gone: Option<Gone>,
-    /// It was the other side that did.
+    /// Whether the peer reset the stream.
     pub(super) by_peer: bool,
-    /// The answer's head, until somebody takes it; of a client's stream.
+    /// On a client, the response head until it is taken.
     pub(super) head: Option<Box<Response<()>>>,
-    /// Interim responses, until somebody takes them; of a client's stream.
+    /// On a client, the interim responses until they are taken.
     pub(super) interim: Vec<Response<()>>,
     pub(super) expects: Expects,
 }
 
-/// Which fields come next on a stream.
+/// The kind of header block that a stream expects next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Expects {
-    /// The head of an answer; to a HEAD request?
+    /// Response headers. `bodiless` is set for a HEAD request.
     Head {
         bodiless: bool,
     },
     Trailers,
 }
 
-/// Why a stream is no more.
+/// Why a stream ended prematurely.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Gone {
-    /// The other side, or what it did, ended it.
+    /// The stream was reset by the peer or because of its behavior.
     Reset(Code),
-    /// What came on it is no message.
+    /// The peer sent a malformed message.
     Malformed(&'static str),
-    /// The other side surely has not looked at it.
+    /// The peer definitely did not process the request.
     Unseen,
     /// The connection ended.
     Closed,
 }
 
-/// What comes on a stream.
+/// The receiving side of a stream.
 #[derive(Debug)]
 pub(super) struct Incoming {
     parts: Fifo<Bytes>,
-    /// What comes last, in small parts.
+    /// The most recent data, coalesced from small frames.
     tail: BytesMut,
     pub(super) trailers: Option<Fields>,
-    /// All of it came.
+    /// Whether END_STREAM has arrived.
     pub(super) ended: bool,
-    /// Somebody reads it.
+    /// Whether the body still has a reader.
     pub(super) wanted: bool,
-    /// Bytes that may still come.
+    /// The receive window.
     pub(super) window: i64,
-    /// Bytes that were taken and not allowed anew yet.
+    /// Bytes consumed since the last WINDOW_UPDATE.
     pub(super) taken: u32,
-    /// Bytes of data still to come, if a length was declared.
+    /// The remaining data bytes, if a length was declared.
     pub(super) declared: Option<u64>,
     pub(super) reader: Option<Waker>,
 }
@@ -121,7 +121,7 @@ impl Stream {
         }
     }
 
-    /// Ends it before its time; what came on it so far is dropped.
+    /// Ends the stream prematurely and discards its buffered input.
     pub(super) fn end(&mut self, gone: Gone) {
         self.gone.get_or_insert(gone);
         self.incoming.discard();
@@ -131,7 +131,7 @@ impl Stream {
 }
 
 impl Incoming {
-    /// Adds data; if it lies in `whole`, it may stay there.
+    /// Appends data. Large data within `whole` is shared without copying.
     pub(super) fn push(&mut self, data: &[u8], whole: Option<&Bytes>) {
         match whole.filter(|_| data.len() >= SLICED_LEAST) {
             Some(whole) => {
@@ -140,7 +140,7 @@ impl Incoming {
                 }
                 self.parts.push_back(whole.slice_ref(data));
             }
-            // exactly as long as it is: mostly nothing follows
+            // Allocate the exact size, because usually nothing follows.
             None if self.tail.capacity() == 0 => self.tail = BytesMut::from(data),
             None => self.tail.extend_from_slice(data),
         }
@@ -151,18 +151,18 @@ impl Incoming {
         self.parts.pop_front().or_else(|| tail(&mut self.tail))
     }
 
-    /// Whether all of it came, and was taken.
+    /// Returns whether the whole body has arrived and been read.
     pub(super) fn is_over(&self) -> bool {
         self.ended && self.parts.is_empty() && self.tail.is_empty() && self.trailers.is_none()
     }
 
-    /// Throws away what came.
+    /// Discards the buffered input.
     pub(super) fn discard(&mut self) {
         (self.parts, self.tail, self.trailers) = (Fifo::default(), BytesMut::new(), None);
     }
 }
 
-/// Remembers who waits.
+/// Stores the current task's waker.
 pub(super) fn keep(place: &mut Option<Waker>, cx: &Context<'_>) {
     match place {
         Some(waker) => waker.clone_from(cx.waker()),
@@ -170,17 +170,18 @@ pub(super) fn keep(place: &mut Option<Waker>, cx: &Context<'_>) {
     }
 }
 
-/// Wakes who waits.
+/// Wakes the stored task, if any.
 pub(super) fn wake(place: &mut Option<Waker>) {
     if let Some(waker) = place.take() {
         waker.wake();
     }
 }
 
-/// The streams of a connection by their numbers.
+/// The streams of a connection, by id.
 pub(super) type Streams = HashMap<u32, Stream, BuildHasherDefault<IdHasher>>;
 
-/// Spreads numbers that follow each other. There are few at a time: nobody gains by choosing them.
+/// A fast hasher for sequential ids. Few streams are open at a time, so chosen collisions gain an
+/// attacker nothing.
 #[derive(Debug, Default)]
 pub(super) struct IdHasher(u64);
 

@@ -25,11 +25,11 @@ use crate::{RecvBody, Reject, Service, Transport};
 
 const LARGE: usize = 16 << 20;
 
-/// An application that tells what it saw.
+/// An application that records the requests it receives.
 #[derive(Debug, Default)]
 struct App {
     seen: Mutex<Vec<String>>,
-    /// Calls under way, and how many there were.
+    /// The number of requests in flight, and below the total started.
     running: AtomicUsize,
     begun: AtomicUsize,
 }
@@ -120,18 +120,18 @@ fn serving<IO: Transport>(
 }
 
 #[test]
-fn b_limits_a_resting_connection_is_small() {
+fn idle_connection_is_small() {
     let (io, _other) = tokio::io::duplex(64);
     let (app, closing) = (App::default(), CancellationToken::new());
     let size = size_of_val(&serve(io, &app, &CONFIG, &closing))
         + size_of::<conn::State>()
         + size_of::<tokio::time::Sleep>()
         + crate::limits::ENDED_MAX * size_of::<u32>();
-    // beside it there are the client's fields in HPACK's table: at most what was agreed
+    // This excludes the client's HPACK table, which is limited to the advertised size.
     assert!(size <= 2 << 10, "a connection at rest takes {size} bytes");
 }
 
-/// Waits for `condition`, a while.
+/// Waits up to five seconds for `condition`.
 async fn eventually(what: &str, condition: impl Fn() -> bool) {
     for _ in 0..500 {
         if condition() {
@@ -142,7 +142,7 @@ async fn eventually(what: &str, condition: impl Fn() -> bool) {
     panic!("never: {what}");
 }
 
-/// So many bytes, in parts of many sizes, then trailers.
+/// A body of a given length in parts of varying size, followed by trailers.
 struct Varied {
     left: usize,
     size: usize,

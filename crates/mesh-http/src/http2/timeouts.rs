@@ -1,4 +1,4 @@
-//! [`Clock`]: what a connection may take its time for, and how long.
+//! The timeouts of an HTTP/2 connection.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -11,29 +11,29 @@ use super::conn::State;
 use super::error::Code;
 use crate::limits::{DRAIN, PAUSE, WINDOW_STALL, WRITE_STALL};
 
-/// How long a connection waits.
+/// A connection's configurable timeouts.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Timing {
-    /// For a stream, while there is none.
+    /// The idle timeout, while there are no streams.
     pub(super) rest: Duration,
-    /// For the rest of a head.
+    /// The timeout for completing a header block.
     pub(super) head: Duration,
 }
 
-/// Since when things are as they are, on one timer.
+/// Tracks when each timed condition began, and drives all timeouts with a single timer.
 #[derive(Debug)]
 pub(super) struct Clock {
     timing: Timing,
     timer: Option<Pin<Box<Sleep>>>,
     resting: Option<Instant>,
     head: Option<Instant>,
-    /// Bytes wait that the transport does not take.
+    /// When the transport stopped accepting pending output.
     stuck: Option<Instant>,
     draining: Option<Instant>,
     closing: Option<Instant>,
-    /// When the streams were last looked at.
+    /// When the streams were last checked for stalls.
     looked: Option<Instant>,
-    /// Since when nothing came or left, while memory is held for more.
+    /// When traffic stopped while spare memory was still held.
     quiet: Option<Instant>,
 }
 
@@ -52,25 +52,25 @@ impl Clock {
         }
     }
 
-    /// From now on the connection is to end; whether that is news.
+    /// Starts draining the connection. Returns `false` if it was already draining.
     pub(super) fn drain(&mut self) -> bool {
         let news = self.draining.is_none();
         self.draining.get_or_insert_with(Instant::now);
         news
     }
 
-    /// The transport takes nothing.
+    /// Records that the transport is not accepting writes.
     pub(super) fn stuck(&mut self) {
         self.stuck.get_or_insert_with(Instant::now);
     }
 
-    /// The transport took something, or what is thrown away came: as much time again.
+    /// Records progress (a write, or discarded input), which restarts the write and close timeouts.
     pub(super) fn moved(&mut self) {
         (self.stuck, self.closing) = (None, None);
     }
 
-    /// Does what is due, and waits for what is next; whether something was done. `cut` is what
-    /// came of the next frame.
+    /// Handles expired timeouts and arms the timer for the next one. Returns whether the caller
+    /// should poll again. `cut` is the partial next frame.
     pub(super) fn poll(&mut self, state: &mut State, cut: &[u8], cx: &mut Context<'_>) -> bool {
         let now = Instant::now();
         mark(&mut self.resting, state.is_resting(), now);
@@ -116,7 +116,7 @@ impl Clock {
         next.is_some_and(|next| self.poll_until(next, cx).is_ready())
     }
 
-    /// Ready once nothing [moved](Self::moved) for as long as `wait` on a connection that closes.
+    /// Ready once a closing connection has made no progress for `wait`.
     pub(super) fn poll_closing(&mut self, wait: Duration, cx: &mut Context<'_>) -> Poll<()> {
         let until = *self.closing.get_or_insert_with(Instant::now) + wait;
         while Instant::now() < until {
@@ -125,8 +125,10 @@ impl Clock {
         Poll::Ready(())
     }
 
-    /// The timer is moved to earlier only: moving it at every turn would cost more than that it
-    /// rings in vain now and then. Ready if it is to be looked at again.
+    /// Polls the timer for `at`. Ready if the deadlines need rechecking.
+    ///
+    /// The timer is only ever moved earlier, because resetting it on every poll would cost more
+    /// than an occasional spurious wakeup.
     fn poll_until(&mut self, at: Instant, cx: &mut Context<'_>) -> Poll<()> {
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(at)));
         if at < timer.deadline() || timer.is_elapsed() {

@@ -1,12 +1,12 @@
-//! [`Fifo`]: a queue whose first item lies in place. Most queues of a call never hold a second one,
-//! and take no memory of their own.
+//! A queue that stores its first item inline. Most per-request queues never hold a second item, so
+//! they never allocate.
 
 use std::collections::VecDeque;
 
-/// See the module.
+/// A FIFO queue that only allocates when it holds more than one item.
 #[derive(Debug)]
 pub struct Fifo<T> {
-    /// None only if there are none behind it either.
+    /// `None` only if the whole queue is empty.
     first: Option<T>,
     rest: VecDeque<T>,
 }
@@ -54,7 +54,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_queue(steps in prop::collection::vec(any::<Option<u8>>(), 0..100)) {
+        fn fifo_matches_vecdeque_model(steps in prop::collection::vec(any::<Option<u8>>(), 0..100)) {
             let (mut fifo, mut queue) = (Fifo::default(), VecDeque::new());
             for step in steps {
                 match step {

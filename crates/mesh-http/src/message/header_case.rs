@@ -1,4 +1,5 @@
-//! [`Style`]: what HTTP/1.1 lets a sender choose although it carries no meaning.
+//! HTTP/1.1 formatting that carries no meaning but can be preserved: the reason phrase and the case
+//! of header names.
 
 /// How a message was written on an HTTP/1.1 connection. It is used only if the next hop is HTTP/1.1.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -11,8 +12,8 @@ pub struct Style {
 }
 
 impl Style {
-    /// A function that gives the original spelling of each lower-case name of a message in turn.
-    /// It can change nothing but case, whatever [`Self::names`] holds.
+    /// Returns a function that maps each lower-case header name of the message, in order, to its
+    /// original spelling. It can only change case, whatever `names` contains.
     pub(crate) fn speller<'a>(&'a self) -> impl FnMut(&'a [u8]) -> &'a [u8] {
         let mut unused: Vec<&[u8]> = self.names.split(|byte| *byte == b' ').rev().collect();
         move |name| match unused.iter().rposition(|spelled| spelled.eq_ignore_ascii_case(name)) {

@@ -1,15 +1,15 @@
-//! [`Fields`]: the header fields of a message, or its trailers, in one buffer.
+//! The headers or trailers of a message, stored in a single buffer.
 //!
-//! They stand there as a link carries them (docs/link.md): so a head that passes through is read
-//! once, held in one allocation, and copied, never taken apart. A message has few fields: to look
-//! through them all costs less than a table would.
+//! The buffer uses the link's wire format (docs/internals/link-protocol.md), so forwarded headers are parsed once,
+//! kept in one allocation and copied without being re-encoded. Messages have few headers, so a
+//! linear scan is cheaper than a hash table.
 
 use std::borrow::Cow;
 use std::fmt;
 
 use super::Style;
 
-/// Names that the proxy knows, in lower case.
+/// Well-known header names, in lower case.
 pub mod name {
     pub const AUTHORIZATION: &str = "authorization";
     pub const CONNECTION: &str = "connection";
@@ -28,50 +28,53 @@ pub mod name {
     pub const UPGRADE: &str = "upgrade";
 }
 
-/// Fields in the order in which they came, names in lower case; one name may stand there often.
+/// Header fields in their original order, with lower-case names. A name may occur more than once.
 ///
-/// Each is a length of one byte, the name, a length of two bytes (big endian), the value. Names are
-/// tokens of 1 to 255 bytes, values at most 65535 bytes without control characters (RFC 9110 §5.5),
-/// as long as who appends them has seen to it.
+/// Each field is encoded as a one-byte name length, the name, a two-byte big-endian value length
+/// and the value. Names are tokens of 1 to 255 bytes. Values are at most 65535 bytes and contain no
+/// control characters (RFC 9110 §5.5). Code that appends a field is responsible for validating its
+/// characters.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Fields {
     block: Vec<u8>,
     count: u16,
-    /// A bit for each length that a name has: most names that are looked for are not there.
+    /// A bitmap of the name lengths present. Most lookups are for absent names, and this lets them
+    /// skip the scan.
     lengths: u32,
     style: Option<Box<Style>>,
 }
 
-/// Who called, from where, in which trace and for which host: about this much.
+/// The approximate size of the headers that the proxy adds: caller identity, client address, trace
+/// context and host.
 const ADDED_BYTES: usize = 256;
 
-/// A field that has no place.
+/// The reason a header field could not be added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FieldError {
-    /// More than 255 bytes, or none.
+    /// The name is empty or longer than 255 bytes.
     #[error("a header's name has no byte, or more than 255")]
     Name,
-    /// More than 65535 bytes.
+    /// The value is longer than 65535 bytes.
     #[error("a header's value has more than 65535 bytes")]
     Value,
-    /// More than 65535 fields.
+    /// There would be more than 65535 fields.
     #[error("more than 65535 header fields")]
     Count,
 }
 
 impl Fields {
-    /// None.
+    /// Creates an empty set of fields.
     pub const fn new() -> Self {
         Self { block: Vec::new(), count: 0, lengths: 0, style: None }
     }
 
-    /// None, with room for `bytes` of names and values with their lengths.
+    /// Creates an empty set of fields with capacity for `bytes` of encoded names and values.
     pub fn with_capacity(bytes: usize) -> Self {
         Self { block: Vec::with_capacity(bytes), count: 0, lengths: 0, style: None }
     }
 
-    /// The `count` fields that `block` holds in the form above, which the caller has checked; with room
-    /// for what a proxy adds.
+    /// Copies `count` encoded fields from `block`, which the caller must have validated. Reserves
+    /// extra capacity for the headers that the proxy adds.
     pub fn from_block(block: &[u8], count: u16) -> Self {
         let mut own = Vec::with_capacity(block.len() + ADDED_BYTES);
         own.extend_from_slice(block);
@@ -79,19 +82,19 @@ impl Fields {
         Self { block: own, count, lengths, style: None }
     }
 
-    /// Them all in the form above.
+    /// Returns the encoded fields.
     pub fn block(&self) -> &[u8] {
         &self.block
     }
 
-    /// About how many bytes they hold.
+    /// Returns the approximate size in bytes.
     pub fn size(&self) -> usize {
         let style =
             self.style().map(|style| style.names.len() + style.reason.as_ref().map_or(0, Vec::len));
         self.block.len() + style.unwrap_or(0)
     }
 
-    /// How the message was written, if anything about it is to be preserved.
+    /// Returns the original HTTP/1.1 formatting, if any of it must be preserved.
     pub fn style(&self) -> Option<&Style> {
         self.style.as_deref()
     }
@@ -104,21 +107,21 @@ impl Fields {
         self.style = None;
     }
 
-    /// How many there are.
+    /// Returns the number of fields.
     pub fn len(&self) -> usize {
         usize::from(self.count)
     }
 
-    /// Whether there are none.
+    /// Returns `true` if there are no fields.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Adds a field behind all others. Its name is put into lower case; that it is a token and that
-    /// the value has no control character the caller has seen to.
+    /// Appends a field, converting its name to lower case. The caller must ensure that the name is
+    /// a token and that the value has no control characters.
     ///
     /// # Errors
-    /// [`FieldError`]: nothing was added.
+    /// Returns `FieldError` if a size limit is exceeded. Nothing is added in that case.
     pub fn append(&mut self, name: &[u8], value: &[u8]) -> Result<(), FieldError> {
         let name_len = u8::try_from(name.len()).ok().filter(|len| *len > 0);
         let name_len = name_len.ok_or(FieldError::Name)?;
@@ -137,7 +140,8 @@ impl Fields {
         Ok(())
     }
 
-    /// Makes `value` the only one of `name`. For names and values of our own, which are short.
+    /// Replaces all values of `name` with `value`. Intended for headers that the proxy generates,
+    /// which are known to be short.
     pub fn set(&mut self, name: &'static str, value: &[u8]) {
         let (mut from, mut place, mut count) = (0, 0..0, 0);
         while self.may_have(name)
@@ -150,7 +154,7 @@ impl Fields {
             }
         }
         match self.block.get_mut(place) {
-            // the only one, and as long
+            // Overwrite in place if there is a single value of the same length.
             Some(old) if count == 1 && old.len() == value.len() => {
                 return old.copy_from_slice(value);
             }
@@ -161,30 +165,30 @@ impl Fields {
         debug_assert!(added.is_ok(), "{name} is too long");
     }
 
-    /// [`Self::set`] to a number.
+    /// Like `set`, with a numeric value.
     pub fn set_number(&mut self, name: &'static str, number: u64) {
         self.set(name, itoa::Buffer::new().format(number).as_bytes());
     }
 
-    /// The first value of `name`, which is in lower case.
+    /// Returns the first value of `name`, which must be in lower case.
     #[inline]
     pub fn get(&self, name: &str) -> Option<&[u8]> {
         self.among(name).find(|(found, _)| *found == name.as_bytes()).map(|(_, value)| value)
     }
 
-    /// The values of `name`, which is in lower case, in their order.
+    /// Returns all values of `name` in order. `name` must be in lower case.
     #[inline]
     pub fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a [u8]> + 'a {
         self.among(name).filter(move |(found, _)| *found == name.as_bytes()).map(|(_, value)| value)
     }
 
-    /// Whether there is a field of this `name`, which is in lower case.
+    /// Returns whether a field called `name` exists. `name` must be in lower case.
     #[inline]
     pub fn contains(&self, name: &str) -> bool {
         self.get(name).is_some()
     }
 
-    /// Takes all fields of `name` away.
+    /// Removes all fields called `name`.
     #[inline]
     pub fn remove(&mut self, name: &str) {
         if self.contains(name) {
@@ -192,7 +196,7 @@ impl Fields {
         }
     }
 
-    /// Keeps the fields that `keep` is true of.
+    /// Keeps only the fields for which `keep` returns `true`.
     pub fn retain(&mut self, mut keep: impl FnMut(&[u8], &[u8]) -> bool) {
         let (mut from, mut to, mut kept) = (0, 0, 0);
         self.lengths = 0;
@@ -214,18 +218,18 @@ impl Fields {
         self.count = kept;
     }
 
-    /// [`Self::iter`] with names as text.
+    /// Like `iter`, but yields names as `&str`.
     pub fn pairs(&self) -> impl Iterator<Item = (&str, &[u8])> {
-        // names are ASCII
+        // Names are always ASCII.
         self.iter().map(|(name, value)| (str::from_utf8(name).unwrap_or_default(), value))
     }
 
-    /// Names, in lower case, with their values.
+    /// Iterates over the lower-case names and their values.
     pub fn iter(&self) -> Iter<'_> {
         Iter(&self.block)
     }
 
-    /// All of them, or none if `name` is surely not among them.
+    /// Returns all fields, or an empty iterator if the length bitmap rules out `name`.
     #[inline]
     fn among(&self, name: &str) -> Iter<'_> {
         Iter(if self.may_have(name) { &self.block } else { &[] })
@@ -237,13 +241,13 @@ impl Fields {
     }
 }
 
-/// Which bit stands for names as long as `name`.
+/// Returns the bit that represents the length of `name` in the length bitmap.
 #[inline]
 fn bit_of(name: &[u8]) -> u32 {
     1 << (name.len() % 32)
 }
 
-/// See [`Fields::iter`].
+/// An iterator over the names and values in `Fields`.
 #[derive(Clone, Debug)]
 pub struct Iter<'a>(&'a [u8]);
 
@@ -273,7 +277,8 @@ impl fmt::Debug for Fields {
     }
 }
 
-/// The first field of `block`, and what follows it; none if it is not whole.
+/// Splits the first field off `block` and returns its name, its value and the remainder. Returns
+/// `None` if the field is incomplete.
 pub fn split(block: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     let (len, rest) = block.split_first()?;
     let (name, rest) = rest.split_at_checked(usize::from(*len))?;
@@ -282,13 +287,13 @@ pub fn split(block: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     Some((name, value, rest))
 }
 
-/// Whether `name` is a token in lower case (RFC 9110 §5.6.2).
+/// Returns whether `name` is a lower-case token (RFC 9110 §5.6.2).
 pub fn is_name(name: &[u8]) -> bool {
     const IN_NAMES: [bool; 256] = all_of(b"!#$%&'*+-.^_`|~", false);
     !name.is_empty() && name.iter().all(|byte| IN_NAMES[usize::from(*byte)])
 }
 
-/// `name` as many backends read it (CGI): to them an underscore is a hyphen.
+/// Replaces underscores in `name` with hyphens, because many backends (CGI) treat the two as equal.
 pub fn hyphenated(name: &[u8]) -> Cow<'_, [u8]> {
     if !name.contains(&b'_') {
         return Cow::Borrowed(name);
@@ -305,7 +310,7 @@ pub fn alias_of(name: &[u8]) -> Option<Vec<u8>> {
     (!name.iter().all(is_plain)).then(|| name.iter().map(hyphenate).collect())
 }
 
-/// Whether the field `name` concerns one connection only (RFC 9110 §7.6.1, §11.7; RFC 9113 §8.2.2).
+/// Returns whether `name` is a hop-by-hop header (RFC 9110 §7.6.1, §11.7; RFC 9113 §8.2.2).
 pub fn is_hop_by_hop(name: &[u8]) -> bool {
     matches!(
         name,
@@ -326,16 +331,18 @@ pub fn is_target(text: &[u8]) -> bool {
     !text.iter().fold(false, |found, byte| found | (*byte <= b' ') | (*byte == 127))
 }
 
-/// Whether `value` may be a field's value: no control character but the tab (RFC 9110 §5.5).
+/// Returns whether `value` is a valid field value, which has no control characters except tab (RFC
+/// 9110 §5.5).
 pub fn is_value(value: &[u8]) -> bool {
-    // without an early end, so that many bytes are looked at together
+    // There is no early exit, so that the loop can be vectorized.
     !value
         .iter()
         .fold(false, |found, byte| found | (*byte < b' ' && *byte != b'\t') | (*byte == 127))
 }
 
-/// Whether `text` is a path from the root with perhaps a query: visible ASCII without `#`, and in
-/// the path without a few others that URIs have to escape. In queries many clients leave them bare.
+/// Returns whether `text` is an absolute path with an optional query. Both must be visible ASCII
+/// without `#`. The path also excludes a few characters that URIs must escape; the query allows
+/// them because many clients leave them unescaped there.
 pub fn is_path(text: &str) -> bool {
     let (path, query) = text.split_once('?').unwrap_or((text, ""));
     let in_paths = |b: u8| b.is_ascii_graphic() && !matches!(b, b'#' | b'<' | b'>' | b'`');
@@ -343,13 +350,14 @@ pub fn is_path(text: &str) -> bool {
     path.starts_with('/') && path.bytes().all(in_paths) && query.bytes().all(in_queries)
 }
 
-/// Whether `text` may be a host with perhaps a port (RFC 3986 §3.2), without user information.
+/// Returns whether `text` is a valid host with an optional port and no userinfo (RFC 3986 §3.2).
 pub fn is_authority(text: &str) -> bool {
     const IN_HOSTS: [bool; 256] = all_of(b"-._~!$&'()*+,;=%:[]", true);
     !text.is_empty() && text.bytes().all(|byte| IN_HOSTS[usize::from(byte)])
 }
 
-/// Which bytes there may be: these, digits and small letters, and capital ones if `capitals`.
+/// Builds a lookup table that allows the bytes in `other`, digits, lower-case letters and, if
+/// `capitals` is set, upper-case letters.
 const fn all_of(other: &[u8], capitals: bool) -> [bool; 256] {
     let mut table = [false; 256];
     let mut at = 0;

@@ -1,4 +1,5 @@
-//! Leaving HTTP/1.1 (RFC 9110 §7.8): what a client asks for, and whether an application took it.
+//! HTTP/1.1 protocol upgrades (RFC 9110 §7.8): what a client offers, and whether an application
+//! accepted it.
 
 use http::{Method, Version};
 use mesh_core::resource::{is_http_upgrade, is_upgrade_protocol};
@@ -6,7 +7,7 @@ use mesh_core::resource::{is_http_upgrade, is_upgrade_protocol};
 use crate::message::{Fields, name};
 use crate::{Reject, UPGRADE_BODY_MAX};
 
-/// A protocol whose handshake the proxy knows and checks. [`offered_protocols`] covers all others.
+/// A protocol whose handshake the proxy knows and checks. `offered_protocols` covers all others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Upgrade {
     /// RFC 6455.
@@ -14,14 +15,16 @@ pub enum Upgrade {
 }
 
 impl Upgrade {
-    /// What the request with this head asks for; `bodiless` says that no body follows it.
+    /// Returns the upgrade that a request asks for. `bodiless` specifies that the request has no
+    /// body.
     ///
     /// # Errors
-    /// A WebSocket asked for twice, or by a request with a body: where does HTTP end?
+    /// Rejects a WebSocket request with several `Upgrade` headers or with a body, because the point
+    /// at which HTTP ends would be ambiguous.
     pub fn asked(
         method: &Method, version: Version, fields: &Fields, bodiless: bool,
     ) -> Result<Option<Self>, Reject> {
-        // of no meaning in HTTP/1.0, and nothing without the option (RFC 9110 §7.8)
+        // `Upgrade` has no meaning in HTTP/1.0, or without the `Connection` option (RFC 9110 §7.8).
         if version != Version::HTTP_11 || !is_option(fields) {
             return Ok(None);
         }
@@ -38,12 +41,12 @@ impl Upgrade {
         Ok(Some(found).filter(|_| *method == Method::GET))
     }
 
-    /// The protocol of this name, if it is one of these.
+    /// Looks up a protocol by name.
     pub fn named(name: &str) -> Option<Self> {
         Self::of(name.as_bytes())
     }
 
-    /// Its name.
+    /// Returns the protocol's name.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::WebSocket => "websocket",
@@ -55,13 +58,14 @@ impl Upgrade {
     }
 }
 
-/// The protocols that a request offers to switch to and that can be tunnelled, as a list for an
-/// `Upgrade` header. Empty if there are none: a server may ignore an offer (RFC 9110 §7.8).
+/// Returns the protocols that a request offers to switch to and that can be tunnelled, as a list
+/// for an `Upgrade` header. The list may be empty, since a server may ignore an offer (RFC 9110
+/// §7.8).
 ///
-/// An offer is ignored if the `length` of the body is unknown or above [`UPGRADE_BODY_MAX`].
+/// An offer is ignored if the `length` of the body is unknown or above `UPGRADE_BODY_MAX`.
 ///
 /// # Errors
-/// As [`Upgrade::asked`], and if the list is longer than a link carries.
+/// Fails like `Upgrade::asked`, and if the list is too long for a link.
 pub fn offered_protocols(
     method: &Method, version: Version, fields: &Fields, length: Option<u64>,
 ) -> Result<String, Reject> {
@@ -99,7 +103,7 @@ fn is_option(fields: &Fields) -> bool {
     tokens(fields, name::CONNECTION).any(|token| token.eq_ignore_ascii_case(b"upgrade"))
 }
 
-/// The elements of a list, over all its lines.
+/// Returns the elements of a list header, across all of its lines.
 fn tokens<'a>(fields: &'a Fields, name: &'static str) -> impl Iterator<Item = &'a [u8]> {
     fields.get_all(name).flat_map(|line| line.split(|b| *b == b',')).map(<[u8]>::trim_ascii)
 }
@@ -119,7 +123,7 @@ mod tests {
     const WEBSOCKET: (&str, &str) = ("upgrade", "websocket");
 
     #[test]
-    fn b_smug_only_a_websocket_is_asked_for() {
+    fn smuggling_only_websocket_upgrade_is_recognized() {
         let asked = Ok(Some(Upgrade::WebSocket));
         let cases: &[(Lines<'_>, Result<Option<Upgrade>, ()>)] = &[
             (&[CONNECTION, WEBSOCKET], asked),
@@ -149,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_websocket_is_asked_for_by_a_get_of_http_1_1_without_a_body() {
+    fn websocket_requires_bodiless_http_1_1_get() {
         let whole = map(&[CONNECTION, WEBSOCKET]);
         let h2c = map(&[CONNECTION, ("upgrade", "h2c")]);
         let ask = |method: Method, version, headers: &Fields, bodiless| {
@@ -165,12 +169,12 @@ mod tests {
         }
         assert_eq!(ask(Method::GET, Version::HTTP_11, &whole, false), Err(()));
         assert_eq!(ask(Method::POST, Version::HTTP_11, &whole, false), Err(()));
-        // some clients ask for h2c with whatever they send
+        // Some clients offer h2c with every request.
         assert_eq!(ask(Method::POST, Version::HTTP_11, &h2c, false), Ok(None));
     }
 
     #[test]
-    fn only_what_was_asked_for_is_taken() {
+    fn only_offered_protocols_are_accepted() {
         let cases: &[(Lines<'_>, bool)] = &[
             (&[CONNECTION, WEBSOCKET], true),
             (&[("connection", "keep-alive,upgrade"), ("upgrade", "WEBSOCKET")], true),

@@ -1,21 +1,21 @@
-//! [`Quiet`]: how many frames a peer may send that move nothing.
+//! Limits how many frames a peer may send that make no progress.
 
 use std::time::{Duration, Instant};
 
 use crate::error::LinkError;
 use crate::limits::EARNED_MAX;
 
-/// Counts frames that move nothing forward, beyond those that progress explains.
+/// Counts frames that make no progress, beyond those that progress justifies.
 #[derive(Debug, Default)]
 pub(super) struct Quiet {
     since: Option<Instant>,
     count: u32,
-    /// Such frames that are still owed for what moved, for instance WINDOWs for DATA sent.
+    /// The number of such frames that progress still justifies, such as WINDOWs for DATA sent.
     earned: u32,
 }
 
 impl Quiet {
-    /// Counts one frame that moved nothing forward.
+    /// Counts one frame that made no progress.
     pub(super) fn tick(
         &mut self, now: Instant, max: u32, period: Duration,
     ) -> Result<(), LinkError> {
@@ -35,7 +35,7 @@ impl Quiet {
         Ok(())
     }
 
-    /// Something moved, which `frames` others may follow.
+    /// Records progress, which justifies `frames` more such frames.
     pub(super) fn earn(&mut self, frames: u32) {
         self.earned = (self.earned + frames).min(EARNED_MAX);
     }

@@ -1,5 +1,5 @@
-//! What arrives: the peer's frames, each held against the state it meets, and the credit that
-//! reading gives back.
+//! Handles incoming frames, validating each against the current state, and returns credit as data
+//! is read.
 
 use std::task::{Context, Poll};
 use std::time::Instant;
@@ -43,8 +43,8 @@ impl Connection {
         }
     }
 
-    /// Looks now and then whether streams that were bulk still are: of one that rests no frame would
-    /// tell.
+    /// Periodically rechecks whether bulk streams still qualify, because an idle one receives no
+    /// frame that would update it.
     pub(super) fn calm(&mut self, now: Instant) {
         let looked = |at| now.saturating_duration_since(at) < BULK_SPAN;
         if self.bulk == 0 || self.calmed.is_some_and(looked) {
@@ -62,7 +62,8 @@ impl Connection {
         }
         self.greeted = true;
         self.wake_greeting();
-        // Frames already sent were counted against the floor; nobody announces less.
+        // Frames already sent were counted against the minimum settings, and no peer announces
+        // less.
         let more = settings.stream_window - self.theirs.stream_window;
         self.send_window += settings.connection_window - self.theirs.connection_window;
         self.theirs = settings;
@@ -70,7 +71,7 @@ impl Connection {
             stream.send.window += more;
         }
         let mut ids: Vec<u32> = self.streams.keys().copied().collect();
-        ids.sort_unstable(); // OPENs leave in order
+        ids.sort_unstable(); // OPENs are sent in order.
         for id in ids {
             self.list(id);
         }
@@ -88,7 +89,7 @@ impl Connection {
         }
         self.opened = id;
         if matches!(self.drain, Drain::Final(_)) {
-            return Ok(()); // the final GOAWAY, under way, says so
+            return Ok(()); // The final GOAWAY, which is in transit, tells the client.
         }
         let head_size = open.size();
         let full =
@@ -96,7 +97,8 @@ impl Connection {
         if full {
             self.quiet(now)?;
         }
-        // Too many heads are no flood: a client may go by the number of streams alone.
+        // Exceeding the head budget is not a flood, because a client may track only the number of
+        // streams.
         if full || self.heads.saturating_add(head_size) > HEADS_MAX {
             self.control(&Frame::Reset { stream: id, code: Code::REFUSED });
             return Ok(());
@@ -121,8 +123,8 @@ impl Connection {
         if self.role != Role::Client {
             return Err(LinkError::State { kind: HEAD, stream: id });
         }
-        // Between extended sides an application may send any number of them, which must never end
-        // the link.
+        // If both sides are extended, an application may send any number of interim responses, and
+        // that must never end the link.
         let is_counted = !(self.ours.is_extended() && self.theirs.is_extended());
         if head.informational() && is_counted {
             self.quiet(now)?;
@@ -179,7 +181,7 @@ impl Connection {
     }
 
     fn on_trailers(&mut self, now: Instant, id: u32, trailers: Fields) -> Result<(), LinkError> {
-        // Trailers beyond what every agent takes count like heads.
+        // Trailer bytes beyond the size that every agent accepts count against the head budget.
         let excess = trailers.size().saturating_sub(Settings::FLOOR.head_max as usize);
         let has_room = excess == 0 || self.heads.saturating_add(excess) <= HEADS_MAX;
         let Some(stream) = self.receiver(now, id, TRAILERS)? else { return Ok(()) };
@@ -226,7 +228,7 @@ impl Connection {
             match self.streams.get_mut(&id) {
                 Some(stream) => {
                     if stream.active {
-                        // the reader took as much
+                        // The credit shows how much the reader consumed.
                         let bulk = stream.burst.count(now, credit);
                         self.bulk = self.bulk.saturating_add_signed(bulk);
                     }
@@ -285,7 +287,7 @@ impl Connection {
         Ok(())
     }
 
-    /// The next head of the answer, informational ones included.
+    /// Polls for the next response head, including interim ones.
     pub fn poll_head(
         &mut self, id: u32, cx: &Context<'_>,
     ) -> Poll<Result<ResponseHead, LinkError>> {
@@ -305,7 +307,7 @@ impl Connection {
         Poll::Pending
     }
 
-    /// The next part of the body; none after the last. Taking data gives credit back.
+    /// Polls for the next part of the body, or `None` after the last. Reading data returns credit.
     pub fn poll_chunk(
         &mut self, id: u32, cx: &Context<'_>,
     ) -> Poll<Option<Result<Chunk, LinkError>>> {
@@ -327,12 +329,12 @@ impl Connection {
         Poll::Pending
     }
 
-    /// Whether the whole body came, taken or not.
+    /// Returns whether the whole body has arrived, read or not.
     pub fn arrived(&self, id: u32) -> bool {
         self.streams.get(&id).is_none_or(|stream| stream.recv.ended)
     }
 
-    /// Whether the whole body was taken.
+    /// Returns whether the whole body has been read.
     pub fn drained(&self, id: u32) -> bool {
         self.streams.get(&id).is_none_or(|stream| {
             let recv = &stream.recv;
@@ -340,7 +342,7 @@ impl Connection {
         })
     }
 
-    /// Bytes left the buffers.
+    /// Accounts for `bytes` that left the receive buffers.
     pub(super) fn read(&mut self, bytes: usize) {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         debug_assert!(bytes <= self.unread, "only what was counted is read");
@@ -350,10 +352,12 @@ impl Connection {
         }
     }
 
-    /// Gives the stream its window back, a wider one if its reader keeps up: it found nothing to read
-    /// since the last time. Two batches are for every reader, so that one is under way while it has the
-    /// other. All that move much share what may be unread; while that presses, each has no more than the
-    /// initial one.
+    /// Replenishes a stream's window.
+    ///
+    /// The window grows if the reader keeps up, meaning that it found nothing to read since the
+    /// last update. Every reader may grow to two batches, so that one is in transit while it
+    /// handles the other. Bulk streams share the unread budget, and under memory pressure each gets
+    /// only the initial window.
     fn credit_stream(&mut self, id: u32) {
         let pressing = UNREAD_PRESSING.min(self.limits.unread_max / 2);
         let pressed = self.unread >= pressing;
@@ -377,8 +381,8 @@ impl Connection {
         }
     }
 
-    /// Gives the connection its window back as bytes arrive, so that readers who stall hold up
-    /// only themselves, until what they leave unread is all that memory allows.
+    /// Replenishes the connection window as bytes arrive, so that stalled readers block only
+    /// themselves until their unread data reaches the memory limit.
     fn credit_connection(&mut self) {
         if self.over.is_some() {
             return;
@@ -393,7 +397,8 @@ impl Connection {
         }
     }
 
-    /// The stream a frame is for; none if it is over here and the frame crossed that news.
+    /// Returns the stream that a frame is for, or `None` if it was closed locally while the frame
+    /// was in transit.
     fn receiver(
         &mut self, now: Instant, id: u32, kind: u8,
     ) -> Result<Option<&mut Stream>, LinkError> {
@@ -401,7 +406,7 @@ impl Connection {
         let live = self.streams.get(&id).is_some_and(|stream| stream.failed.is_none());
         if !live {
             if kind != DATA {
-                self.quiet(now)?; // DATA is bounded by the connection's window
+                self.quiet(now)?; // DATA is limited by the connection window instead.
             }
             return Ok(None);
         }
@@ -424,7 +429,7 @@ impl Connection {
     }
 }
 
-/// Takes the bytes off a window.
+/// Deducts the data's length from a window.
 fn spend(window: &mut u32, stream: u32, data: &Bytes) -> Result<u32, LinkError> {
     let exceeded = LinkError::WindowExceeded { stream, found: data.len(), window: *window };
     let len = u32::try_from(data.len()).map_err(|_| exceeded.clone())?;

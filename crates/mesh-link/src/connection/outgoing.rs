@@ -1,4 +1,4 @@
-//! What leaves: opening, queueing, and taking turns.
+//! Opens streams, queues their output and schedules it round-robin.
 
 use std::task::{Context, Poll};
 
@@ -16,11 +16,11 @@ use crate::settings::Settings;
 use crate::stream::{Stream, Tail};
 
 impl Connection {
-    /// Opens a stream; `end` says that nothing follows.
+    /// Opens a stream. `end` specifies that there is no body.
     ///
     /// # Errors
-    /// If this is a server, the link is retired, full or out of ids, or the peer would refuse
-    /// the head. Nothing was sent then.
+    /// Fails if this is a server, the link is draining, full or out of ids, or the peer would
+    /// reject the head. Nothing was sent in that case.
     pub fn open<'a>(&mut self, open: impl Into<Opening<'a>>, end: bool) -> Result<u32, LinkError> {
         let open = open.into();
         if self.role != Role::Client {
@@ -52,10 +52,11 @@ impl Connection {
         Ok(id)
     }
 
-    /// Sends a head of the answer; after the final one the body may follow.
+    /// Sends a response head. The body may follow the final one.
     ///
     /// # Errors
-    /// If the stream failed, has its final head already, or the peer would refuse this one.
+    /// Fails if the stream has failed, already has its final head, or the peer would reject this
+    /// one.
     pub fn send_head(&mut self, id: u32, head: &ResponseHead, end: bool) -> Result<(), LinkError> {
         let server = self.role == Role::Server;
         let (is_extended, owes) = (self.ours.is_extended() && self.is_extended(), self.owes());
@@ -85,10 +86,10 @@ impl Connection {
         Ok(())
     }
 
-    /// Queues bytes of the body, whatever their number: callers ask [`Self::poll_room`] first.
+    /// Queues body data of any size. Callers should check `poll_room` first.
     ///
     /// # Errors
-    /// If the stream failed, was ended, or has no final head yet.
+    /// Fails if the stream has failed, was ended, or has no final head yet.
     pub fn send_data(&mut self, id: u32, data: Bytes, end: bool) -> Result<(), LinkError> {
         let stream = self.body_sender(id)?;
         stream.send.push(data);
@@ -102,7 +103,7 @@ impl Connection {
     /// Ends this side of an HTTP stream with trailers.
     ///
     /// # Errors
-    /// As [`Self::send_data`], and if the peer would refuse the trailers.
+    /// Fails like `send_data`, and if the peer would reject the trailers.
     pub fn send_trailers(&mut self, id: u32, trailers: &Fields) -> Result<(), LinkError> {
         let payload = encode_trailers(trailers, &self.theirs)?;
         let stream = self.body_sender(id)?;
@@ -114,8 +115,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Ends a stream whose body broke off. A server does so behind what was said before: it may say
-    /// why.
+    /// Resets a stream whose body was aborted. A server first sends the queued data, which may
+    /// explain the failure.
     pub fn break_off(&mut self, id: u32, code: Code) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         if self.role == Role::Server && !stream.send.data.is_empty() {
@@ -125,7 +126,8 @@ impl Connection {
         }
     }
 
-    /// How many bytes the stream may queue, 1 or more; waits while its queue is full.
+    /// Polls for the number of bytes that the stream may queue, which is at least 1. Pending while
+    /// the queue is full.
     pub fn poll_room(&mut self, id: u32, cx: &Context<'_>) -> Poll<Result<usize, LinkError>> {
         let max = self.queue_max(id);
         let stream = match self.body_sender(id) {
@@ -141,21 +143,22 @@ impl Connection {
         }
     }
 
-    /// Bytes that the stream may hold. More than usual only of what can leave: one whose reader stalls
-    /// has no credit.
+    /// Returns the size limit of the stream's send queue. It exceeds the default only by what can
+    /// be sent, so a stream with a stalled reader, which has no credit, gets no extra.
     pub fn queue_max(&self, id: u32) -> usize {
         let credit = self.streams.get(&id).map_or(0, |stream| stream.send.window as usize);
         let wanted = credit.min(self.batch_max()).max(self.limits.send_queue);
         wanted.min(QUEUED_MAX / self.active.max(1) as usize)
     }
 
-    /// Bytes that a stream may move at once, if that is more than usual. Only while there are few:
-    /// each holds its last batch for as long as its reader stalls.
+    /// Returns the largest batch that a stream may move at once. It shrinks as the number of
+    /// streams grows, because each holds its last batch for as long as its reader stalls.
     pub fn batch_max(&self) -> usize {
         self.limits.write_batch.min(BATCHES_MAX / self.active.max(1) as usize)
     }
 
-    /// Waits until the stream failed, for whoever works on an answer nobody may want.
+    /// Ready once the stream has failed, so that a handler can stop working on an unwanted
+    /// response.
     pub fn poll_failed(&mut self, id: u32, cx: &Context<'_>) -> Poll<LinkError> {
         let Some(stream) = self.streams.get_mut(&id) else {
             return Poll::Ready(LinkError::Misuse("stream is gone"));
@@ -167,17 +170,17 @@ impl Connection {
         Poll::Pending
     }
 
-    /// Whether [`Self::output`] has something to give.
+    /// Returns whether `output` has anything to produce.
     pub fn has_output(&self) -> bool {
         !self.control.is_empty() || !self.ready.is_empty()
     }
 
-    /// Appends frames until `out` holds a batch or nothing is left that may leave: heads and what is
-    /// about the link first, then bodies, whose streams take turns of one frame.
+    /// Appends frames until `out` holds a batch or nothing more can be sent. Heads and control
+    /// frames come first, then bodies, one frame per stream in turn.
     pub fn output(&mut self, out: &mut impl Output) {
         let buffer = out.buffer();
         if buffer.is_empty() {
-            // what was written before is written over: buffers change hands rather than bytes
+            // Swap the buffers instead of copying the bytes.
             std::mem::swap(buffer, &mut self.control);
         } else {
             buffer.extend_from_slice(&self.control);
@@ -187,13 +190,14 @@ impl Connection {
         if self.role == Role::Client {
             self.opened = self.last;
         }
-        // besides, or heads that come as fast as they leave would keep bodies back
+        // The batch is in addition to the control frames, or a steady flow of heads would starve
+        // the bodies.
         let full = out.size() + self.limits.write_batch;
         while out.size() < full {
             let Some(id) = self.ready.pop_front() else { break };
             self.emit(id, out);
         }
-        // resets that were kept back until their streams' last bytes had left
+        // These are resets that were held back until their streams' last bytes were sent.
         out.buffer().extend_from_slice(&self.control);
         self.control.clear();
     }
@@ -217,7 +221,7 @@ impl Connection {
         self.settle(id);
     }
 
-    /// Sends as much as one frame and both windows take; says whether that was anything.
+    /// Sends as much data as one frame and both windows allow. Returns whether anything was sent.
     fn emit_data(&mut self, id: u32, out: &mut impl Output) -> bool {
         let Some(stream) = self.streams.get_mut(&id) else { return false };
         let send = &mut stream.send;
@@ -244,18 +248,18 @@ impl Connection {
         if send.queued <= self.limits.send_queue / 2 {
             send.wake();
         }
-        self.quiet.earn(2); // each is worth a WINDOW of the stream and one of the connection
+        self.quiet.earn(2); // Each DATA frame justifies one stream WINDOW and one connection WINDOW.
         true
     }
 
-    /// Puts the stream in line if it has a frame that may leave.
+    /// Adds the stream to the send queue if it has a frame that can be sent.
     pub(super) fn list(&mut self, id: u32) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         if stream.send.listed || stream.failed.is_some() || !stream.send.sendable() {
             return;
         }
         stream.send.listed = true;
-        // who took the last credit must not get before those that are still in line
+        // The stream that used the last credit must not get ahead of those still queued.
         if self.send_window == 0 && stream.send.needs_credit() && self.ready.is_empty() {
             self.stalled.push(id);
         } else {
@@ -263,7 +267,8 @@ impl Connection {
         }
     }
 
-    /// Back at the head of the line, now that the connection has credit.
+    /// Moves the stalled streams to the front of the queue, because the connection has credit
+    /// again.
     pub(super) fn unstall(&mut self) {
         for id in self.stalled.drain(..).rev() {
             self.ready.push_front(id);
@@ -290,7 +295,7 @@ impl Connection {
     }
 }
 
-/// The end after the data, with trailers or without.
+/// Emits the end of a stream after its data, with or without trailers.
 fn emit_tail(stream: &mut Stream, id: u32, out: &mut BytesMut, to: &Settings) {
     match std::mem::replace(&mut stream.send.tail, Tail::Sent) {
         Tail::End => put_header(out, DATA, true, id, 0),

@@ -32,7 +32,7 @@ fn cx() -> Context<'static> {
 }
 
 impl Connection {
-    /// What it has memory for, its own size aside: streams, places in tables, bytes.
+    /// Returns the total capacity of the connection's tables and buffers.
     pub(crate) fn held(&self) -> usize {
         let tables = [self.streams.capacity(), self.ready.capacity(), self.stalled.capacity()];
         let bytes = self.control.capacity() + self.decoder.held();
@@ -40,7 +40,7 @@ impl Connection {
     }
 }
 
-/// A client and a server, and what is under way between them.
+/// A connected client and server.
 struct Pair {
     client: Connection,
     server: Connection,
@@ -58,7 +58,7 @@ impl Pair {
         pair
     }
 
-    /// Delivers all, until neither has more to say.
+    /// Exchanges frames until neither side has any output.
     fn settle(&mut self) {
         while self.client.has_output() || self.server.has_output() {
             let mut out = BytesMut::new();
@@ -70,12 +70,12 @@ impl Pair {
         }
     }
 
-    /// A stream open at both ends, its answer begun.
+    /// Opens a stream on both sides and starts its response.
     fn stream(&mut self) -> u32 {
         self.stream_after(StatusCode::OK)
     }
 
-    /// The same, whose answer has this status.
+    /// Like `stream`, with the given response status.
     fn stream_after(&mut self, status: StatusCode) -> u32 {
         let id = self.client.open(&http(), false).unwrap();
         self.settle();
@@ -90,7 +90,7 @@ impl Pair {
     }
 }
 
-/// All that can be read now, and whether the end was seen.
+/// Returns all data that is currently readable, and whether the end was reached.
 fn read(connection: &mut Connection, id: u32) -> (Vec<u8>, bool) {
     let mut all = Vec::new();
     loop {
@@ -105,7 +105,7 @@ fn read(connection: &mut Connection, id: u32) -> (Vec<u8>, bool) {
 }
 
 #[test]
-fn half_closes_are_carried_one_by_one() {
+fn half_closes_are_independent() {
     let mut pair = Pair::new(Limits::default());
     let id = pair.stream();
     pair.client.send_data(id, Bytes::from_static(b"ask"), true).unwrap();
@@ -119,7 +119,7 @@ fn half_closes_are_carried_one_by_one() {
 }
 
 #[test]
-fn resets_are_carried_both_ways() {
+fn resets_propagate_both_ways() {
     let mut pair = Pair::new(Limits::default());
     let (first, second) = (pair.stream(), pair.stream());
     pair.client.reset(first, Code::CANCELLED);
@@ -133,7 +133,7 @@ fn resets_are_carried_both_ways() {
 }
 
 #[test]
-fn a_reader_that_stalls_holds_up_only_itself() {
+fn stalled_reader_blocks_only_its_own_stream() {
     let mut pair = Pair::new(Limits::default());
     let stalled: Vec<u32> = (0..200).map(|_| pair.stream()).collect();
     for id in &stalled {
@@ -158,7 +158,7 @@ fn a_reader_that_stalls_holds_up_only_itself() {
 }
 
 #[test]
-fn unread_bytes_never_pass_their_bound_and_the_link_recovers() {
+fn unread_bytes_stay_within_limit_and_link_recovers() {
     let limits = Limits { connection_window: 256 << 10, unread_max: 1 << 20, ..Limits::default() };
     let mut pair = Pair::new(limits);
     let ids: Vec<u32> = (0..60).map(|_| pair.stream()).collect();
@@ -179,7 +179,7 @@ fn unread_bytes_never_pass_their_bound_and_the_link_recovers() {
 }
 
 #[test]
-fn streams_take_turns() {
+fn streams_are_scheduled_round_robin() {
     let mut pair = Pair::new(Limits::default());
     let (large, small) = (pair.stream(), pair.stream());
     pair.server.send_data(large, vec![1; 32 << 10].into(), true).unwrap();
@@ -198,10 +198,10 @@ fn streams_take_turns() {
 }
 
 #[test]
-fn a_retired_server_finishes_what_is_open() {
+fn draining_server_finishes_open_streams() {
     let mut pair = Pair::new(Limits::default());
     let id = pair.stream();
-    // Crosses the notice: still served.
+    // This stream crosses the GOAWAY in transit, and is still served.
     let crossing = pair.client.open(&http(), true).unwrap();
     pair.server.shutdown();
     pair.settle();
@@ -219,7 +219,7 @@ fn a_retired_server_finishes_what_is_open() {
 }
 
 #[test]
-fn what_was_opened_before_the_link_retired_is_served() {
+fn streams_opened_before_drain_are_served() {
     for by_client in [true, false] {
         let mut pair = Pair::new(Limits::default());
         let mut news = BytesMut::new();
@@ -227,7 +227,7 @@ fn what_was_opened_before_the_link_retired_is_served() {
             pair.server.shutdown();
             pair.server.output(&mut news);
         }
-        // opened, and not yet sent, when the client retires or hears that the server does
+        // These are opened but not yet sent when the client drains or learns that the server does.
         let ids: Vec<u32> = (0..3).map(|_| pair.client.open(&http(), true).unwrap()).collect();
         pair.client.input(pair.now, &news).unwrap();
         if by_client {
@@ -247,7 +247,7 @@ fn what_was_opened_before_the_link_retired_is_served() {
 }
 
 #[test]
-fn a_stream_above_the_final_goaway_is_refused_and_may_go_elsewhere() {
+fn stream_above_final_goaway_is_refused_as_retryable() {
     let mut pair = Pair::new(Limits::default());
     let id = pair.stream();
     let beyond = pair.client.open(&http(), true).unwrap();
@@ -262,7 +262,7 @@ fn a_stream_above_the_final_goaway_is_refused_and_may_go_elsewhere() {
 }
 
 #[test]
-fn streams_are_bounded_and_a_place_is_given_back() {
+fn stream_limit_is_enforced_and_slots_are_freed() {
     let limits = Limits { streams_max: 64, ..Limits::default() };
     let mut pair = Pair::new(limits);
     let ids: Vec<u32> = (0..64).map(|_| pair.stream()).collect();
@@ -275,7 +275,7 @@ fn streams_are_bounded_and_a_place_is_given_back() {
 }
 
 #[test]
-fn a_backlog_over_its_bound_is_refused() {
+fn streams_beyond_backlog_are_refused() {
     let mut pair = Pair::new(Limits { backlog_max: 2, ..Limits::default() });
     let ids: Vec<u32> = (0..3).map(|_| pair.client.open(&http(), true).unwrap()).collect();
     pair.settle();
@@ -287,7 +287,7 @@ fn a_backlog_over_its_bound_is_refused() {
 }
 
 #[test]
-fn nothing_is_remembered_of_streams_nobody_holds() {
+fn released_streams_leave_no_state() {
     let mut pair = Pair::new(Limits::default());
     for turn in 0..50 {
         let id = pair.stream();
@@ -309,7 +309,7 @@ fn nothing_is_remembered_of_streams_nobody_holds() {
 }
 
 #[test]
-fn an_answer_before_the_end_of_the_request_stops_it_and_stays_readable() {
+fn early_response_stops_request_and_stays_readable() {
     let mut pair = Pair::new(Limits::default());
     let id = pair.stream();
     pair.client.send_data(id, vec![1; 1 << 20].into(), false).unwrap();
@@ -323,7 +323,7 @@ fn an_answer_before_the_end_of_the_request_stops_it_and_stays_readable() {
 }
 
 #[test]
-fn the_end_of_a_link_reaches_every_stream() {
+fn link_failure_reaches_every_stream() {
     let mut pair = Pair::new(Limits::default());
     let ids = [pair.stream(), pair.stream()];
     let unsent = pair.client.open(&http(), true).unwrap();
@@ -344,7 +344,7 @@ fn the_end_of_a_link_reaches_every_stream() {
     assert!(matches!(pair.server.poll_accept(&cx()), Poll::Ready(None)));
 }
 
-/// The kinds of frames in `wire`, with their streams.
+/// Returns the type and stream id of each frame in `wire`.
 fn kinds(wire: &[u8]) -> Vec<(u8, u32)> {
     let (mut rest, mut found) = (wire, Vec::new());
     while let Some((header, payload)) = rest.split_first_chunk::<8>() {
@@ -356,11 +356,11 @@ fn kinds(wire: &[u8]) -> Vec<(u8, u32)> {
 }
 
 #[test]
-fn what_never_left_never_leaves() {
+fn unsent_stream_is_never_sent_later() {
     let mut pair = Pair::new(Limits::default());
     let ids: Vec<u32> = (0..5).map(|_| pair.client.open(&http(), true).unwrap()).collect();
     pair.client.ping();
-    // first, last, and one between
+    // The first, the last and one in between.
     for at in [0, 4, 2] {
         pair.client.reset(ids[at], Code::CANCELLED);
     }
@@ -368,7 +368,7 @@ fn what_never_left_never_leaves() {
     pair.client.output(&mut out);
     assert_eq!(kinds(&out), [(OPEN, ids[1]), (OPEN, ids[3]), (PING, 0)]);
     pair.server.input(pair.now, &out).unwrap();
-    // who asked may ask elsewhere: this peer must not see it any more
+    // These requests may be retried elsewhere, so this peer must never see them.
     pair.client.open(&http(), true).unwrap();
     pair.client.open(&http(), true).unwrap();
     pair.client.end(LinkError::TooSlow("pong"));
@@ -378,7 +378,7 @@ fn what_never_left_never_leaves() {
 }
 
 #[test]
-fn b_limits_a_side_that_is_owed_much_causes_no_more() {
+fn pending_control_output_is_limited() {
     let mut pair = Pair::new(Limits::default());
     let mut answer = ok();
     answer.fields.append(b"x", &[b'v'; 10_000]).unwrap();
@@ -396,7 +396,7 @@ fn b_limits_a_side_that_is_owed_much_causes_no_more() {
     }
     pair.server.output(&mut wire);
     assert!(!pair.server.is_choked(), "what was given to the transport is no more owed here");
-    // a client gathers no heads without end either, and says so before anything was sent
+    // A client limits its pending heads too, and fails before sending anything.
     let refused = (0..100_000).find_map(|_| pair.client.open(&http(), true).err());
     assert!(refused.is_some_and(|why| why.unprocessed()));
 }
@@ -418,11 +418,11 @@ fn a_tcp_stream_begins_with_connected() {
 }
 
 #[test]
-fn the_last_words_of_a_tcp_server_come_before_its_reset() {
+fn tcp_server_data_arrives_before_its_reset() {
     let mut pair = Pair::new(Limits::default());
     let id = pair.client.open(&Open::Tcp(TcpOpen::default()), false).unwrap();
     pair.settle();
-    // more than its window takes at once
+    // This exceeds the stream's window.
     let words = vec![7; 60_000];
     pair.server.send_head(id, &ResponseHead::connected(), false).unwrap();
     pair.server.send_data(id, words.clone().into(), false).unwrap();
@@ -442,7 +442,7 @@ fn the_last_words_of_a_tcp_server_come_before_its_reset() {
     });
     assert!(heard == words, "{} bytes", heard.len());
     assert_eq!(ended, Some(Some(Err(LinkError::Reset(Code::BROKEN)))));
-    // what is reset on purpose is not held up by them
+    // An explicit reset does not wait for queued data.
     let id = pair.client.open(&Open::Tcp(TcpOpen::default()), false).unwrap();
     pair.settle();
     pair.server.send_head(id, &ResponseHead::connected(), false).unwrap();
@@ -455,7 +455,7 @@ fn the_last_words_of_a_tcp_server_come_before_its_reset() {
 }
 
 #[test]
-fn a_reset_leaves_though_the_last_bytes_before_it_filled_their_batch() {
+fn reset_is_sent_after_data_fills_the_batch() {
     let mut pair = Pair::new(Limits { write_batch: 108, ..Limits::default() });
     let id = pair.stream_after(StatusCode::SWITCHING_PROTOCOLS);
     pair.server.send_data(id, vec![7; 100].into(), false).unwrap();

@@ -21,7 +21,7 @@ fn decode(mut bytes: &[u8]) -> Result<Option<Frame>, LinkError> {
 }
 
 #[test]
-fn headers_are_taken_only_within_their_bounds() {
+fn frame_headers_are_validated() {
     let data_max = FLOOR.data_max as usize;
     let head_max = FLOOR.head_max as usize;
     let cases: &[(&str, Vec<u8>, Result<(), &str>)] = &[
@@ -74,15 +74,15 @@ fn headers_are_taken_only_within_their_bounds() {
 }
 
 #[test]
-fn an_oversized_frame_is_refused_by_its_header_alone() {
+fn oversized_frame_is_rejected_from_its_header() {
     let bytes = raw(FLOOR.data_max as usize + 1, DATA, 0, 1);
     assert!(decode(&bytes[..HEADER]).is_err());
     assert!(matches!(decode(&bytes[..HEADER - 1]), Ok(None)));
 }
 
-/// The wire is fixed: these bytes never change.
+/// The wire format is fixed, so these bytes must never change.
 #[test]
-fn frames_have_these_bytes() {
+fn frames_match_wire_format() {
     let fields: Fields = [("a", "b")].into_iter().collect();
     let target = Target { instance: "i-1".into(), port: 80 };
     let open = Open::Http(RequestHead {
@@ -213,7 +213,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
 
     #[test]
-    fn frames_round_trip_however_they_are_cut(
+    fn frames_round_trip_for_any_split(
         frames in prop::collection::vec(frame(), 1..6), chunk in 1usize..700,
     ) {
         let mut out = BytesMut::new();
@@ -226,7 +226,7 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_never_panic_and_decode_alike_however_cut(
+    fn arbitrary_bytes_decode_identically_for_any_split(
         kind in any::<u8>(), flags in 0u8..2, payload in prop::collection::vec(any::<u8>(), 0..300),
         tail in prop::collection::vec(any::<u8>(), 0..40),
     ) {

@@ -26,7 +26,7 @@ fn encode_for(head: RequestHead, to: &Settings) -> Result<Bytes, LinkError> {
 }
 
 #[test]
-fn fields_of_other_hops_are_not_sent() {
+fn hop_by_hop_fields_are_not_sent() {
     let bad = |what| Err(LinkError::BadHead(what));
     let hop = "hop-by-hop field";
     let length = "content-length is not one number";
@@ -57,7 +57,7 @@ fn fields_of_other_hops_are_not_sent() {
 }
 
 #[test]
-fn targets_of_requests_are_checked() {
+fn request_targets_are_validated() {
     let plain = || request(&[]);
     let with = |change: fn(&mut RequestHead)| {
         let mut head = plain();
@@ -81,7 +81,7 @@ fn targets_of_requests_are_checked() {
 }
 
 #[test]
-fn heads_are_bounded_on_both_sides() {
+fn head_limits_apply_on_both_sides() {
     let with = |count: usize| {
         let mut head = request(&[]);
         for at in 0..count {
@@ -138,7 +138,7 @@ fn malformed_blocks_are_refused() {
 }
 
 #[test]
-fn trailers_frame_nothing() {
+fn trailers_cannot_carry_framing_fields() {
     let trailers = |name: &str, value: &str| {
         encode_trailers(&[(name, value)].into_iter().collect(), &FLOOR).map(drop)
     };

@@ -1,4 +1,4 @@
-//! A [`Session`] whose keys are known, for `tests/fuzz`.
+//! A `Session` with known keys, for fuzzing.
 
 use std::io;
 use std::pin::Pin;
@@ -11,8 +11,9 @@ use tokio_rustls::rustls::{ConnectionTrafficSecrets, Error, ExtractedSecrets};
 use super::record::{Records, Schedule, Secrets};
 use super::{Session, Shaken};
 
-/// The data that a session reads of `wire`, given `step` bytes at a time, and whether it ended
-/// well. The peer's keys are of AES-256-GCM; every byte of the `n`th and of its IV is `n`, from 0.
+/// Feeds `wire` to a session `step` bytes at a time. Returns the plaintext and whether the session
+/// closed cleanly. The peer uses AES-256-GCM, and every byte of its `n`th key and IV is `n`,
+/// counting from 0.
 pub fn records(wire: &[u8], step: usize) -> (Vec<u8>, bool) {
     let secrets = ExtractedSecrets { tx: nth(0), rx: nth(0) };
     let Ok(records) = Records::new(secrets, Counted(0)) else { return (Vec::new(), false) };
@@ -27,7 +28,7 @@ fn nth(number: u8) -> Secrets {
     (0, ConnectionTrafficSecrets::Aes256Gcm { key, iv })
 }
 
-/// The number of the peer's key.
+/// A key schedule that holds the index of the peer's current key.
 struct Counted(u8);
 
 impl Schedule for Counted {

@@ -1,6 +1,7 @@
-//! The handshake, by rustls' unbuffered API.
+//! Performs the TLS handshake with rustls' unbuffered API.
 //!
-//! rustls is given one record after the other, so that it opens none that follows the handshake.
+//! Records are passed to rustls one at a time, so that it never decrypts a record that follows the
+//! handshake.
 
 use std::sync::Arc;
 use std::{fmt, io};
@@ -19,19 +20,20 @@ use super::to_io;
 use crate::ALPN;
 use crate::limits::{HANDSHAKE_BYTES_MAX, HANDSHAKE_READ_SIZE};
 
-/// What a handshake leaves, in which both sides agreed on [`ALPN`].
+/// The result of a handshake in which both sides agreed on `ALPN`.
 pub struct Shaken {
-    /// The peer's certificates, which the configuration's verifier took.
+    /// The peer's certificate chain, as accepted by the configured verifier.
     pub chain: Option<Vec<CertificateDer<'static>>>,
     pub(super) records: Box<Records>,
-    /// What came behind it.
+    /// Bytes received after the handshake.
     pub(super) rest: Vec<u8>,
 }
 
-/// Shakes hands as the caller of `name`. Put a deadline around it.
+/// Performs the client handshake with the server `name`. The caller must apply a timeout.
 ///
 /// # Errors
-/// Those of `io`; or one that holds a [`rustls::Error`](Error), of which the peer was told.
+/// Returns an I/O error from `io`, or an error that wraps a `rustls::Error`, which was reported to
+/// the peer.
 pub async fn connect(
     io: &mut (impl AsyncRead + AsyncWrite + Unpin), config: Arc<ClientConfig>,
     name: ServerName<'static>,
@@ -42,10 +44,11 @@ pub async fn connect(
     shake(io, side, Vec::new()).await
 }
 
-/// Shakes hands as the callee; `read` is all that was read of `io`. Put a deadline around it.
+/// Performs the server handshake. `read` holds all bytes already read from `io`. The caller must
+/// apply a timeout.
 ///
 /// # Errors
-/// As [`connect`].
+/// Same as `connect`.
 pub async fn accept(
     io: &mut (impl AsyncRead + AsyncWrite + Unpin), config: Arc<ServerConfig>, read: Vec<u8>,
 ) -> io::Result<Shaken> {
@@ -77,7 +80,8 @@ async fn shake(
     Ok(Shaken { chain, records: Box::new(side.into_records().map_err(to_io)?), rest })
 }
 
-/// Reads until `rest` begins with a whole record, of `max` bytes at most; how many it has.
+/// Reads until `rest` starts with a complete record of at most `max` bytes, and returns that
+/// record's length.
 async fn next_record(
     io: &mut (impl AsyncRead + Unpin), rest: &mut Vec<u8>, max: usize,
 ) -> io::Result<usize> {
@@ -95,7 +99,8 @@ async fn next_record(
     }
 }
 
-/// Has rustls work until it wants more than it was `given`. `out` gets what it says, an alert too.
+/// Runs rustls until it needs more input than `given`. Appends its output, including any alert, to
+/// `out`.
 fn step(side: &mut impl Side, given: &mut Vec<u8>, out: &mut Vec<u8>) -> Result<(), Error> {
     let mut outcome = Ok(());
     while outcome.is_ok() || side.state().wants_write() {
@@ -128,7 +133,8 @@ fn encode<D>(data: &mut EncodeTlsData<'_, D>, out: &mut Vec<u8>) -> Result<(), E
     Ok(())
 }
 
-/// What rustls has for each side by the same name, and in no trait.
+/// Abstracts over the client and server methods of rustls, which have the same names but share no
+/// trait.
 trait Side {
     type Data;
 

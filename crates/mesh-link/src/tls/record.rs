@@ -1,4 +1,4 @@
-//! [`Records`]: the record protocol of TLS 1.3 after the handshake (RFC 8446 §5), without I/O.
+//! The TLS 1.3 record protocol after the handshake (RFC 8446 §5), without I/O.
 
 use std::io::IoSlice;
 use std::ops::Range;
@@ -9,41 +9,41 @@ use tokio_rustls::rustls::{AlertDescription, ConnectionTrafficSecrets, Error, Ex
 
 use crate::limits::{FRUITLESS_RECORDS_MAX, RECORD_PLAIN_MAX, RECORDS_PER_KEY};
 
-/// The keys of both directions, and where the next ones come from.
+/// The traffic keys of both directions, and the key schedule that derives their successors.
 pub(super) struct Records {
     schedule: Box<dyn Schedule>,
     sending: Key,
     receiving: Key,
-    /// Records after which the sending key is replaced.
+    /// The number of records after which the sending key is updated.
     pub(super) per_key: u64,
-    /// The peer asked for that.
+    /// The peer has requested a key update.
     owes_update: bool,
-    /// Records in a row that brought no data.
+    /// The number of consecutive records without application data.
     fruitless: u32,
 }
 
-/// What stands first in the input.
+/// The result of decrypting the first record of the input.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Opened {
-    /// No whole record.
+    /// The input holds no complete record.
     Incomplete,
-    /// One of `len` bytes, whose data now lies at `plain`; it may have none.
+    /// A record of `len` bytes, whose plaintext is at `plain` and may be empty.
     Record { plain: Range<usize>, len: usize },
-    /// The peer sends no more.
+    /// The peer sent close_notify.
     Closed,
 }
 
-/// A key, and the number of its next record: none is used twice.
+/// A traffic key and its next sequence number. A sequence number is never reused.
 struct Key {
     key: LessSafeKey,
     iv: [u8; NONCE_LEN],
     sequence: u64,
 }
 
-/// A first sequence number, with key and IV.
+/// An initial sequence number, with the key and IV.
 pub(super) type Secrets = (u64, ConnectionTrafficSecrets);
 
-/// rustls' key schedule (RFC 8446 §7.2), of either side.
+/// The key schedule of rustls (RFC 8446 §7.2), for a client or a server.
 pub(super) trait Schedule: Send + 'static {
     fn next_sending(&mut self) -> Result<Secrets, Error>;
     fn next_receiving(&mut self) -> Result<Secrets, Error>;
@@ -71,7 +71,7 @@ impl Records {
         })
     }
 
-    /// Opens the first record of `input` where it lies. After an error nothing more may be opened.
+    /// Decrypts the first record of `input` in place. It must not be called again after an error.
     pub(super) fn open(&mut self, input: &mut [u8]) -> Result<Opened, Error> {
         let Some(len) = length(input) else { return Ok(Opened::Incomplete) };
         if len > HEADER + RECORD_PLAIN_MAX + 1 + TAG {
@@ -101,7 +101,8 @@ impl Records {
         Ok(Opened::Record { plain: HEADER..HEADER + data, len })
     }
 
-    /// Appends up to `max` bytes of `parts` as records, each full but the last; how many it took.
+    /// Encrypts up to `max` bytes of `parts` and appends the records, all full except the last.
+    /// Returns the number of bytes consumed.
     pub(super) fn seal(
         &mut self, parts: &[IoSlice<'_>], max: usize, out: &mut Vec<u8>,
     ) -> Result<usize, Error> {
@@ -124,7 +125,7 @@ impl Records {
         Ok(all)
     }
 
-    /// Appends the last record: close_notify, or the alert for what the peer did wrong.
+    /// Appends the final record: close_notify, or the alert for the peer's protocol error.
     pub(super) fn close(&mut self, why: Option<&Error>, out: &mut Vec<u8>) -> Result<(), Error> {
         let alert = match why {
             None => [WARNING, CLOSE_NOTIFY],
@@ -143,7 +144,8 @@ impl Records {
         self.sending.seal(kind, out, |out| out.extend_from_slice(content))
     }
 
-    /// RFC 8446 §4.6.3: before the next data, if the peer asked or the key has done enough (§5.5).
+    /// Updates the sending key before the next data record (RFC 8446 §4.6.3), if the peer requested
+    /// it or the key has reached its usage limit (§5.5).
     fn update_if_due(&mut self, out: &mut Vec<u8>) -> Result<(), Error> {
         if std::mem::take(&mut self.owes_update) || self.sending.sequence >= self.per_key {
             self.put(HANDSHAKE, &[KEY_UPDATE, 0, 0, 1, 0], out)?;
@@ -152,7 +154,7 @@ impl Records {
         Ok(())
     }
 
-    /// Records that the sending key has sealed.
+    /// Returns the number of records encrypted with the current sending key.
     #[cfg(test)]
     pub(super) fn sealed(&self) -> u64 {
         self.sending.sequence
@@ -174,7 +176,8 @@ impl Key {
         Ok(Self { key, iv: iv.as_ref().try_into().map_err(|_| unknown())?, sequence })
     }
 
-    /// The nonce of the next record (RFC 8446 §5.3); none once numbers would wrap.
+    /// Returns the nonce of the next record (RFC 8446 §5.3), or `None` if the sequence number would
+    /// wrap.
     fn nonce(&mut self) -> Option<Nonce> {
         let mut nonce = self.iv;
         for (byte, number) in nonce[NONCE_LEN - 8..].iter_mut().zip(self.sequence.to_be_bytes()) {
@@ -184,7 +187,7 @@ impl Key {
         Some(Nonce::assume_unique_for_key(nonce))
     }
 
-    /// Appends a record of what `content` appends.
+    /// Appends an encrypted record whose plaintext is written by `content`.
     fn seal(
         &mut self, kind: u8, out: &mut Vec<u8>, content: impl FnOnce(&mut Vec<u8>),
     ) -> Result<(), Error> {
@@ -201,7 +204,8 @@ impl Key {
         Ok(())
     }
 
-    /// The kind and content of a whole `record`, without its padding (RFC 8446 §5.4).
+    /// Decrypts a complete `record` and returns its content type and content, without padding (RFC
+    /// 8446 §5.4).
     fn open<'a>(&mut self, record: &'a mut [u8]) -> Result<(u8, &'a [u8]), Error> {
         let (header, sealed) = record.split_at_mut(HEADER);
         let nonce = self.nonce().ok_or(Error::DecryptError)?;
@@ -213,7 +217,8 @@ impl Key {
     }
 }
 
-/// Bytes of the first record of `input` with its header, once that is there.
+/// Returns the length of the first record of `input`, including its header, or `None` if the header
+/// is incomplete.
 pub(super) fn length(input: &[u8]) -> Option<usize> {
     let [_, _, _, high, low] = *input.first_chunk::<HEADER>()?;
     Some(HEADER + usize::from(u16::from_be_bytes([high, low])))
@@ -223,10 +228,10 @@ fn unexpected(what: &str) -> Error {
     Error::General(format!("peer sent {what}"))
 }
 
-/// Bytes before and behind what a record protects.
+/// The sizes in bytes of the record header and the authentication tag.
 const HEADER: usize = 5;
 const TAG: usize = 16;
-/// What every protected record begins with: it poses as data of TLS 1.2.
+/// The prefix of every protected record, which poses as TLS 1.2 application data.
 const PROTECTED: [u8; 3] = [DATA, 3, 3];
 
 pub(super) const ALERT: u8 = 21;

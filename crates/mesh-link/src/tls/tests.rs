@@ -1,4 +1,4 @@
-//! Sessions against rustls' own record layer, and records that no agent would send.
+//! Tests sessions against the record layer of rustls, and against records that no agent would send.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::sync::Arc;
@@ -51,7 +51,7 @@ async fn pair(ca: &TestCa) -> (Ours, Ours) {
     tokio::try_join!(dial(near, caller(ca, ca)), take(far, callee(ca, &[ALPN]))).unwrap()
 }
 
-/// Sends `len` bytes, in parts of all sizes, and sees them arrive.
+/// Sends `len` bytes in slices of varying sizes and checks that they arrive.
 async fn pass(from: &mut (impl AsyncWrite + Unpin), to: &mut (impl AsyncRead + Unpin), len: usize) {
     let sent: Vec<u8> = (0..len).map(|at| (at % 251) as u8).collect();
     let write = async {
@@ -68,7 +68,7 @@ async fn pass(from: &mut (impl AsyncWrite + Unpin), to: &mut (impl AsyncRead + U
     assert!(came == sent, "{len} bytes");
 }
 
-/// What `session` reads to its end, and what it says of that end.
+/// Reads `session` to the end. Returns the data and a description of how it ended.
 async fn rest_of(session: &mut Ours) -> (Vec<u8>, String) {
     let mut came = Vec::new();
     let end = session.read_to_end(&mut came).await;
@@ -79,7 +79,7 @@ const SIZES: [usize; 6] =
     [1, 252, RECORD_PLAIN_MAX, RECORD_PLAIN_MAX + 1, BATCH_SIZE, 2 * BATCH_SIZE + 7];
 
 #[tokio::test]
-async fn rustls_reads_our_records_by_every_cipher_and_through_new_keys() {
+async fn interoperates_with_rustls_server_for_all_ciphers_and_key_updates() {
     let ca = TestCa::new("a.test");
     let suites = tls::provider().cipher_suites.clone();
     for suite in suites.into_iter().filter(|suite| suite.tls13().is_some()) {
@@ -106,7 +106,7 @@ async fn rustls_reads_our_records_by_every_cipher_and_through_new_keys() {
 }
 
 #[tokio::test]
-async fn a_caller_of_rustls_is_served_however_its_bytes_are_cut_and_gets_new_keys() {
+async fn interoperates_with_rustls_client_across_fragmentation_and_key_updates() {
     let ca = TestCa::new("a.test");
     for room in [7, 1_000, 1 << 20] {
         let (near, far) = duplex(room);
@@ -126,7 +126,7 @@ async fn a_caller_of_rustls_is_served_however_its_bytes_are_cut_and_gets_new_key
 }
 
 #[tokio::test]
-async fn what_comes_with_the_end_of_the_handshake_is_not_lost() {
+async fn data_received_with_handshake_is_not_lost() {
     let (ca, (near, far)) = (TestCa::new("a.test"), duplex(1 << 20));
     let early = async {
         let mut near = dial(near, caller(&ca, &ca)).await?;
@@ -139,7 +139,7 @@ async fn what_comes_with_the_end_of_the_handshake_is_not_lost() {
 }
 
 #[tokio::test]
-async fn a_stranger_and_another_protocol_get_no_session() {
+async fn untrusted_client_and_wrong_alpn_are_rejected() {
     let (ca, (near, far)) = (TestCa::new("a.test"), duplex(1 << 20));
     let stranger = caller(&ca, &TestCa::new("a.test"));
     let (near, far) = tokio::join!(dial(near, stranger), take(far, callee(&ca, &[ALPN])));
@@ -154,7 +154,7 @@ async fn a_stranger_and_another_protocol_get_no_session() {
 }
 
 #[tokio::test]
-async fn nothing_is_read_of_a_record_that_was_changed_cut_repeated_or_moved() {
+async fn modified_truncated_replayed_or_reordered_record_is_rejected() {
     const LEN: usize = 5 + 3 + 1 + 16;
     type Harm = Box<dyn Fn(&mut Vec<u8>)>;
     let mut harms: Vec<Harm> = vec![
@@ -181,7 +181,7 @@ async fn nothing_is_read_of_a_record_that_was_changed_cut_repeated_or_moved() {
 }
 
 #[tokio::test]
-async fn records_against_the_rules_end_the_session_with_an_alert() {
+async fn invalid_records_end_session_with_alert() {
     let flood = FRUITLESS_RECORDS_MAX + 1;
     let cases: [(&str, u8, &[u8], u32, &str); 8] = [
         ("too large", DATA, &[1; RECORD_PLAIN_MAX + 1], 1, "RecordOverflow"),
@@ -209,7 +209,7 @@ async fn records_against_the_rules_end_the_session_with_an_alert() {
 }
 
 #[tokio::test]
-async fn sessions_that_share_a_buffer_keep_their_own_bytes_and_none_at_rest() {
+async fn shared_buffer_isolates_sessions_and_idle_sessions_hold_none() {
     let ca = TestCa::new("a.test");
     let ((mut near, mut far), (mut other, mut its_peer)) = (pair(&ca).await, pair(&ca).await);
     let (mut wire, mut came) = (Vec::new(), [0; 4]);

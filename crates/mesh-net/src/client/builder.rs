@@ -1,4 +1,4 @@
-//! [`ClientBuilder`]: servers, trust and credentials.
+//! Configures a client's servers, trust and credentials.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,18 +9,19 @@ use super::{ADDRESSES_MAX, CALL_TIMEOUT, CONNECT_TIMEOUT, ClientError};
 use crate::tls::{Expected, SvidSource, TrustStore, roots_from_pem};
 use crate::token::Secret;
 
-/// How servers are recognised. Always as control servers of the mesh; never by host name.
+/// How the client verifies servers. They are always verified by their control server identity,
+/// never by host name.
 #[derive(Clone, Debug)]
 pub enum Trust {
-    /// The mesh's bundle, kept up to date by its owner, with the deny list.
+    /// The mesh's trust bundle and deny list, which the store's owner keeps up to date.
     Store(Arc<TrustStore>),
     /// CA certificates in PEM.
     Pem(String),
-    /// SHA-256 of the root certificate, as tokens carry it.
+    /// The SHA-256 of the root certificate, as included in tokens.
     Pin([u8; 32]),
 }
 
-/// Makes a [`Client`].
+/// Builds a `Client`.
 #[derive(Clone, Debug)]
 pub struct ClientBuilder {
     addresses: Vec<String>,
@@ -32,7 +33,7 @@ pub struct ClientBuilder {
 }
 
 impl ClientBuilder {
-    /// For servers at these addresses (`host:port`), tried in this order.
+    /// Creates a builder for servers at these `host:port` addresses, which are tried in order.
     pub fn new<S: Into<String>>(addresses: impl IntoIterator<Item = S>) -> Self {
         Self {
             addresses: addresses.into_iter().map(Into::into).collect(),
@@ -44,45 +45,45 @@ impl ClientBuilder {
         }
     }
 
-    /// How servers are recognised. Required.
+    /// Sets how servers are verified. This is required.
     #[must_use]
     pub fn trust(mut self, trust: Trust) -> Self {
         self.trust = Some(trust);
         self
     }
 
-    /// The certificate to show. When it is swapped, new connections show the new one.
+    /// Sets the client certificate. If it is replaced, new connections use the new one.
     #[must_use]
     pub fn identity(mut self, identity: Arc<SvidSource>) -> Self {
         self.identity = Some(identity);
         self
     }
 
-    /// The API token to show.
+    /// Sets the API token.
     #[must_use]
     pub fn token(mut self, token: Secret) -> Self {
         self.token = Some(token);
         self
     }
 
-    /// How long connecting to one server may take.
+    /// Sets the timeout for connecting to one server.
     #[must_use]
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.connect_timeout = timeout;
         self
     }
 
-    /// How long a call may take with all its repetitions; a watch adds its wait.
+    /// Sets the total timeout of a request, including retries. A blocking query adds its wait time.
     #[must_use]
     pub fn call_timeout(mut self, timeout: Duration) -> Self {
         self.call_timeout = timeout;
         self
     }
 
-    /// The client. Connects to nobody yet.
+    /// Builds the client without connecting.
     ///
     /// # Errors
-    /// [`ClientError`] if an address, the trust or the token is invalid.
+    /// Returns `ClientError` if an address, the trust or the token is invalid.
     pub fn build(self) -> Result<Client, ClientError> {
         let addresses = check_addresses(self.addresses)?;
         let (store, expected) = match self.trust.ok_or(ClientError::NoTrust)? {
@@ -103,7 +104,7 @@ impl ClientBuilder {
     }
 }
 
-/// Checks that each address is `host:port` and that their number is in bounds.
+/// Checks that each address is `host:port` and that their number is within limits.
 pub(crate) fn check_addresses(addresses: Vec<String>) -> Result<Vec<String>, ClientError> {
     if addresses.is_empty() || addresses.len() > ADDRESSES_MAX {
         return Err(ClientError::Addresses { found: addresses.len() });

@@ -1,4 +1,4 @@
-//! The agents' stream over one full-duplex HTTP/2 request.
+//! The agent stream, carried by one full-duplex HTTP/2 request.
 
 use std::convert::Infallible;
 
@@ -11,17 +11,17 @@ use super::request::{Client, Reply, next_chunk};
 use crate::limits::client::OUTGOING_MAX;
 use crate::stream::{FrameReader, encode};
 
-/// The media type of the stream, both ways.
+/// The media type of the stream in both directions.
 pub(super) const CONTENT: &str = "application/octet-stream";
 
-/// Sends to the server; the stream ends when every clone is dropped.
+/// The sending half of the agent stream. The stream closes when all clones are dropped.
 #[derive(Clone, Debug)]
 pub struct StreamSender {
     frames: mpsc::Sender<Bytes>,
     address: String,
 }
 
-/// Receives from the server.
+/// The receiving half of the agent stream.
 #[derive(Debug)]
 pub struct StreamReceiver {
     reply: Reply,
@@ -29,21 +29,22 @@ pub struct StreamReceiver {
 }
 
 impl Client {
-    /// Opens the agents' stream and sends `hello`.
+    /// Opens the agent stream and sends `hello`.
     ///
     /// # Errors
-    /// [`ClientError`] if no server takes it; the caller tries again after a pause.
+    /// Returns `ClientError` if no server accepts the stream. The caller should retry after a
+    /// backoff.
     pub async fn stream(
         &self, hello: AgentHello1,
     ) -> Result<(StreamSender, StreamReceiver), ClientError> {
         self.stream_at(None, hello).await
     }
 
-    /// Like [`Self::stream`], for an agent that decodes the resources of feature `level`. Without a
-    /// level the server sends only what level 3 knows.
+    /// Like `stream`, for an agent that supports feature `level`. Without a level, the server sends
+    /// only level 3 resources.
     ///
     /// # Errors
-    /// As [`Self::stream`].
+    /// Fails like `stream`.
     pub async fn stream_at(
         &self, level: Option<u32>, hello: AgentHello1,
     ) -> Result<(StreamSender, StreamReceiver), ClientError> {
@@ -65,13 +66,13 @@ impl Client {
 }
 
 impl StreamSender {
-    /// Sends `message`; waits while too many others wait.
+    /// Sends `message`, waiting while the queue is full.
     ///
     /// Cancel safe: a message is queued whole or not at all.
     ///
     /// # Errors
-    /// [`ClientError::Lost`] if the stream is over; [`ClientError::Malformed`] if the message is
-    /// larger than any may be.
+    /// Returns `ClientError::Lost` if the stream is closed, and `ClientError::Malformed` if the
+    /// message is too large.
     pub async fn send(&self, message: &ToServer) -> Result<(), ClientError> {
         let frame = encode(message).map_err(|error| ClientError::Malformed {
             address: "this agent".to_owned(),
@@ -85,18 +86,18 @@ impl StreamSender {
 }
 
 impl StreamReceiver {
-    /// The server at the other end, as `host:port`.
+    /// Returns the server's address, as `host:port`.
     pub fn server(&self) -> &str {
         &self.reply.address
     }
 
-    /// The next message, or `None` when the server ended the stream.
+    /// Returns the next message, or `None` if the server closed the stream.
     ///
-    /// Cancel safe: what was received of a message is kept.
+    /// Cancel safe: a partly received message is kept.
     ///
     /// # Errors
-    /// [`ClientError::Lost`] if the connection broke or ended within a message;
-    /// [`ClientError::Malformed`] if the server's bytes are no message. The stream is over then.
+    /// Returns `ClientError::Lost` if the connection failed or closed in the middle of a message,
+    /// and `ClientError::Malformed` if a frame is invalid. The stream cannot be used afterwards.
     pub async fn recv(&mut self) -> Result<Option<ToAgent>, ClientError> {
         loop {
             let message = self.reader.next().map_err(|error| ClientError::Malformed {

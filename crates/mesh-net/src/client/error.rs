@@ -1,4 +1,4 @@
-//! [`ClientError`]: what went wrong, and what a caller can do about it.
+//! Client errors, and their classification for callers.
 
 use std::time::Duration;
 
@@ -7,126 +7,127 @@ use mesh_core::api::ApiError;
 use crate::files::FileError;
 use crate::tls::TlsError;
 
-/// What a caller can do about an error. The CLI exits by it.
+/// The class of an error, which tells a caller how to react. It determines the CLI's exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ErrorKind {
-    /// The request, or the client's configuration, is wrong: change it.
+    /// The request or the client's configuration is invalid and must be changed.
     Invalid,
-    /// The caller may not: use another token or certificate.
+    /// The caller lacks permission and needs another token or certificate.
     Forbidden,
-    /// There is no such thing.
+    /// The object does not exist.
     NotFound,
-    /// Someone else was first: read, then try again.
+    /// Another write came first. Read the current state, then retry.
     Conflict,
-    /// Nothing was done: try again later.
+    /// Nothing was changed. Retry later.
     Unavailable,
-    /// A write may or may not be in force: read before trying again.
+    /// A write may or may not have been applied. Read the current state before retrying.
     Unknown,
 }
 
-/// Why a call did not succeed.
+/// Why an API request failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClientError {
-    /// A server answered that it will not, or cannot.
+    /// A server returned an error response.
     #[error("{} ({})", error.message, error.code)]
     Api {
         /// The HTTP status.
         status: u16,
-        /// The answer's body.
+        /// The response body.
         error: ApiError,
     },
-    /// No server could be connected to; nothing was sent.
+    /// No server could be reached, and nothing was sent.
     #[error("cannot reach any server: {}", tried.join("; "))]
     Unreachable {
-        /// Each address and what happened there.
+        /// Each address with its error.
         tried: Vec<String>,
     },
-    /// A server ended the connection over our certificate, before it read anything.
+    /// A server rejected the client certificate before reading the request.
     #[error("{address} does not accept this client's certificate: {why}")]
     Rejected {
-        /// Which server.
+        /// The server's address.
         address: String,
         /// The TLS alert.
         why: String,
     },
-    /// A read got no answer in time.
+    /// A read timed out.
     #[error("no answer from {address} within {after:?}")]
     Timeout {
-        /// Which server was asked last.
+        /// The last server that was tried.
         address: String,
-        /// The time it had.
+        /// The timeout.
         after: Duration,
     },
-    /// The connection broke under a read.
+    /// The connection failed during a read.
     #[error("connection to {address} broke: {why}")]
     Lost {
-        /// Which server.
+        /// The server's address.
         address: String,
-        /// What happened.
+        /// The cause.
         why: String,
     },
-    /// A write was sent, and no answer came: it may or may not be in force.
+    /// A write was sent but got no response, so it may or may not have been applied.
     #[error("no answer from {address} ({why}): whether the write is in force is unknown")]
     Unknown {
-        /// Which server.
+        /// The server's address.
         address: String,
-        /// What happened.
+        /// The cause.
         why: String,
     },
-    /// An answer larger than any may be.
+    /// The response exceeds the size limit.
     #[error("answer of {address} has more than {max} bytes")]
     TooLarge {
-        /// Which server.
+        /// The server's address.
         address: String,
-        /// Bytes allowed.
+        /// The limit, in bytes.
         max: usize,
     },
-    /// An answer that is not what the route promises: another version, or no mesh server.
+    /// The response does not have the expected format. The peer may run another version, or may not
+    /// be a mesh server.
     #[error("answer of {address} is not understood: {why}")]
     Malformed {
-        /// Which server.
+        /// The server's address.
         address: String,
-        /// Why.
+        /// The cause.
         why: String,
     },
-    /// An address that is none, or too few, or too many.
+    /// A server address is not `host:port`.
     #[error("server address {found:?} is invalid, expected HOST:PORT")]
     Address {
-        /// What was found.
+        /// The invalid address.
         found: String,
     },
-    /// No addresses, or more than are ever tried.
+    /// There are no addresses, or too many.
     #[error("{found} server addresses given, expected 1 to {}", super::ADDRESSES_MAX)]
     Addresses {
-        /// How many.
+        /// The number of addresses.
         found: usize,
     },
-    /// Nobody said whom to trust.
+    /// No trust was configured.
     #[error("no trust given: a CA certificate, a bundle, or a token with the CA's hash")]
     NoTrust,
-    /// The token cannot stand in a header.
+    /// The token is not a valid header value.
     #[error("token has characters that no token has")]
     Token,
-    /// Trust or identity cannot be used.
+    /// The trust or identity is invalid.
     #[error("cannot use the given trust or identity")]
     Tls(#[from] TlsError),
-    /// The HTTP client cannot be made.
+    /// The HTTP client could not be built.
     #[error("cannot set up the HTTP client")]
     Setup(#[source] reqwest::Error),
-    /// The request cannot be written as JSON.
+    /// The request could not be encoded as JSON.
     #[error("cannot write the request")]
     Encode(#[source] serde_json::Error),
-    /// A snapshot could not be written where it should go.
+    /// A snapshot could not be written to its destination.
     #[error("cannot write the snapshot")]
     Sink(#[source] std::io::Error),
-    /// A file that the caller named cannot be used.
+    /// A file that the caller specified cannot be used.
     #[error(transparent)]
     File(#[from] FileError),
 }
 
 impl ClientError {
-    /// What a caller can do about it.
+    /// Returns the class of the error.
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Api { status, .. } => kind_of(*status),
@@ -149,7 +150,7 @@ impl ClientError {
         }
     }
 
-    /// The server's own words, if a server answered.
+    /// Returns the server's error, if a server responded.
     pub fn api(&self) -> Option<&ApiError> {
         match self {
             Self::Api { error, .. } => Some(error),
@@ -157,13 +158,14 @@ impl ClientError {
         }
     }
 
-    /// Whether a server answered with this stable code.
+    /// Returns whether a server responded with this error code.
     pub fn has_code(&self, code: &str) -> bool {
         self.api().is_some_and(|error| error.code == code)
     }
 }
 
-/// What a status means for the caller. 500 and 504 come after a write may have been proposed.
+/// Classifies an HTTP status. A 500 or 504 can occur after a write has been proposed, so its
+/// outcome is unknown.
 fn kind_of(status: u16) -> ErrorKind {
     match status {
         401 | 403 => ErrorKind::Forbidden,
@@ -175,10 +177,10 @@ fn kind_of(status: u16) -> ErrorKind {
     }
 }
 
-/// The TLS alert by which the other end refused our certificate, if that is what `error` is.
+/// Returns the TLS alert if `error` means that the peer rejected the client certificate.
 ///
-/// In TLS 1.3 a client finishes first and may have sent its request when the alert arrives; the
-/// server never reads it.
+/// In TLS 1.3 the client finishes the handshake first, and may already have sent its request when
+/// the alert arrives. The server never reads that request.
 pub(crate) fn certificate_alert(error: &(dyn std::error::Error + 'static)) -> Option<String> {
     use rustls::AlertDescription as A;
     let ours = [

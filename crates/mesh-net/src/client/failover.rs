@@ -1,4 +1,4 @@
-//! What a failed attempt allows: whether another server may be asked.
+//! Classifies failed attempts, to decide whether another server may be tried.
 
 use std::time::Duration;
 
@@ -11,18 +11,18 @@ use super::request::{Reply, collect};
 use super::{ANSWER_BYTES_MAX, ClientError};
 use crate::telemetry::Chain;
 
-/// The code of the answer of a server that did not apply a write because it knows no leader.
+/// The error code of a server that did not apply a write because it has no leader.
 const NO_LEADER: &str = "no_leader";
 
-/// Why one server gave no answer, and what that allows.
+/// Why an attempt on one server failed, which determines whether it can be retried.
 pub(super) enum Miss {
-    /// Surely not sent: the next server may be asked.
+    /// The request was never sent, so the next server may be tried.
     NotSent(ClientError),
-    /// Refused and surely not applied, for want of a leader.
+    /// The server has no leader and did not apply the request.
     NoLeader(ClientError),
-    /// Sent, and no answer: reads only may ask the next.
+    /// The request was sent but got no usable response. Only reads may try the next server.
     Lost(ClientError),
-    /// An answer, and not a good one.
+    /// The request failed and must not be retried.
     Final(ClientError),
 }
 
@@ -37,7 +37,7 @@ impl Miss {
     }
 }
 
-/// What a request that was not answered allows.
+/// Classifies a transport error.
 pub(super) fn judge(error: &reqwest::Error, address: &str, safe: bool) -> Miss {
     let (address, why) = (address.to_owned(), Chain(error).to_string());
     if error.is_connect() || error.is_builder() {
@@ -52,7 +52,7 @@ pub(super) fn judge(error: &reqwest::Error, address: &str, safe: bool) -> Miss {
     })
 }
 
-/// The error of a request that was not answered in time.
+/// Returns the error for a request that timed out.
 pub(super) fn late(address: &str, after: Duration, safe: bool) -> ClientError {
     let address = address.to_owned();
     match safe {
@@ -61,12 +61,12 @@ pub(super) fn late(address: &str, after: Duration, safe: bool) -> ClientError {
     }
 }
 
-/// The error of a write whose answer was lost.
+/// Returns the error for a write whose response was lost.
 pub(super) fn unknown(error: ClientError, address: &str) -> ClientError {
     ClientError::Unknown { address: address.to_owned(), why: Chain(&error).to_string() }
 }
 
-/// What an answer that is not 2xx allows.
+/// Classifies a non-2xx response.
 pub(super) async fn refused(reply: Reply, until: Instant, safe: bool) -> Miss {
     let status = reply.response.status();
     let body = tokio::time::timeout_at(until, collect(reply, ANSWER_BYTES_MAX)).await;
@@ -76,13 +76,14 @@ pub(super) async fn refused(reply: Reply, until: Instant, safe: bool) -> Miss {
     let error = ClientError::Api { status: status.as_u16(), error };
     match status {
         StatusCode::SERVICE_UNAVAILABLE if no_leader => Miss::NoLeader(error),
-        // Another server may be able to answer a read.
+        // Another server may be able to serve a read.
         StatusCode::SERVICE_UNAVAILABLE if safe => Miss::Lost(error),
         _ => Miss::Final(error),
     }
 }
 
-/// The error of something that does not speak our API, such as a load balancer between.
+/// Builds an error from a response that is not in the API's format, such as one from a load
+/// balancer.
 fn foreign_error(status: StatusCode, body: &[u8]) -> ApiError {
     let text = String::from_utf8_lossy(&body[..body.len().min(256)]);
     let message = format!("server answered {status}: {}", text.trim());

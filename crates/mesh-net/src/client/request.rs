@@ -1,4 +1,4 @@
-//! One call: which server, how often, until when, and what came back.
+//! Sends API requests, with server selection, retries and deadlines.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,40 +22,40 @@ use crate::telemetry::Chain;
 /// How fresh a read must be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {
-    /// Whatever the server has, also one cut off from the others.
+    /// Reads from any server, even one that is partitioned from the others.
     Stale,
-    /// What the server has, while it knows a leader.
+    /// Reads the server's local state, provided that it knows a leader.
     #[default]
     Default,
-    /// Everything that was written before the read began.
+    /// Reads everything that was written before the read began.
     Consistent,
 }
 
-/// Waits for a change.
+/// The parameters of a blocking query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Wait {
-    /// The answer is given once the state is newer than this.
+    /// The server responds once its state is newer than this revision.
     pub index: Revision,
-    /// Or at the latest after this time.
+    /// The maximum time that the server waits.
     pub wait: Duration,
 }
 
-/// How to read.
+/// Options for a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReadOptions {
-    /// How fresh.
+    /// The consistency mode.
     pub consistency: Consistency,
     /// Whether to wait for a change.
     pub wait: Option<Wait>,
 }
 
 impl ReadOptions {
-    /// Reads everything that was written before.
+    /// Returns options for a read that sees all earlier writes.
     pub fn consistent() -> Self {
         Self { consistency: Consistency::Consistent, wait: None }
     }
 
-    /// Reads also from a server that is cut off.
+    /// Returns options for a read that a partitioned server may serve.
     pub fn stale() -> Self {
         Self { consistency: Consistency::Stale, wait: None }
     }
@@ -75,38 +75,39 @@ impl ReadOptions {
     }
 }
 
-/// What a read gave.
+/// The result of a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer<T> {
-    /// The answer itself.
+    /// The decoded body.
     pub value: T,
-    /// The state it was read from; [`Revision::ZERO`] on routes that read none.
+    /// The revision that was read, or `Revision::ZERO` for routes that do not read the state.
     pub revision: Revision,
-    /// Whether the server knew a leader: if not, the answer may be old.
+    /// Whether the server knew a leader. If not, the value may be stale.
     pub known_leader: bool,
 }
 
-/// The client of the servers' API. Clones share connections; see the [module](super).
+/// A client for the servers' API. Clones share connections. The `client` module describes failover
+/// and retries.
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(super) shared: Arc<Shared>,
     pub(super) call_timeout: Duration,
 }
 
-/// A request before it is known who answers it.
+/// An API request that is not yet bound to a server.
 #[derive(Clone, Debug)]
 pub(super) struct Call {
     pub(super) method: Method,
     pub(super) path: String,
     pub(super) query: Vec<(&'static str, String)>,
     pub(super) body: Option<(&'static str, Bytes)>,
-    /// Whether repeating it changes nothing.
+    /// Whether the request is safe to retry.
     pub(super) safe: bool,
-    /// How long the server may wait before it answers.
+    /// How long the server may block before responding.
     pub(super) wait: Duration,
 }
 
-/// The head of an answer of 2xx; its body is still to be read.
+/// A response whose body has not been read yet, with the server's address.
 #[derive(Debug)]
 pub(super) struct Reply {
     pub(super) address: String,
@@ -114,24 +115,24 @@ pub(super) struct Reply {
 }
 
 impl Client {
-    /// The same client with another limit on how long a call may take.
+    /// Returns a clone of the client with a different request timeout.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { shared: self.shared.clone(), call_timeout: timeout }
     }
 
-    /// The addresses that are tried, in order.
+    /// Returns the server addresses, in order.
     pub fn addresses(&self) -> Arc<Vec<String>> {
         self.shared.addresses.load_full()
     }
 
-    /// Tries these addresses from now on; for all clones.
+    /// Replaces the server addresses for all clones.
     ///
     /// # Errors
-    /// [`ClientError::Address`] or [`ClientError::Addresses`]; the old ones stay.
+    /// Returns `ClientError::Address` or `ClientError::Addresses`, and keeps the old addresses.
     pub fn set_addresses(&self, addresses: Vec<String>) -> Result<(), ClientError> {
         let addresses = check_addresses(addresses)?;
-        // Keep to the server that answers, if it is still one of them.
+        // Keep the preferred server if it is still in the list.
         let good = self.preferred();
         let index = addresses.iter().position(|address| *address == good).unwrap_or(0);
         self.shared.addresses.store(Arc::new(addresses));
@@ -139,19 +140,19 @@ impl Client {
         Ok(())
     }
 
-    /// The server that is asked first: the one that answered last.
+    /// Returns the server that is tried first, which is the last one that responded.
     pub fn preferred(&self) -> String {
         let addresses = self.shared.addresses.load();
         let good = self.shared.good.load(Ordering::Relaxed) % addresses.len();
         addresses[good].clone()
     }
 
-    /// Asks another server first from now on.
+    /// Makes the next server the preferred one.
     pub fn prefer_next(&self) {
         self.shared.good.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Asks the server at `address` first from now on, if it is one of those that are tried.
+    /// Makes the server at `address` the preferred one, if it is in the list.
     pub fn prefer(&self, address: &str) {
         let addresses = self.shared.addresses.load();
         if let Some(index) = addresses.iter().position(|known| known == address) {
@@ -159,7 +160,7 @@ impl Client {
         }
     }
 
-    /// Reads a JSON answer.
+    /// Sends `call` and decodes the JSON response.
     pub(super) async fn read<T: DeserializeOwned>(
         &self, call: Call,
     ) -> Result<Answer<T>, ClientError> {
@@ -177,7 +178,7 @@ impl Client {
         Ok(Answer { value, revision, known_leader })
     }
 
-    /// The whole body of an answer, at most `max` bytes.
+    /// Sends `call` and reads the whole response body, up to `max` bytes.
     pub(super) async fn bytes(
         &self, call: Call, max: usize,
     ) -> Result<(HeaderMap, String, Bytes), ClientError> {
@@ -191,12 +192,12 @@ impl Client {
             let (address, after) = (address.clone(), self.call_timeout);
             Err(ClientError::Timeout { address, after })
         });
-        // The status of a write said 2xx: it is in force, only the answer's body is missing.
+        // The write got a 2xx status, so it was applied and only the response body is missing.
         let body = body.map_err(|error| if safe { error } else { unknown(error, &address) })?;
         Ok((headers, address, body))
     }
 
-    /// Sends `call` until a server answers it with 2xx, or it may not be sent again.
+    /// Sends `call` until a server responds with 2xx or it can no longer be retried.
     pub(super) async fn send(&self, call: Call, deadline: Instant) -> Result<Reply, ClientError> {
         loop {
             let error = match self.round(&call, deadline).await {
@@ -213,7 +214,7 @@ impl Client {
         }
     }
 
-    /// Asks each server at most once, the good one first.
+    /// Tries each server at most once, starting with the preferred one.
     async fn round(&self, call: &Call, deadline: Instant) -> Result<Reply, Miss> {
         let addresses = self.shared.addresses.load_full();
         let first = self.shared.good.load(Ordering::Relaxed);
@@ -240,7 +241,7 @@ impl Client {
         Err(worst.unwrap_or(Miss::NotSent(ClientError::Unreachable { tried })))
     }
 
-    /// Asks one server once.
+    /// Sends the request to one server.
     async fn attempt(&self, call: &Call, address: &str, until: Instant) -> Result<Reply, Miss> {
         let http = self.shared.http().map_err(Miss::Final)?;
         let url = format!("https://{address}{}", call.path);
@@ -267,12 +268,12 @@ impl Client {
         Err(refused(reply, until, call.safe).await)
     }
 
-    /// The full-duplex request of the agents' stream, sent to the first server that takes it.
+    /// Opens the full-duplex request of the agent stream on the first server that is ready.
     pub(super) async fn open(
         &self, path: &str, level: Option<u32>, body: impl FnOnce() -> reqwest::Body,
     ) -> Result<Reply, ClientError> {
         let deadline = Instant::now() + self.call_timeout;
-        // A body can be sent once only: find a server that can be connected to first.
+        // A streaming body can be sent only once, so find a reachable server first.
         let probe = Call {
             method: Method::GET,
             path: "/v1/ready".to_owned(),
@@ -303,8 +304,8 @@ impl Client {
     }
 }
 
-/// Until when one server may take, with `left` of them still to ask: a read that hangs at one must
-/// leave time for the others. Writes and watches have all of it.
+/// Returns the deadline for one server when `left` servers remain. A read that hangs must leave
+/// time for the others, while writes and blocking queries get all the remaining time.
 fn share(call: &Call, deadline: Instant, left: usize) -> Instant {
     if !call.safe || !call.wait.is_zero() {
         return deadline;
@@ -327,7 +328,8 @@ pub(super) async fn collect(mut reply: Reply, max: usize) -> Result<Bytes, Clien
     Ok(body.freeze())
 }
 
-/// The next bytes of a body, or `None` at its end. Cancel safe: bytes stay in the response.
+/// Returns the next chunk of a body, or `None` at its end. Cancel safe: unread bytes stay in the
+/// response.
 pub(super) async fn next_chunk(reply: &mut Reply) -> Result<Option<Bytes>, ClientError> {
     reply.response.chunk().await.map_err(|error| {
         let (address, why) = (reply.address.clone(), Chain(&error).to_string());
@@ -339,7 +341,7 @@ pub(super) async fn next_chunk(reply: &mut Reply) -> Result<Option<Bytes>, Clien
 }
 
 impl Call {
-    /// A read with these options.
+    /// Returns the query parameters and the wait time for a read with `options`.
     pub(super) fn query_of(options: &ReadOptions) -> (Vec<(&'static str, String)>, Duration) {
         (options.query(), options.wait.map_or(Duration::ZERO, |wait| wait.wait))
     }

@@ -1,4 +1,4 @@
-//! One method per route of [`mesh_core::api::ROUTES`].
+//! One client method for each route in `mesh_core::api::ROUTES`.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ use tokio::time::Instant;
 use super::request::{Answer, Call, Client, ReadOptions, next_chunk};
 use super::{ANSWER_BYTES_MAX, ClientError, SNAPSHOT_BYTES_MAX};
 
-/// The methods share these errors.
+/// Defines client methods, which all get the same `# Errors` section.
 macro_rules! methods {
     ($(
         $(#[$doc:meta])*
@@ -64,149 +64,154 @@ macro_rules! methods {
 }
 
 methods! {
-    /// Whether the server that answers can serve.
+    /// Checks whether the responding server is ready to serve requests.
     ready() -> Ready = Ready "", (ask);
-    /// The API as an OpenAPI document.
+    /// Returns the API's OpenAPI document.
     openapi() -> serde_json::Value = OpenApi "", (ask);
-    /// The CA certificates to verify against.
+    /// Returns the trust bundle.
     bundle(options: ReadOptions) -> Answer<BundleAnswer> = Bundle "", (get options);
-    /// The state of the server that answers, and of the mesh.
+    /// Returns the status of the responding server and of the mesh.
     status() -> Answer<ServerStatus> = Status "", (get ReadOptions::default());
-    /// The control servers.
+    /// Lists the servers.
     servers(options: ReadOptions) -> Answer<Vec<ServerInfo>> = Servers "", (get options);
-    /// Joins the control cluster by a join token; over a client that pins the token's CA.
+    /// Joins the server cluster with a join token. The client must pin the token's CA.
     join_server(request: &JoinServerRequest) -> JoinServerAnswer = JoinServer "", (send request);
-    /// Hands leadership to another server.
+    /// Transfers leadership to another server.
     transfer(request: &TransferRequest) -> Written = TransferLeader "", (send request);
-    /// Takes a server out.
+    /// Removes a server from the cluster.
     remove_server(server: &ServerName) -> Written = RemoveServer server.as_str(), (send);
-    /// The tokens, without secrets.
+    /// Lists the tokens, without their secrets.
     tokens(options: ReadOptions) -> Answer<Vec<TokenInfo>> = Tokens "", (get options);
-    /// Makes a token; its secret is in this answer only.
+    /// Creates a token. Its secret is only returned in this response.
     create_token(request: &CreateTokenRequest) -> CreateTokenAnswer
         = CreateToken "", (send request);
-    /// Forgets a token.
+    /// Deletes a token.
     delete_token(token: &TokenId) -> Written = DeleteToken token.as_str(), (send);
-    /// Issues a certificate that stands for the token shown.
+    /// Issues an operator certificate that can be used in place of the client's token.
     login(request: &LoginRequest) -> LeafAnswer = Login "", (send request);
-    /// The certificates of operators that count.
+    /// Lists the valid operator certificates.
     logins(options: ReadOptions) -> Answer<Vec<LoginInfo>> = Logins "", (get options);
-    /// Enrols this node by a join token; over a client that pins the token's CA.
+    /// Enrolls this node with a join token. The client must pin the token's CA.
     enrol(request: &EnrolRequest) -> EnrolAnswer = Enrol "", (send request);
-    /// Renews this node's certificate, also an expired one.
+    /// Renews this node's certificate, even if it has expired.
     renew(request: &RenewRequest) -> LeafAnswer = Renew "", (send request);
     /// Issues the certificate of a service that this node hosts.
     issue(request: &IssueRequest) -> LeafAnswer = Issue "", (send request);
-    /// Registers the difference in what this node hosts.
+    /// Registers changes to this node's instances.
     sync_instances(request: &SyncRequest) -> Written = SyncInstances "", (send request);
-    /// What this node has registered.
+    /// Lists the instances that this node has registered.
     own_instances(options: ReadOptions) -> Answer<Vec<Instance>> = OwnInstances "", (get options);
-    /// Says where this node's agent listens.
+    /// Sets the address on which this node's agent listens.
     set_address(request: &AddressRequest) -> Written = SetAddress "", (send request);
-    /// The nodes.
+    /// Lists the nodes.
     nodes(options: ReadOptions) -> Answer<Vec<Node>> = Nodes "", (get options);
-    /// A node and its instances.
+    /// Returns a node and its instances.
     node(node: &NodeName, options: ReadOptions) -> Answer<NodeAnswer>
         = Node node.as_str(), (get options);
-    /// Sets what a node may host.
+    /// Sets which services a node may host.
     set_node_policy(node: &NodeName, policy: &NodePolicy) -> Written
         = SetNodePolicy node.as_str(), (send policy);
-    /// Forgets a node and denies its key.
+    /// Removes a node and revokes its key.
     remove_node(node: &NodeName) -> Written = RemoveNode node.as_str(), (send);
-    /// Takes a node out of service, or back into it.
+    /// Drains or undrains a node.
     drain_node(node: &NodeName, request: &DrainRequest) -> Written
         = DrainNode node.as_str(), (send request);
-    /// Takes all suspect nodes for gone.
+    /// Marks all suspect nodes as gone.
     accept_loss() -> NodesWritten = AcceptLoss "", (send);
-    /// Forgets nodes that were silent for long, or only says which.
+    /// Removes nodes that have been unreachable for a long time, or only lists them in a dry run.
     prune_nodes(request: &PruneRequest) -> NodesWritten = PruneNodes "", (send request);
-    /// What the agents report: to any server, or to the one that answers if `stale`.
+    /// Returns the status that agents report to any server or, for a `stale` read, to the
+    /// responding server.
     agents(options: ReadOptions) -> Answer<Vec<AgentStatus>> = Agents "", (get options);
-    /// The services.
+    /// Lists the services.
     services(options: ReadOptions) -> Answer<Vec<ServiceSummary>> = Services "", (get options);
-    /// A service: its policy, routes and instances.
+    /// Returns a service with its policy, routes and instances.
     service(service: &ServiceName, options: ReadOptions) -> Answer<ServiceAnswer>
         = Service service.as_str(), (get options);
-    /// The instances of a service with their health; only those that may be used if `passing`.
+    /// Lists a service's instances with their health. If `passing` is set, lists only the usable
+    /// ones.
     health(service: &ServiceName, passing: bool, options: ReadOptions)
         -> Answer<Vec<InstanceHealth>>
         = Health service.as_str(), (get options, passing.then(|| ("passing", "true".to_owned())));
-    /// The objects of policy in force.
+    /// Lists the objects of the active policy.
     policy(options: ReadOptions) -> Answer<PolicyList> = Policy "", (get options);
-    /// One object of policy as TOML, such as `service.orders`.
+    /// Returns one policy object, such as `service.orders`, as TOML.
     policy_object(id: &str, options: ReadOptions) -> Answer<PolicyText>
         = PolicyObject "", (get options, Some(("id", id.to_owned())));
-    /// Puts policy files in force.
+    /// Applies policy files.
     apply_policy(request: &ApplyRequest) -> ApplyAnswer = ApplyPolicy "", (send request);
     /// Removes policy files or objects.
     delete_policy(request: &DeleteRequest) -> ApplyAnswer = DeletePolicy "", (send request);
-    /// Keeps the version of policy that is on trial, or takes it back.
+    /// Confirms the policy version that is pending confirmation, or rolls it back.
     confirm_policy(request: &ConfirmRequest) -> ApplyAnswer = ConfirmPolicy "", (send request);
-    /// Puts the files of an earlier version in force, as a new one.
+    /// Applies the files of an earlier policy version as a new version.
     rollback_policy(request: &RollbackRequest) -> ApplyAnswer = RollbackPolicy "", (send request);
-    /// Sets what happens to calls that no rule allows, or only says which services have no allow.
+    /// Sets the access mode for traffic that no rule allows. A dry run only lists the services
+    /// without an allow rule.
     set_access(request: &SetAccessRequest) -> SetAccessAnswer = SetAccess "", (send request);
-    /// Versions of policy below `before`, the newest first: at most a hundred.
+    /// Lists up to 100 policy versions older than `before`, newest first.
     policy_versions(before: u64, options: ReadOptions) -> Answer<PolicyHistory>
         = PolicyVersions "", (get options, [("before", before.to_string())]);
-    /// The files of a version of policy.
+    /// Returns the files of a policy version.
     policy_version(version: u64, options: ReadOptions) -> Answer<VersionTexts>
         = PolicyVersion version.to_string(), (get options);
-    /// Adds to the deny list.
+    /// Adds an entry to the deny list.
     revoke(request: &RevokeRequest) -> Written = Revoke "", (send request);
-    /// A part of an audit log, after the entry `after`: at most a thousand entries.
+    /// Returns up to 1,000 audit log entries that follow entry number `after`.
     audit(after: u64, of: AuditOf, options: ReadOptions) -> Answer<AuditAnswer>
         = Audit "", (get options, [("after", after.to_string()), ("of", of.as_str().to_owned())]);
-    /// The CA: its certificates, and how far a rotation is.
+    /// Returns the CA's certificates and the progress of any rotation.
     ca(options: ReadOptions) -> Answer<CaStatus> = Ca "", (get options);
-    /// Begins to rotate the CA.
+    /// Starts a CA rotation.
     rotate_ca(request: &RotateRequest) -> CaWritten = RotateCa "", (send request);
-    /// Has a rotation not wait any longer, or undoes it.
+    /// Forces a waiting rotation to continue, or aborts it.
     step_ca(request: &CaStepRequest) -> CaWritten = StepCa "", (send request);
-    /// What was called lately, of one service or of all; only what was `denied`, or all.
+    /// Returns the recent flows of one service or of all. If `denied` is set, returns only denied
+    /// flows.
     flows(since: Duration, service: Option<&ServiceName>, denied: bool) -> Answer<FlowsAnswer>
         = Flows "", (get ReadOptions::default(), of_flows(since, service, denied.then_some("denied")));
-    /// Who calls whom, of one service or of all; with `series` step by step.
+    /// Returns the service graph's edges for one service or for all. If `series` is set, includes
+    /// time series.
     edges(since: Duration, service: Option<&ServiceName>, series: bool) -> Answer<EdgesAnswer>
         = Edges "", (get ReadOptions::default(), of_flows(since, service, series.then_some("series")));
-    /// Makes a request for an anchor that another CA is to sign.
+    /// Creates a CSR for a new root CA that an external CA will sign.
     ca_csr() -> CsrAnswer = CaCsr "", (send);
-    /// Begins to rotate to the anchor that another CA signed.
+    /// Starts a rotation to the root CA that an external CA has signed.
     import_ca(request: &ImportRequest) -> CaWritten = ImportCa "", (send request);
-    /// What the proxy of a node does right now.
+    /// Returns the current state of a node's proxy.
     node_proxy(node: &NodeName) -> ProxyView = NodeProxy node.as_str(), (ask);
-    /// Who listens on a node, and who is connected to whom.
+    /// Returns a node's listening and connected sockets.
     node_sockets(node: &NodeName) -> HostSockets = NodeSockets node.as_str(), (ask);
-    /// What a node's agent says of itself.
+    /// Returns the diagnostic report of a node's agent.
     node_report(node: &NodeName) -> Report = NodeReport node.as_str(), (ask);
-    /// What happened, as the server that answers knows it, after its event `after`; the newest, if
-    /// that is 0. At most a thousand.
+    /// Returns up to 1,000 of the responding server's events that follow event number `after`, or
+    /// the newest ones if `after` is 0.
     events(after: u64) -> EventsAnswer
         = Events "", (ask [("after", after.to_string())]);
-    /// The slowest calls lately, of one service or of all.
+    /// Returns the slowest recent requests of one service or of all.
     slow(since: Duration, service: Option<&ServiceName>) -> SlowAnswer
         = Slow "", (ask of_flows(since, service, None));
-    /// What the server that answers says of itself.
+    /// Returns the responding server's diagnostic report.
     report() -> Report = Report "", (ask);
-    /// What Prometheus is to scrape.
+    /// Returns the scrape targets for Prometheus.
     scrape() -> Vec<ScrapeGroup> = Scrape "", (ask);
 }
 
 impl Client {
-    /// What would happen to a call, and why.
+    /// Explains how a request would be routed and authorized.
     ///
     /// # Errors
-    /// [`ClientError`]; its [kind](ClientError::kind) says what to do.
+    /// Returns a `ClientError`, whose `kind` indicates how to react.
     pub async fn why(&self, query: &WhyQuery) -> Result<Answer<WhyAnswer>, ClientError> {
-        // Asks by POST, and changes nothing.
+        // The request is a POST but changes nothing, so it is safe to retry.
         let call = Call { safe: true, ..call(RouteId::Why, "", Some(json(query)?)) };
         self.read(call).await
     }
 
-    /// Metrics of the server that answers, as OpenMetrics text.
+    /// Returns the responding server's metrics as OpenMetrics text.
     ///
     /// # Errors
-    /// [`ClientError`]; its [kind](ClientError::kind) says what to do.
+    /// Returns a `ClientError`, whose `kind` indicates how to react.
     pub async fn metrics(&self) -> Result<String, ClientError> {
         let call = call(RouteId::Metrics, "", None);
         let (_, address, body) = self.bytes(call, ANSWER_BYTES_MAX).await?;
@@ -214,13 +219,13 @@ impl Client {
             .map_err(|error| ClientError::Malformed { address, why: error.to_string() })
     }
 
-    /// Writes a backup of the whole state to `sink`, and says its size in bytes.
+    /// Writes a backup of the whole state to `sink` and returns its size in bytes.
     ///
-    /// Each piece has the time of a call to come; what is in `sink` after an error is useless.
+    /// The call timeout applies to each chunk. After an error, the contents of `sink` are unusable.
     ///
     /// # Errors
-    /// [`ClientError::TooLarge`] beyond [`SNAPSHOT_BYTES_MAX`]; [`ClientError::Sink`]; and as
-    /// other reads.
+    /// `ClientError::TooLarge` beyond `SNAPSHOT_BYTES_MAX`, `ClientError::Sink` if writing fails,
+    /// and the errors of other reads.
     pub async fn save_snapshot(
         &self, sink: &mut (impl AsyncWrite + Unpin),
     ) -> Result<u64, ClientError> {
@@ -245,10 +250,10 @@ impl Client {
         Ok(written as u64)
     }
 
-    /// Replaces the whole state by a backup, in a new epoch.
+    /// Replaces the whole state with a backup, in a new epoch.
     ///
     /// # Errors
-    /// [`ClientError`]; its [kind](ClientError::kind) says what to do.
+    /// Returns a `ClientError`, whose `kind` indicates how to react.
     pub async fn restore_snapshot(&self, snapshot: Bytes) -> Result<Written, ClientError> {
         let body = ("application/octet-stream", snapshot);
         let slow = self.with_timeout(self.call_timeout.max(Duration::from_secs(120)));
@@ -271,7 +276,7 @@ impl Client {
     }
 }
 
-/// The query of the routes about flows.
+/// Builds the query parameters for the flow routes.
 fn of_flows(
     since: Duration, service: Option<&ServiceName>, flag: Option<&'static str>,
 ) -> Vec<(&'static str, String)> {
@@ -286,7 +291,8 @@ fn spec(id: RouteId) -> &'static RouteSpec {
     ROUTES.iter().find(|route| route.id == id).expect("every id has a route")
 }
 
-/// The path of a route, with `segment` in place of its `{name}`. Names need no escaping.
+/// Returns a route's path with `segment` in place of its `{name}` parameter. Names never need
+/// escaping.
 pub(super) fn path(id: RouteId, segment: &str) -> String {
     let path = spec(id).path;
     match (path.find('{'), path.find('}')) {

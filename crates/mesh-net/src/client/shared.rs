@@ -1,4 +1,4 @@
-//! [`Shared`]: what clones of a client share, and the HTTP client beneath.
+//! The state shared by the clones of a client, including the underlying HTTP client.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -12,11 +12,11 @@ use super::ClientError;
 use crate::limits::client::KEEP_ALIVE;
 use crate::tls::{Expected, Svid, SvidSource, TrustStore, client_config};
 
-/// What clones of a client share.
+/// The state shared by the clones of a client.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) addresses: ArcSwap<Vec<String>>,
-    /// Index of the server that answered last.
+    /// The index of the server that last responded.
     pub(super) good: AtomicUsize,
     trust: Arc<TrustStore>,
     expected: Expected,
@@ -26,7 +26,8 @@ pub(super) struct Shared {
     http: ArcSwap<Http>,
 }
 
-/// The HTTP client and what it was made with. Its connections live as long as those are in force.
+/// The HTTP client, with the identity and trust bundle it was built from. Its connections are used
+/// only while those are current.
 #[derive(Debug)]
 pub(super) struct Http {
     svid: Option<Arc<Svid>>,
@@ -53,7 +54,8 @@ impl Shared {
         })
     }
 
-    /// The HTTP client; a new one, with new connections, once identity or bundle were swapped.
+    /// Returns the HTTP client. Rebuilds it, with new connections, if the identity or trust bundle
+    /// has changed.
     pub(super) fn http(&self) -> Result<Arc<Http>, ClientError> {
         let http = self.http.load_full();
         let same_svid = match (&self.identity, &http.svid) {

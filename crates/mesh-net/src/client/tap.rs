@@ -1,4 +1,4 @@
-//! [`Tapped`]: calls of a service as they end, line by line.
+//! The streaming client for taps, which delivers a service's requests as they complete.
 
 use bytes::{Buf, BytesMut};
 use mesh_core::api::{RouteId, TapLine, TapRequest};
@@ -9,7 +9,7 @@ use super::routes::{call, json};
 use super::{ANSWER_BYTES_MAX, ClientError};
 use crate::limits::client::SILENCE_MAX;
 
-/// What hosts tell of their calls. Dropped, they tell no more.
+/// A stream of tap events from the agents. Dropping it ends the tap.
 #[derive(Debug)]
 pub struct Tapped {
     reply: Reply,
@@ -17,12 +17,12 @@ pub struct Tapped {
 }
 
 impl Client {
-    /// Begins to look at calls of a service.
+    /// Starts tapping a service's requests.
     ///
     /// # Errors
-    /// [`ClientError`]; its [kind](ClientError::kind) says what to do.
+    /// Returns a `ClientError`, whose `kind` indicates how to react.
     pub async fn tap(&self, request: &TapRequest) -> Result<Tapped, ClientError> {
-        // Asked twice it is in the audit log twice, and nothing else.
+        // Safe to retry: a duplicate only adds a second audit log entry.
         let call = Call { safe: true, ..call(RouteId::Tap, "", Some(json(request)?)) };
         let reply = self.send(call, Instant::now() + self.call_timeout).await?;
         Ok(Tapped { reply, buffer: BytesMut::new() })
@@ -30,13 +30,13 @@ impl Client {
 }
 
 impl Tapped {
-    /// The next line, or `None` when the time is over.
+    /// Returns the next line, or `None` when the tap has ended.
     ///
-    /// Cancel safe: what was received of a line is kept.
+    /// Cancel safe: a partially received line is kept.
     ///
     /// # Errors
-    /// [`ClientError::Lost`] or [`ClientError::Timeout`] if the server is gone: it gives a sign each
-    /// second; [`ClientError::Malformed`] if its bytes are no line.
+    /// `ClientError::Lost` or `ClientError::Timeout` if the server, which sends a keepalive every
+    /// second, is gone. `ClientError::Malformed` if a line is invalid.
     pub async fn next(&mut self) -> Result<Option<TapLine>, ClientError> {
         loop {
             while let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {

@@ -1,4 +1,4 @@
-//! The client against a small server over real TLS on loopback.
+//! Tests the client against a mock server over real TLS on loopback.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
 mod routes;
@@ -31,7 +31,7 @@ fn client(ca: &TestCa, addresses: &[&str]) -> Client {
     builder.call_timeout(Duration::from_secs(3)).build().unwrap()
 }
 
-/// An address where nobody listens.
+/// Returns an address with no listener.
 fn dead() -> String {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     listener.local_addr().unwrap().to_string()
@@ -42,7 +42,7 @@ fn transfer() -> TransferRequest {
 }
 
 #[tokio::test]
-async fn a_dead_server_is_passed_over_and_the_good_one_kept() {
+async fn dead_server_is_skipped_and_working_one_preferred() {
     let ca = TestCa::new("td.example");
     let server = TestServer::start(&ca, async |_| answer(200, "1.7", "[]")).await;
     let client = client(&ca, &[&dead(), &server.address]);
@@ -58,7 +58,7 @@ async fn a_dead_server_is_passed_over_and_the_good_one_kept() {
 }
 
 #[tokio::test]
-async fn without_any_server_nothing_was_sent() {
+async fn write_without_any_server_is_unavailable() {
     let ca = TestCa::new("td.example");
     let (one, two) = (dead(), dead());
     let error = client(&ca, &[&one, &two]).transfer(&transfer()).await.unwrap_err();
@@ -68,7 +68,7 @@ async fn without_any_server_nothing_was_sent() {
 }
 
 #[tokio::test]
-async fn a_write_goes_on_to_who_knows_the_leader() {
+async fn write_is_retried_until_there_is_a_leader() {
     let ca = TestCa::new("td.example");
     let lost = TestServer::start(&ca, async |_| refuse(503, "no_leader")).await;
     let calls = Arc::new(AtomicU32::new(0));
@@ -89,7 +89,7 @@ async fn a_write_goes_on_to_who_knows_the_leader() {
 }
 
 #[tokio::test]
-async fn a_write_without_an_answer_is_unknown_and_never_repeated() {
+async fn write_without_response_is_unknown_and_not_retried() {
     let ca = TestCa::new("td.example");
     let slow = TestServer::start(&ca, async |_| std::future::pending().await).await;
     let broken = TestServer::start(&ca, async |_| answer(418, "", "")).await;
@@ -106,7 +106,7 @@ async fn a_write_without_an_answer_is_unknown_and_never_repeated() {
 }
 
 #[tokio::test]
-async fn a_read_without_an_answer_goes_to_the_next() {
+async fn read_without_response_fails_over() {
     let ca = TestCa::new("td.example");
     let slow = TestServer::start(&ca, async |_| std::future::pending().await).await;
     let broken = TestServer::start(&ca, async |_| answer(418, "", "")).await;
@@ -124,7 +124,7 @@ async fn a_read_without_an_answer_goes_to_the_next() {
 }
 
 #[tokio::test]
-async fn errors_are_decoded_and_sorted() {
+async fn errors_are_decoded_and_classified() {
     let ca = TestCa::new("td.example");
     let cases = [
         (400, ErrorKind::Invalid),
@@ -150,7 +150,7 @@ async fn errors_are_decoded_and_sorted() {
 }
 
 #[tokio::test]
-async fn tokens_travel_in_the_header_only() {
+async fn token_is_sent_only_in_the_header() {
     let ca = TestCa::new("td.example");
     let server = TestServer::start(&ca, async |request: http::Request<_>| {
         let shown = request.headers().get("authorization").cloned();
@@ -174,7 +174,7 @@ async fn tokens_travel_in_the_header_only() {
 }
 
 #[tokio::test]
-async fn answers_are_bounded() {
+async fn response_size_is_limited() {
     let ca = TestCa::new("td.example");
     let server = TestServer::start(&ca, async |_| answer(200, "1.7", vec![b' '; 5_000])).await;
     let client = client(&ca, &[&server.address]);
@@ -195,7 +195,7 @@ async fn answers_are_bounded() {
 }
 
 #[tokio::test]
-async fn watches_carry_the_revision_and_start_over_when_it_falls() {
+async fn watch_sends_revision_and_resets_when_it_decreases() {
     let ca = TestCa::new("td.example");
     let calls = Arc::new(AtomicU32::new(0));
     let server = TestServer::start(&ca, move |_| {
@@ -226,7 +226,7 @@ async fn watches_carry_the_revision_and_start_over_when_it_falls() {
 }
 
 #[tokio::test]
-async fn a_watch_waits_longer_than_a_call() {
+async fn blocking_query_extends_the_call_timeout() {
     let ca = TestCa::new("td.example");
     let server = TestServer::start(&ca, async |_| {
         tokio::time::sleep(Duration::from_millis(400)).await;
@@ -243,7 +243,7 @@ async fn a_watch_waits_longer_than_a_call() {
 }
 
 #[tokio::test]
-async fn only_control_servers_of_the_mesh_are_believed() {
+async fn only_servers_of_the_mesh_are_trusted() {
     let ca = TestCa::new("td.example");
     let other = TestCa::new("td.example");
     let auth = ClientAuth::Optional { roles: &CaRole::ALL, allow_expired: false };
@@ -268,7 +268,7 @@ async fn only_control_servers_of_the_mesh_are_believed() {
 }
 
 #[tokio::test]
-async fn a_swapped_identity_shows_on_the_next_call() {
+async fn swapped_identity_is_used_for_the_next_request() {
     let ca = TestCa::new("td.example");
     let server = TestServer::start(&ca, async |_| answer(200, "1.7", WRITTEN)).await;
     let source = ca.source(&ca.node_id("web-7"));
@@ -285,7 +285,7 @@ async fn a_swapped_identity_shows_on_the_next_call() {
 }
 
 #[tokio::test]
-async fn a_refused_certificate_is_forbidden_not_unknown() {
+async fn rejected_certificate_is_forbidden_not_unknown() {
     let (ca, other) = (TestCa::new("td.example"), TestCa::new("td.example"));
     let server = TestServer::start(&ca, async |_| answer(200, "1.7", WRITTEN)).await;
     let builder = ClientBuilder::new([&server.address]).trust(Trust::Store(ca.trust()));
@@ -297,13 +297,13 @@ async fn a_refused_certificate_is_forbidden_not_unknown() {
 }
 
 #[tokio::test]
-async fn the_stream_goes_both_ways_at_once() {
+async fn stream_is_full_duplex() {
     let ca = TestCa::new("td.example");
     let server = TestServer::start(&ca, async |request: http::Request<_>| {
         if request.uri().path() == "/v1/ready" {
             return answer(200, "0.0", r#"{"ready":true,"reason":null}"#);
         }
-        // Each message of the agent is answered by a goodbye that says its size.
+        // Responds to each agent message with a goodbye whose reason is the message's size.
         echo(request, |chunk: Bytes| {
             let reason = chunk.len().to_string();
             encode(&ToAgent::Goodbye(Goodbye1 { reason })).unwrap()

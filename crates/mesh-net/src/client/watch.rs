@@ -1,4 +1,4 @@
-//! [`Watch`]: a read repeated for as long as somebody wants to know.
+//! Blocking queries: repeats a read whenever its result may have changed.
 
 use std::future::Future;
 use std::time::Duration;
@@ -10,11 +10,11 @@ use tokio::time::Instant;
 use super::{Answer, Client, ClientError, Consistency, ReadOptions, Wait};
 use crate::limits::client::{ERROR_PAUSE_MAX, POLL_PAUSE};
 
-/// Gives a value now, and again each time it may have changed.
+/// Yields the current value, and again each time it may have changed.
 ///
-/// By the rules of Consul's blocking queries: each poll carries the revision of the last answer;
-/// if a revision goes backwards, because the mesh was restored or another server lags, the next
-/// poll starts over without one.
+/// Follows the rules of Consul's blocking queries: each poll carries the revision of the last
+/// response. If the revision goes backwards, because the mesh was restored or another server lags,
+/// the next poll starts over without one.
 #[derive(Debug)]
 pub struct Watch<F> {
     client: Client,
@@ -52,17 +52,19 @@ impl Client {
 }
 
 impl<F> Watch<F> {
-    /// The revision of the last answer; [`Revision::ZERO`] before it and after a step backwards.
+    /// Returns the revision of the last response, or `Revision::ZERO` before the first one and
+    /// after the revision went backwards.
     pub fn revision(&self) -> Revision {
         self.last
     }
 
-    /// The next answer that is not of the revision given before.
+    /// Waits for the next response whose revision differs from the previous one.
     ///
-    /// Cancel safe: a poll that is dropped is repeated.
+    /// Cancel safe: a dropped poll is repeated.
     ///
     /// # Errors
-    /// Those of the read. The watch goes on after an error, more slowly after several.
+    /// Returns the read's errors. The watch can continue after an error, and backs off after
+    /// repeated ones.
     pub async fn next<T, Fut>(&mut self) -> Result<Answer<T>, ClientError>
     where
         F: FnMut(Client, ReadOptions) -> Fut,
@@ -95,7 +97,7 @@ impl<F> Watch<F> {
         }
     }
 
-    /// The answers as a stream without end.
+    /// Converts the watch into an endless stream of responses.
     pub fn into_stream<T, Fut>(self) -> impl Stream<Item = Result<Answer<T>, ClientError>>
     where
         F: FnMut(Client, ReadOptions) -> Fut,

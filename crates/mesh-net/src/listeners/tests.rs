@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::*;
 
-/// A process that a service manager listens to, after one that listened on `sockets`.
+/// Simulates a systemd main process that has inherited `sockets` from its predecessor.
 fn process(sockets: Vec<OwnedFd>) -> Listeners {
     let listeners = Listeners::of_successor();
     listeners.adopt(sockets);
@@ -16,14 +16,14 @@ fn process(sockets: Vec<OwnedFd>) -> Listeners {
     listeners
 }
 
-/// What the next process gets.
+/// Hands the sockets over and returns what the next process receives.
 fn handed_on(listeners: &Listeners) -> Vec<OwnedFd> {
     let copies = listeners.copies().unwrap();
     listeners.hand_over();
     copies
 }
 
-/// A port that was free a moment ago, on a loopback address that no other test takes one on.
+/// Returns a port that was just free, on a loopback address that no other test uses.
 fn free_port() -> SocketAddr {
     static NEXT: AtomicU8 = AtomicU8::new(1);
     // nextest runs each test in a process of its own.
@@ -33,7 +33,7 @@ fn free_port() -> SocketAddr {
 }
 
 #[test]
-fn who_connects_between_two_processes_is_served_by_the_next() {
+fn connection_between_processes_is_served_by_the_next() {
     let address = free_port();
     let before = process(Vec::new());
     let listener = before.tcp(address).unwrap();
@@ -45,7 +45,7 @@ fn who_connects_between_two_processes_is_served_by_the_next() {
 
     let now = process(sockets);
     let listener = now.tcp(address).unwrap();
-    // it does not block, and the client is there already
+    // The listener is non-blocking, but the connection is already queued.
     let (mut stream, _) = listener.accept().unwrap();
     stream.set_nonblocking(false).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
@@ -57,7 +57,7 @@ fn who_connects_between_two_processes_is_served_by_the_next() {
 }
 
 #[test]
-fn what_nobody_claims_is_closed_and_never_in_the_way() {
+fn unclaimed_sockets_are_closed_and_never_conflict() {
     let (one, other) = (free_port(), free_port());
     let before = process(Vec::new());
     let listeners = (before.tcp(one).unwrap(), before.tcp(other).unwrap());
@@ -75,7 +75,7 @@ fn what_nobody_claims_is_closed_and_never_in_the_way() {
 }
 
 #[test]
-fn every_kind_of_socket_is_known_again() {
+fn every_kind_of_socket_is_inherited() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("agent.sock");
     let (tcp, udp) = (free_port(), free_port());
@@ -102,7 +102,7 @@ fn every_kind_of_socket_is_known_again() {
 }
 
 #[test]
-fn the_manager_is_owed_what_changed_and_only_by_who_leads() {
+fn only_the_main_process_updates_the_fd_store() {
     let address = free_port();
     let names = |listeners: &Listeners| {
         let (new, old) = listeners.lock().owed();
@@ -135,7 +135,7 @@ fn the_manager_is_owed_what_changed_and_only_by_who_leads() {
 }
 
 #[test]
-fn without_a_manager_a_socket_ends_with_who_listens() {
+fn without_systemd_a_socket_closes_with_its_listener() {
     let (listeners, address) = (Listeners::default(), free_port());
     let listener = listeners.tcp(address).unwrap();
     listeners.leave();
@@ -145,7 +145,7 @@ fn without_a_manager_a_socket_ends_with_who_listens() {
 }
 
 #[test]
-fn names_are_what_systemd_takes() {
+fn fd_names_are_valid_for_systemd() {
     let cases = [
         (Place::Tcp("[::1]:7302".parse().unwrap()), "tcp-[__1]_7302"),
         (Place::Udp("127.0.0.1:53".parse().unwrap()), "udp-127.0.0.1_53"),

@@ -8,8 +8,9 @@ use tokio::time::timeout;
 
 use super::*;
 
-/// Answers each request with the next of `answers`; gives the heads with the bodies behind them.
-/// An answer is a status, optional headers and, after an empty line, an optional body.
+/// Starts a mock collector that responds to each request with the next of `answers`, and yields
+/// each request's headers and body. An entry is a status, optional headers and, after an empty
+/// line, an optional body.
 async fn collector(answers: &'static [&'static str]) -> (String, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());
@@ -45,7 +46,7 @@ fn exporter(url: String, headers: Option<PathBuf>) -> Exporter {
 }
 
 #[tokio::test]
-async fn items_go_together_and_again_if_that_may_help() {
+async fn items_are_batched_and_retried() {
     let (url, mut requests) = collector(&["503 Busy\r\nretry-after: 0", "200 OK"]).await;
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("headers");
@@ -73,7 +74,7 @@ async fn items_go_together_and_again_if_that_may_help() {
 }
 
 #[tokio::test]
-async fn what_a_collector_does_not_take_is_counted() {
+async fn rejected_batch_is_an_error_and_not_retried() {
     let (url, _requests) = collector(&["400 Bad", "200 OK"]).await;
     let exporter = exporter(url, None);
     let refused = exporter.deliver(LOGS, Bytes::from_static(b"x")).await;
@@ -85,7 +86,7 @@ async fn what_a_collector_does_not_take_is_counted() {
 }
 
 #[tokio::test]
-async fn a_process_that_ends_sends_what_it_has_at_once() {
+async fn pending_items_are_flushed_at_shutdown() {
     let (url, mut requests) = collector(&["200 OK"]).await;
     let (items, from) = mpsc::channel(8);
     let (told, seen) = (items.clone(), AtomicUsize::new(0));
@@ -177,7 +178,7 @@ fn retry_delay_has_jitter_and_honours_the_collector() {
 }
 
 #[test]
-fn a_file_of_headers_is_refused_by_its_line() {
+fn invalid_headers_file_is_reported_by_line() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("headers");
     for (text, line) in [("a: b\nsecret", 2), ("a b: c", 1), ("a: \u{1}", 1)] {
@@ -189,7 +190,7 @@ fn a_file_of_headers_is_refused_by_its_line() {
 }
 
 #[test]
-fn a_collector_has_a_url() {
+fn collector_urls_are_validated() {
     for (url, is_one) in [
         ("http://127.0.0.1:4318", true),
         ("https://otlp.example/base/", true),

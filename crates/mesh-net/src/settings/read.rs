@@ -1,4 +1,4 @@
-//! [`Reader`]: typed values out of settings, and all that is wrong at once.
+//! Reads typed values from settings, reporting all problems at once.
 
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::{Named, Settings, SettingsError, Wrong};
 
-/// Reads typed values out of settings and collects what is wrong.
+/// Reads typed values from settings and collects the problems.
 #[derive(Debug)]
 pub struct Reader<'a> {
     settings: &'a Settings,
@@ -15,15 +15,15 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// A reader of `settings`.
+    /// Creates a reader for `settings`.
     pub fn new(settings: &'a Settings) -> Self {
         Self { settings, wrong: Vec::new() }
     }
 
-    /// `found`, unless something was wrong.
+    /// Returns `found` if there were no problems.
     ///
     /// # Errors
-    /// All that was wrong.
+    /// Returns all problems that were recorded.
     pub fn finish<T>(self, found: Option<T>) -> Result<T, SettingsError> {
         match found {
             Some(found) if self.wrong.is_empty() => Ok(found),
@@ -31,13 +31,13 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The text of the setting `name`; lists are joined by commas.
+    /// Returns the raw value of the setting `name`. Lists are joined with commas.
     pub fn text(&self, name: &str) -> Option<&'a str> {
         self.settings.text(name)
     }
 
-    /// The setting `name` by `read`, which gives nothing for what is wrong; `expected` is told with
-    /// the setting's example behind it.
+    /// Parses the setting `name` with `read`, which returns `None` for an invalid value. The error
+    /// shows `expected`, followed by the setting's example.
     pub fn value<T>(
         &mut self, name: &'static str, expected: &str, read: impl Fn(&str) -> Option<T>,
     ) -> Option<T> {
@@ -49,18 +49,18 @@ impl<'a> Reader<'a> {
         self.refuse(name, format!("{name} is {text:?}, expected {expected} {example}"))
     }
 
-    /// The setting `name` as its type reads it.
+    /// Parses the setting `name` with `FromStr`.
     pub fn parsed<T: FromStr>(&mut self, name: &'static str, expected: &str) -> Option<T> {
         self.value(name, expected, |text| text.parse().ok())
     }
 
-    /// An absolute path.
+    /// Parses the setting `name` as an absolute path.
     pub fn path(&mut self, name: &'static str) -> Option<PathBuf> {
         let absolute = |text: &str| text.starts_with('/').then(|| PathBuf::from(text));
         self.value(name, "an absolute path such as", absolute)
     }
 
-    /// A name: the setting `name`, or the first label of `host`, the host's name.
+    /// Parses the setting `name`, which defaults to the first label of the host name `host`.
     pub fn name_or_host<T: FromStr<Err: std::fmt::Display>>(
         &mut self, name: &'static str, host: &str, what: &str,
     ) -> Option<T> {
@@ -77,7 +77,7 @@ impl<'a> Reader<'a> {
         found
     }
 
-    /// Notes that the setting `name` is wrong, as `message` says.
+    /// Records `message` as a problem with the setting `name`.
     pub fn refuse<T>(&mut self, name: &'static str, message: String) -> Option<T> {
         let wrong = match self.settings.table.find(name) {
             Some(key) => self.settings.wrong(key, message),
@@ -87,42 +87,42 @@ impl<'a> Reader<'a> {
         None
     }
 
-    /// The tables of the setting `name`; none if it is given as a text, or not at all.
+    /// Returns the tables of the setting `name`. Empty if it is a string or not set.
     pub fn tables(&self, name: &str) -> &'a [Named] {
         self.settings.tables.get(name).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// Notes that `key` of `table` is wrong, or all of it, as `message` says.
+    /// Records `message` as a problem with `key` in `table`, or with the whole table.
     pub fn refuse_in<T>(&mut self, table: &Named, key: Option<&str>, message: String) -> Option<T> {
         let given = key.and_then(|key| table.given.get(key)).and_then(|given| given.span.clone());
         self.wrong.push(self.settings.at(given.unwrap_or_else(|| table.span.clone()), message));
         None
     }
 
-    /// Notes that something without a default is nowhere given.
+    /// Records that a required setting is missing.
     pub fn missing(&mut self, message: String) {
         self.wrong.push(Wrong::Missing(message));
     }
 }
 
-/// The first label of a host's name, as names are written: `Web-7.corp.example` is `web-7`.
+/// Returns the first label of a host name in lower case: `Web-7.corp.example` becomes `web-7`.
 pub fn host_label(host: &str) -> String {
     host.split('.').next().unwrap_or("").to_lowercase()
 }
 
-/// A number within `bounds`.
+/// Parses a number within `bounds`.
 pub fn within(text: &str, bounds: RangeInclusive<usize>) -> Option<usize> {
     text.parse().ok().filter(|number| bounds.contains(number))
 }
 
-/// A time within `bounds`, such as `100ms` or `5s`.
+/// Parses a duration such as `100ms` or `5s` within `bounds`.
 pub fn duration(text: &str, bounds: RangeInclusive<Duration>) -> Option<Duration> {
     let unsigned = text.strip_prefix('+').unwrap_or(text);
     let found = Duration::from_millis(mesh_core::time::parse_millis(unsigned)?);
     bounds.contains(&found).then_some(found)
 }
 
-/// Whether `text` is `host:port` with a port that can be dialled; at most 300 bytes.
+/// Returns whether `text` is `host:port` with a nonzero port, and at most 300 bytes long.
 pub fn is_host_port(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
     let plain = |b: u8| b.is_ascii_alphanumeric() || b".-[]:".contains(&b);

@@ -1,52 +1,52 @@
-//! Whether what clients were told could have come of one copy that was asked one after another:
-//! linearizability, judged per register.
+//! A linearizability checker for histories of register operations. Each register is checked
+//! separately.
 //!
-//! The search is the one of Wing and Gong, done just in time as Lowe does it: an operation is given
-//! its place at the latest when its answer came, and every order that is possible until then is
-//! followed at once. What became of an operation may be unknown: it happens at any time after it was
-//! asked for, or never.
+//! It uses Wing and Gong's search with Lowe's just-in-time linearization: an operation is
+//! linearized no later than its response, and all orders that are possible up to that point are
+//! tracked at once. An operation with an unknown outcome may take effect at any time after its
+//! invocation, or never.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Mutex, PoisonError};
 
-/// What a register holds; none before the first write. No value is ever written twice.
+/// A register's value, or `None` before the first write. No value is ever written twice.
 pub type Value = Option<u64>;
 
-/// What a client asks for.
+/// An operation on a register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ask {
-    /// What it holds.
+    /// Reads the value.
     Read,
-    /// That it hold this.
+    /// Writes this value.
     Write(u64),
-    /// That it hold `to` if it holds `from`.
+    /// Compare-and-swap: writes `to` if the value is `from`.
     Swap {
-        /// What it must hold.
+        /// The expected value.
         from: Value,
-        /// What it holds then.
+        /// The new value.
         to: u64,
     },
 }
 
-/// What a client was told.
+/// The outcome that a client observed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Told {
-    /// What the register holds.
+    /// The read returned this value.
     Holds(Value),
-    /// It was done.
+    /// The write took effect.
     Done,
-    /// It was not, and will not be.
+    /// The operation was rejected and will never take effect.
     Refused,
-    /// Nothing, or nothing that tells.
+    /// There was no response, or it was inconclusive.
     Nothing,
 }
 
-/// Operations in the order in which they were asked for and answered, from any thread.
+/// A thread-safe history of invocations and responses, in the order they occurred.
 #[derive(Debug, Default)]
 pub struct Record(Mutex<Vec<Event>>);
 
-/// An operation that waits for its answer.
+/// A handle to an operation that awaits its response.
 #[derive(Debug)]
 #[must_use = "an operation without an answer counts as unknown"]
 pub struct Asked(usize);
@@ -57,16 +57,16 @@ enum Event {
     Answer { of: usize, told: Told },
 }
 
-/// Two answers that no order of the operations explains.
+/// A response that no ordering of the operations can explain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wrong {
     /// The register.
     pub key: usize,
-    /// The operation that has no place.
+    /// The operation that cannot be linearized.
     pub ask: Ask,
-    /// What its client was told.
+    /// Its observed outcome.
     pub told: Told,
-    /// What the register could hold when the answer came.
+    /// The values that the register could have had when the response arrived.
     pub possible: Vec<Value>,
 }
 
@@ -78,20 +78,20 @@ impl fmt::Display for Wrong {
 }
 
 impl Record {
-    /// To be called before the operation is sent.
+    /// Records an invocation. Call this before sending the operation.
     pub fn ask(&self, key: usize, ask: Ask) -> Asked {
         let mut events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         events.push(Event::Ask { key, ask });
         Asked(events.len() - 1)
     }
 
-    /// To be called once the answer is there.
+    /// Records a response. Call this after receiving it.
     pub fn answer(&self, asked: Asked, told: Told) {
         let mut events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         events.push(Event::Answer { of: asked.0, told });
     }
 
-    /// How many operations were answered by anything that tells.
+    /// Returns the number of operations with a conclusive response.
     pub fn answered(&self) -> usize {
         let events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let tells =
@@ -99,10 +99,10 @@ impl Record {
         events.iter().filter(tells).count()
     }
 
-    /// Judges every register.
+    /// Checks that the history of every register is linearizable.
     ///
     /// # Errors
-    /// The first answer of a register that has no explanation.
+    /// Returns the first response of a register that cannot be explained.
     pub fn judge(&self) -> Result<(), Wrong> {
         let events = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let mut keys: BTreeMap<usize, Vec<Step>> = BTreeMap::new();
@@ -122,22 +122,22 @@ impl Record {
     }
 }
 
-/// An event of one register.
+/// An event in one register's history.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Ask(usize, Ask),
     Answer(usize, Told),
 }
 
-/// What may have happened so far: what the register holds, and which operations that wait for an
-/// answer have happened already.
+/// One possible state: the register's value, and which pending operations have already taken
+/// effect.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Past {
     holds: Value,
     happened: BTreeSet<usize>,
 }
 
-/// An operation that was asked for, and what its client will be told.
+/// A pending operation and the outcome that it will eventually report.
 #[derive(Clone, Copy, Debug)]
 struct Open {
     ask: Ask,
@@ -181,7 +181,7 @@ fn judge(key: usize, steps: &[Step]) -> Result<(), Wrong> {
     Ok(())
 }
 
-/// The values that anybody was shown, or that a swap went by.
+/// Returns the values that were read, or that a swap expected.
 fn seen(steps: &[Step]) -> BTreeSet<Value> {
     let value = |step: &Step| match step {
         Step::Answer(_, Told::Holds(value)) => Some(*value),
@@ -191,8 +191,9 @@ fn seen(steps: &[Step]) -> BTreeSet<Value> {
     steps.iter().filter_map(value).collect()
 }
 
-/// Whether an operation can explain anything: one that was refused did not happen, and one of
-/// unknown outcome whose value nobody saw may as well not have. Without these the search stays small.
+/// Returns whether an operation can affect the result. A rejected one never took effect, and one
+/// with an unknown outcome whose value was never observed can be assumed not to have. Omitting
+/// these keeps the search small.
 fn matters(ask: Ask, told: Told, seen: &BTreeSet<Value>) -> bool {
     match (told, ask) {
         (Told::Refused, _) | (Told::Nothing, Ask::Read) => false,
@@ -201,7 +202,7 @@ fn matters(ask: Ask, told: Told, seen: &BTreeSet<Value>) -> bool {
     }
 }
 
-/// What may have happened once `id` has, from each of the `pasts` on.
+/// Returns the states reachable from `pasts` in which operation `id` has taken effect.
 fn answered(pasts: &BTreeSet<Past>, open: &BTreeMap<usize, Open>, id: usize) -> BTreeSet<Past> {
     let (mut next, mut known) = (BTreeSet::new(), pasts.clone());
     let mut left: Vec<Past> = pasts.iter().cloned().collect();
@@ -223,8 +224,8 @@ fn answered(pasts: &BTreeSet<Past>, open: &BTreeMap<usize, Open>, id: usize) -> 
     next
 }
 
-/// What a register that holds `holds` holds after it was written; none if `ask` does not write it
-/// then.
+/// Returns the value that `ask` writes to a register that holds `holds`, or `None` if it writes
+/// nothing.
 fn written(holds: Value, ask: Ask) -> Option<u64> {
     match ask {
         Ask::Read => None,
@@ -233,8 +234,8 @@ fn written(holds: Value, ask: Ask) -> Option<u64> {
     }
 }
 
-/// The same past with every read that can happen now: it changes nothing, so that waiting with it
-/// explains no more.
+/// Linearizes every pending read that matches the current value. Reads change nothing, so delaying
+/// them would not allow any additional history.
 fn settled(mut past: Past, open: &BTreeMap<usize, Open>) -> Past {
     let now = Told::Holds(past.holds);
     let fits = open.iter().filter(|(_, one)| one.ask == Ask::Read && one.told == now);

@@ -1,4 +1,4 @@
-//! rustls configurations: the only two ways into a TLS connection of the mesh.
+//! The rustls client and server configurations, which every TLS connection in the mesh uses.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,42 +15,43 @@ use super::trust::anchors;
 use super::verify::{CallerVerifier, DialledVerifier};
 use super::{SvidSource, TlsError, TrustStore, provider};
 
-/// Whom a dialler takes for its peer.
+/// The peer that a client expects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Expected {
-    /// This identity only.
+    /// Exactly this identity.
     Id(SpiffeId),
-    /// Any control server of the mesh.
+    /// Any server of the mesh.
     AnyServer,
-    /// Any control server below the root with this SHA-256 (of its DER), which the server must
-    /// present in its chain. The trust store is not looked at: a joiner has none.
+    /// Any server under the root whose DER has this SHA-256. The server must present that root in
+    /// its chain. The trust store is not used, because a joining host has none yet.
     Pin([u8; 32]),
-    /// Any control server below one of these roots, whatever its trust domain. The trust store is
-    /// not looked at: for callers who hold a CA file and know no more of the mesh.
+    /// Any server under one of these roots, in any trust domain. The trust store is not used. This
+    /// is for clients that only have a CA file.
     Roots(Vec<CertDer>),
 }
 
-/// Whom a listener takes.
+/// Which clients a listener accepts.
 #[derive(Clone, Copy, Debug)]
 pub enum ClientAuth {
-    /// Only callers with a certificate of one of these roles.
+    /// Only clients with a certificate of one of these roles.
     Required(&'static [CaRole]),
-    /// Callers without a certificate too, who prove themselves otherwise.
+    /// Also clients without a certificate, which authenticate in another way.
     Optional {
-        /// A certificate that is presented must be of one of these roles.
+        /// The allowed roles, if a certificate is presented.
         roles: &'static [CaRole],
-        /// Whether a node whose certificate ended within the offline grace is let in, and marked.
+        /// Whether to accept a node certificate that expired within the offline grace period. The
+        /// peer is then marked as expired.
         allow_expired: bool,
     },
 }
 
-/// Which identity a listener shows.
+/// Selects the identity that a listener presents.
 #[derive(Clone)]
 pub enum Resolver {
-    /// Always this one.
+    /// Always this identity.
     One(Arc<SvidSource>),
-    /// That of the TLS server name asked for; a caller who asks for none, or for one without an
-    /// identity here, is refused.
+    /// The identity for the requested TLS server name. Clients that send no name or an unknown one
+    /// are rejected.
     BySni(Arc<SvidBySni>),
 }
 
@@ -75,13 +76,14 @@ impl ResolvesServerCert for Resolver {
     }
 }
 
-/// A configuration to dial with: TLS 1.3, no resumption, the peer verified as `expected`.
+/// Creates a client configuration: TLS 1.3, no resumption, and the peer verified against
+/// `expected`.
 ///
 /// `identity` and `trust` are read at each handshake, so swapping them needs no new configuration.
 ///
 /// # Errors
-/// [`TlsError::Root`] or [`TlsError::Roots`] if given roots are none; [`TlsError::Config`] if the
-/// provider lacks TLS 1.3.
+/// `TlsError::Root` or `TlsError::Roots` if the given roots are invalid, or `TlsError::Config` if
+/// the provider lacks TLS 1.3.
 pub fn client_config(
     identity: Option<Arc<SvidSource>>, trust: Arc<TrustStore>, expected: Expected, alpn: &[&[u8]],
 ) -> Result<Arc<ClientConfig>, TlsError> {
@@ -105,20 +107,22 @@ pub fn client_config(
     Ok(Arc::new(config))
 }
 
-/// A configuration for joining, when only the root's hash is known: see [`Expected::Pin`].
+/// Creates a client configuration for joining, when only the root's hash is known. See
+/// `Expected::Pin`.
 ///
 /// # Errors
-/// As [`client_config`].
+/// The same as `client_config`.
 pub fn pinned_client_config(pin: [u8; 32], alpn: &[&[u8]]) -> Result<Arc<ClientConfig>, TlsError> {
     client_config(None, TrustStore::empty(), Expected::Pin(pin), alpn)
 }
 
-/// A configuration to listen with: TLS 1.3, no resumption, callers verified as `auth` says.
+/// Creates a server configuration: TLS 1.3, no resumption, and clients verified according to
+/// `auth`.
 ///
 /// `identity` and `trust` are read at each handshake, so swapping them needs no new configuration.
 ///
 /// # Errors
-/// [`TlsError::Config`] if the provider lacks TLS 1.3.
+/// `TlsError::Config` if the provider lacks TLS 1.3.
 pub fn server_config(
     identity: Resolver, trust: Arc<TrustStore>, auth: ClientAuth, alpn: &[&[u8]],
 ) -> Result<Arc<ServerConfig>, TlsError> {

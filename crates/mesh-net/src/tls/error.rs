@@ -1,4 +1,4 @@
-//! [`TlsError`]: which rule a certificate, a chain or a configuration breaks.
+//! The errors for invalid certificates, chains and TLS configurations.
 
 use std::sync::Arc;
 
@@ -8,56 +8,56 @@ use mesh_core::time::UnixMillis;
 
 use super::{CERT_BYTES_MAX, CHAIN_CERTS_MAX, ROOTS_MAX};
 
-/// Why a peer is not believed, or a configuration cannot be made.
+/// The reason a peer is not trusted or a configuration cannot be created.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
-    /// More certificates than any chain of the mesh has.
+    /// The chain has too many certificates.
     #[error("chain has {found} certificates, expected at most {CHAIN_CERTS_MAX}")]
     ChainLength {
         /// Certificates presented.
         found: usize,
     },
-    /// A certificate larger than any of the mesh.
+    /// A certificate is too large.
     #[error("certificate has {found} bytes, expected at most {CERT_BYTES_MAX}")]
     CertLength {
         /// Bytes found.
         found: usize,
     },
-    /// Not X.509, or an extension that does not parse.
+    /// The certificate or one of its extensions is not valid X.509.
     #[error("certificate does not parse: {0}")]
     Malformed(String),
-    /// An SVID names exactly one identity.
+    /// The certificate does not have exactly one URI name, as an SVID must.
     #[error("certificate has {found} URI names, expected exactly 1")]
     UriNames {
         /// URI names found.
         found: usize,
     },
-    /// Its name is no identity of the mesh.
+    /// The URI name is not a valid mesh identity.
     #[error("certificate names no identity of the mesh")]
     Identity(#[source] InvalidSpiffeId),
-    /// It names a certificate authority, which never speaks for itself.
+    /// The certificate names a CA, which cannot be a peer.
     #[error("certificate names {0}, expected a service, node or server")]
     NotALeaf(SpiffeId),
-    /// Another mesh.
+    /// The certificate belongs to another trust domain.
     #[error("trust domain of {id} is {:?}, expected {expected:?}", id.trust_domain.as_str())]
     TrustDomain {
         /// The identity presented.
         id: SpiffeId,
-        /// The bundle's.
+        /// The bundle's trust domain.
         expected: TrustDomain,
     },
-    /// It is a certificate authority.
+    /// The certificate is a CA certificate.
     #[error("certificate of {0} has CA:TRUE, expected CA:FALSE")]
     IsCa(SpiffeId),
-    /// Its key usage breaks a rule.
+    /// The key usage is invalid.
     #[error("key usage of {id} is {found}, expected {expected}")]
     KeyUsage {
         /// The identity presented.
         id: Box<SpiffeId>,
-        /// What it has.
+        /// The key usage found.
         found: String,
-        /// The rule.
+        /// The required key usage.
         expected: &'static str,
     },
     /// One of the two extended key usages is missing.
@@ -65,25 +65,25 @@ pub enum TlsError {
     ExtendedKeyUsage {
         /// The identity presented.
         id: SpiffeId,
-        /// Which one.
+        /// The missing usage.
         missing: &'static str,
     },
-    /// Its life is over.
+    /// The certificate has expired.
     #[error("certificate of {id} ended at {not_after}, now is {now}")]
     Expired {
         /// The identity presented.
         id: SpiffeId,
-        /// Its end.
+        /// Its expiry time.
         not_after: UnixMillis,
         /// The time of the check.
         now: UnixMillis,
     },
-    /// Its life has not begun: clocks differ.
+    /// The certificate is not valid yet, usually because of clock skew.
     #[error("certificate of {id} begins at {not_before}, now is {now}")]
     NotYetValid {
         /// The identity presented.
         id: SpiffeId,
-        /// Its begin.
+        /// The start of its validity.
         not_before: UnixMillis,
         /// The time of the check.
         now: UnixMillis,
@@ -93,91 +93,92 @@ pub enum TlsError {
     Chain {
         /// The identity presented.
         id: SpiffeId,
-        /// Why.
+        /// The verification error.
         #[source]
         source: Box<webpki::Error>,
     },
-    /// The issuer may not vouch for identities of this kind.
+    /// The issuer's role does not allow it to issue this kind of identity.
     #[error("issuer of {id} is {found}, expected /ca/{}", expected.as_str())]
     IssuerRole {
         /// The identity presented.
         id: SpiffeId,
-        /// Who issued it.
+        /// The actual issuer.
         found: String,
-        /// The role that may.
+        /// The required issuer role.
         expected: CaRole,
     },
-    /// On the deny list.
+    /// The certificate is on the deny list.
     #[error("{id} is revoked by {by}")]
     Revoked {
         /// The identity presented.
         id: SpiffeId,
-        /// Which entry: identity, key or serial, of the leaf or its issuer.
+        /// The matching entry: an identity, key or serial of the leaf or its issuer.
         by: String,
     },
-    /// Somebody else than was dialled.
+    /// The peer is not the one that the client expected.
     #[error("peer is {found}, expected {expected}")]
     Unexpected {
         /// The identity presented.
         found: SpiffeId,
-        /// Who was expected.
+        /// The expected peer.
         expected: String,
     },
-    /// The port takes others only.
+    /// The listener does not accept the peer's role.
     #[error("peer is {found}, expected a certificate issued for: {expected}")]
     Role {
         /// The identity presented.
         found: SpiffeId,
-        /// The roles it takes.
+        /// The accepted roles.
         expected: String,
     },
-    /// No certificate of the chain is the one that the token names.
+    /// The chain does not contain the certificate that the token pins.
     #[error("no certificate of the chain has SHA-256 {expected}")]
     Pin {
         /// The pinned hash.
         expected: KeyHash,
     },
-    /// A bundle must trust someone, and not too many.
+    /// The bundle has no roots, or too many.
     #[error("bundle has {found} roots, expected 1 to {ROOTS_MAX}")]
     Roots {
         /// Roots found.
         found: usize,
     },
-    /// A root that is no certificate authority.
+    /// A root is not a valid trust anchor.
     #[error("root {index} of the bundle is no trust anchor: {why}")]
     Root {
-        /// Which, counted from 0.
+        /// Its zero-based index.
         index: usize,
-        /// Why.
+        /// The cause.
         why: String,
     },
-    /// The trust domain of a mesh never changes.
+    /// The new bundle has a different trust domain, which must never change.
     #[error("trust domain of the bundle is {:?}, expected {:?}", found.as_str(), expected.as_str())]
     BundleDomain {
-        /// The new bundle's.
+        /// The new bundle's trust domain.
         found: TrustDomain,
-        /// The one in force.
+        /// The current trust domain.
         expected: TrustDomain,
     },
-    /// PEM that holds no certificates.
+    /// The PEM is invalid or contains no certificates.
     #[error("certificates do not parse as PEM: {0}")]
     Pem(String),
-    /// A key that is not of the certificate, or no key.
+    /// The private key is invalid or does not match the certificate.
     #[error("private key is not usable with the certificate")]
     Key(#[source] rustls::Error),
-    /// A configuration that rustls refuses.
+    /// rustls rejected the configuration.
     #[error("cannot configure TLS")]
     Config(#[source] rustls::Error),
 }
 
 impl TlsError {
-    /// This error as rustls carries it out of a handshake; the alert sent is `certificate_unknown`.
+    /// Converts this into the rustls error that fails a handshake. The alert sent is
+    /// `certificate_unknown`.
     pub(crate) fn into_rustls(self) -> rustls::Error {
         let other = rustls::OtherError(Arc::new(self));
         rustls::Error::InvalidCertificate(rustls::CertificateError::Other(other))
     }
 
-    /// The error of ours that made rustls end a handshake, if one did.
+    /// Returns the `TlsError` that made rustls abort a handshake, if there is one.
     pub fn cause(error: &rustls::Error) -> Option<&Self> {
         match error {
             rustls::Error::InvalidCertificate(rustls::CertificateError::Other(other))
@@ -187,8 +188,8 @@ impl TlsError {
     }
 }
 
-/// `error` and its sources in one line, with the rule that a certificate broke in plain words:
-/// rustls prints it in its debug form only.
+/// Formats `error` and its sources on one line. A wrapped `TlsError` is shown by its message,
+/// whereas rustls would only print its debug form.
 pub fn describe(error: &(dyn std::error::Error + 'static)) -> String {
     let mut parts: Vec<String> = Vec::new();
     let mut next = Some(error);
@@ -198,7 +199,7 @@ pub fn describe(error: &(dyn std::error::Error + 'static)) -> String {
             break;
         }
         let text = error.to_string();
-        // Wrappers such as `io::Error` print what they wrap.
+        // Wrappers such as `io::Error` repeat their source's message.
         if !parts.last().is_some_and(|last| last.ends_with(&text)) {
             parts.push(text);
         }
@@ -207,7 +208,7 @@ pub fn describe(error: &(dyn std::error::Error + 'static)) -> String {
     parts.join(": ")
 }
 
-/// The rustls error that `error` is, or wraps as an I/O error, perhaps several times over.
+/// Returns the rustls error that `error` is, or that it wraps in any number of I/O errors.
 pub(crate) fn rustls_in<'a>(
     error: &'a (dyn std::error::Error + 'static),
 ) -> Option<&'a rustls::Error> {

@@ -1,4 +1,4 @@
-//! The X.509-SVID profile: what a leaf must say, whoever signed it.
+//! The X.509-SVID profile: the rules for a leaf's contents, independent of its issuer.
 
 use mesh_core::catalog::KeyHash;
 use mesh_core::identity::{CaRole, SpiffeId};
@@ -9,7 +9,7 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 use super::{CERT_BYTES_MAX, CHAIN_CERTS_MAX, TlsError};
 use crate::{clock, hash};
 
-/// Who stands at the other end of a verified connection.
+/// The authenticated peer of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerIdentity {
     /// The identity.
@@ -18,21 +18,22 @@ pub struct PeerIdentity {
     pub key: KeyHash,
     /// The certificate's serial: big-endian, no leading zero byte, as hex.
     pub serial: String,
-    /// When the certificate ends.
+    /// When the certificate expires.
     pub not_after: UnixMillis,
-    /// Whether it had ended already, on a port that lets expired nodes in to renew.
+    /// Whether it had already expired, on a listener that accepts expired nodes for renewal.
     pub expired: bool,
-    /// SHA-256 of the public keys of the certificates shown beside it: who vouched is among them.
+    /// SHA-256 of the public keys of the other certificates presented, which include its issuer.
     pub beside: Vec<KeyHash>,
 }
 
-/// The peer that `certs`, the chain of a finished handshake, speaks for; `None` without a
-/// certificate.
+/// Returns the peer identified by `certs`, the chain of a completed handshake, or `None` if there
+/// is no certificate.
 ///
-/// Reads the leaf and verifies nothing: the handshake did.
+/// This only parses the leaf, because the handshake has already verified it.
 ///
 /// # Errors
-/// [`TlsError`] if the leaf breaks the profile, which no finished handshake lets through.
+/// Returns a `TlsError` if the leaf violates the profile, which cannot happen after a completed
+/// handshake.
 pub fn peer_identity(
     certs: Option<&[CertificateDer<'_>]>,
 ) -> Result<Option<PeerIdentity>, TlsError> {
@@ -42,7 +43,7 @@ pub fn peer_identity(
     Ok(Some(leaf.into_peer(expired, others)))
 }
 
-/// A leaf that keeps the profile; not yet verified.
+/// A leaf that conforms to the profile, but whose chain has not been verified.
 #[derive(Clone, Debug)]
 pub(crate) struct Leaf {
     pub(crate) id: SpiffeId,
@@ -54,10 +55,10 @@ pub(crate) struct Leaf {
 }
 
 impl Leaf {
-    /// Reads `der` and holds it to the profile (X.509-SVID §2 to §5).
+    /// Parses `der` and checks it against the profile (X.509-SVID §2 to §5).
     ///
     /// # Errors
-    /// The first rule that it breaks.
+    /// Returns the first violation.
     pub(crate) fn parse(der: &CertificateDer<'_>) -> Result<Self, TlsError> {
         let cert = parse(der)?;
         let uris = uri_names(&cert)?;
@@ -78,17 +79,17 @@ impl Leaf {
         })
     }
 
-    /// The peer that shows this certificate, and `others` beside it.
+    /// Converts the leaf into a peer identity. `others` are the certificates presented with it.
     pub(crate) fn into_peer(self, expired: bool, others: &[CertificateDer<'_>]) -> PeerIdentity {
         let Self { id, role: _, key, serial, not_before: _, not_after } = self;
-        // one that cannot be read vouches for nobody
+        // A certificate that cannot be parsed cannot be the issuer.
         let keys = others.iter().filter_map(|cert| parse(cert).ok().map(|cert| key_of(&cert)));
         let beside = keys.take(CHAIN_CERTS_MAX).collect();
         PeerIdentity { id, key, serial, not_after, expired, beside }
     }
 }
 
-/// Reads one certificate, without bytes behind it.
+/// Parses one certificate and rejects trailing bytes.
 pub(crate) fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, TlsError> {
     if der.len() > CERT_BYTES_MAX {
         return Err(TlsError::CertLength { found: der.len() });
@@ -100,7 +101,7 @@ pub(crate) fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'
     Ok(cert)
 }
 
-/// The URI names of `cert`, in order.
+/// Returns the URI names of `cert`, in order.
 pub(crate) fn uri_names<'a>(cert: &'a X509Certificate<'_>) -> Result<Vec<&'a str>, TlsError> {
     let Some(names) = cert.subject_alternative_name().map_err(malformed)? else {
         return Ok(Vec::new());
@@ -118,12 +119,12 @@ pub(crate) fn uri_names<'a>(cert: &'a X509Certificate<'_>) -> Result<Vec<&'a str
     Ok(uris)
 }
 
-/// SHA-256 of the public key of `cert`.
+/// Returns the SHA-256 of the public key of `cert`.
 pub(crate) fn key_of(cert: &X509Certificate<'_>) -> KeyHash {
     hash::key_hash(cert.public_key().raw)
 }
 
-/// A serial as the deny list writes it.
+/// Formats a serial the way the deny list does.
 pub(crate) fn serial_of(raw: &[u8]) -> String {
     let zeros = raw.iter().take_while(|byte| **byte == 0).count();
     hex::encode(&raw[zeros..])
@@ -175,7 +176,7 @@ fn malformed(error: impl std::fmt::Display) -> TlsError {
     TlsError::Malformed(error.to_string())
 }
 
-/// Seconds as X.509 has them; before 1970 reads as 0, which is long expired.
+/// Converts X.509 seconds to milliseconds. Times before 1970 become 0, which is long expired.
 fn millis(seconds: i64) -> UnixMillis {
     UnixMillis(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000))
 }

@@ -1,4 +1,5 @@
-//! [`Svid`]: an identity of ours with its key; [`SvidSource`]: the cell that renewal swaps.
+//! This process's own identities: `Svid` is a certificate with its key, and `SvidSource` holds the
+//! current one across renewals.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -17,41 +18,41 @@ use super::profile::Leaf;
 use super::trust::certs_from_pem;
 use super::{CHAIN_CERTS_MAX, TlsError, provider};
 
-/// A certificate chain and its private key: what this process can prove to be.
+/// A certificate chain and its private key, with which this process authenticates.
 #[derive(Clone)]
 pub struct Svid {
-    /// Whom it names.
+    /// Its identity.
     pub id: SpiffeId,
     /// The leaf, its intermediate, and cross-certificates if any.
     pub chain: Vec<CertificateDer<'static>>,
     /// SHA-256 of the public key (SPKI, DER).
     pub key_hash: KeyHash,
-    /// When its life begins.
+    /// The start of its validity.
     pub not_before: UnixMillis,
-    /// When its life ends.
+    /// When it expires.
     pub not_after: UnixMillis,
     /// Its serial: big-endian, no leading zero byte, as hex.
     pub serial: String,
-    /// In PKCS#8.
+    /// The private key in PKCS#8.
     key_der: Zeroizing<Vec<u8>>,
-    /// What signs handshakes, from the first one on: it takes more memory than all the rest. `None` if
-    /// the key is not the leaf's.
+    /// The signing key, created at the first handshake because it takes more memory than all other
+    /// fields. `None` if the key does not match the leaf.
     certified: OnceLock<Option<Arc<CertifiedKey>>>,
 }
 
 impl Svid {
-    /// Reads a chain in PEM, leaf first, and its key in PKCS#8 DER.
+    /// Parses a PEM chain, leaf first, and its key in PKCS#8 DER.
     ///
     /// # Errors
-    /// [`TlsError`] if the leaf breaks the SPIFFE profile, or the key is another's.
+    /// Returns a `TlsError` if the leaf violates the SPIFFE profile or the key does not match it.
     pub fn from_pem(chain_pem: &str, key_pkcs8_der: &[u8]) -> Result<Self, TlsError> {
         Self::from_der(certs_from_pem(chain_pem)?, key_pkcs8_der)
     }
 
-    /// The same from DER.
+    /// Like `from_pem`, for a chain in DER.
     ///
     /// # Errors
-    /// As [`Svid::from_pem`].
+    /// The same as `from_pem`.
     pub fn from_der(
         chain: Vec<CertificateDer<'static>>, key_pkcs8_der: &[u8],
     ) -> Result<Self, TlsError> {
@@ -60,11 +61,11 @@ impl Svid {
         Ok(svid)
     }
 
-    /// Reads what [`Svid::from_pem`] took before, without a look at the key: a start with many
-    /// services would mostly go into that. With another's key it shakes no hands.
+    /// Loads a stored SVID that `from_pem` accepted earlier. Skips the key check, which would
+    /// dominate the startup time with many services. If the key does not match, handshakes fail.
     ///
     /// # Errors
-    /// [`TlsError`] if the leaf breaks the SPIFFE profile.
+    /// Returns a `TlsError` if the leaf violates the SPIFFE profile.
     pub fn from_kept(chain_pem: &str, key_pkcs8_der: &[u8]) -> Result<Self, TlsError> {
         Self::unchecked(certs_from_pem(chain_pem)?, key_pkcs8_der)
     }
@@ -77,7 +78,7 @@ impl Svid {
         let leaf = Leaf::parse(first)?;
         Ok(Self {
             id: leaf.id,
-            // without the room that reading them left over
+            // Copy the certificates to drop the spare capacity left over from parsing.
             chain: chain.iter().map(|cert| cert.to_vec().into()).collect(),
             key_hash: leaf.key,
             not_before: leaf.not_before,
@@ -102,7 +103,7 @@ impl Svid {
         self.certified.get_or_init(make).clone()
     }
 
-    /// The instant at half of its life, from which it is renewed.
+    /// Returns the midpoint of its lifetime, when renewal starts.
     pub fn half_life(&self) -> UnixMillis {
         self.not_before.plus(self.not_after.since(self.not_before) / 2)
     }
@@ -114,22 +115,23 @@ impl fmt::Debug for Svid {
     }
 }
 
-/// The SVID of one identity, swapped at renewal: later handshakes use the new one.
+/// The current SVID of one identity. It is swapped at renewal, and later handshakes use the new
+/// one.
 #[derive(Debug)]
 pub struct SvidSource(ArcSwap<Svid>);
 
 impl SvidSource {
-    /// Begins with `svid`.
+    /// Creates a source that holds `svid`.
     pub fn new(svid: Svid) -> Arc<Self> {
         Arc::new(Self(ArcSwap::from_pointee(svid)))
     }
 
-    /// Puts `svid` in force.
+    /// Replaces the current SVID.
     pub fn swap(&self, svid: Svid) {
         self.0.store(Arc::new(svid));
     }
 
-    /// The SVID in force. Two calls give the same `Arc` unless it was swapped in between.
+    /// Returns the current SVID. Two calls return the same `Arc` unless it was swapped in between.
     pub fn current(&self) -> Arc<Svid> {
         self.0.load_full()
     }

@@ -1,4 +1,4 @@
-//! Every rule through real handshakes, both ways, in memory.
+//! Tests every verification rule with real in-memory handshakes, in both directions.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
 use std::sync::Arc;
@@ -16,7 +16,7 @@ const DAY: i64 = 24 * 3600;
 const REQUIRED: ClientAuth = ClientAuth::Required(&CaRole::ALL);
 const GRACE: ClientAuth = ClientAuth::Optional { roles: &CaRole::ALL, allow_expired: true };
 
-/// What each end says of the handshake.
+/// The result of a handshake at each end.
 struct Ends {
     client: Result<ClientConnection, rustls::Error>,
     server: Result<ServerConnection, rustls::Error>,
@@ -31,7 +31,7 @@ impl Ends {
         self.client.as_ref().map_or_else(|error| describe(error), |_| "ok".to_owned())
     }
 
-    /// The caller as the server knows it.
+    /// Returns the client's identity as the server sees it.
     fn caller(&self) -> Option<PeerIdentity> {
         peer_identity(self.server.as_ref().unwrap().peer_certificates()).unwrap()
     }
@@ -80,11 +80,12 @@ fn listen(ca: &TestCa, identity: Svid, auth: ClientAuth) -> Arc<ServerConfig> {
     server_config(resolver, ca.trust(), auth, &[b"mesh/1"]).unwrap()
 }
 
-/// `leaf` dials a good server of `ca`, then serves a good dialler: what the verifying ends say.
+/// Uses `leaf` first as a client of a valid server, then as the server of a valid client. Returns
+/// the result at the verifying end of each.
 fn both_ways(ca: &TestCa, leaf: &TestLeaf, id: &SpiffeId) -> (String, String) {
     let server = ca.server_id("ctl-1");
     let good = ca.svid(&server);
-    // Bad leaves cannot become an `Svid`: configure rustls with them directly.
+    // An invalid leaf cannot become an `Svid`, so configure rustls with it directly.
     let chain = trust::certs_from_pem(&leaf.chain_pem).unwrap();
     let key = rustls::pki_types::PrivatePkcs8KeyDer::from(leaf.key_der.clone());
     let mut client = Arc::unwrap_or_clone(dial(ca, None, Expected::Id(server)));
@@ -103,7 +104,7 @@ fn both_ways(ca: &TestCa, leaf: &TestLeaf, id: &SpiffeId) -> (String, String) {
 }
 
 #[test]
-fn good_identities_meet() {
+fn valid_identities_complete_the_handshake() {
     let ca = TestCa::new("td.example");
     for id in [ca.service_id("web"), ca.node_id("web-7"), ca.server_id("ctl-1")] {
         let leaf = ca.leaf(&id, |_| {});
@@ -125,7 +126,7 @@ fn good_identities_meet() {
 }
 
 #[test]
-fn leaves_that_break_a_rule_are_refused_both_ways() {
+fn invalid_leaves_are_rejected_in_both_directions() {
     type Change = fn(&mut CertificateParams);
     let ca = TestCa::new("td.example");
     let id = ca.node_id("web-7");
@@ -208,7 +209,7 @@ fn leaves_that_break_a_rule_are_refused_both_ways() {
 }
 
 #[test]
-fn only_the_issuer_of_its_role_vouches_for_a_leaf() {
+fn leaf_must_be_issued_by_the_intermediate_of_its_role() {
     let ca = TestCa::new("td.example");
     let operator = "spiffe://td.example/operator/alice".parse().unwrap();
     let ids = [ca.service_id("web"), ca.node_id("web-7"), ca.server_id("ctl-1"), operator];
@@ -231,11 +232,11 @@ fn only_the_issuer_of_its_role_vouches_for_a_leaf() {
 }
 
 #[test]
-fn an_intermediate_of_the_right_role_beside_the_path_does_not_help() {
+fn correct_intermediate_outside_the_path_does_not_help() {
     let ca = TestCa::new("td.example");
     let id = ca.server_id("ctl-1");
     let mut leaf = ca.leaf_by(CaRole::Service, &id, |_| {});
-    // The right issuer stands second, but the signature is the service intermediate's.
+    // The correct issuer is second in the chain, but the service intermediate made the signature.
     let end = "-----END CERTIFICATE-----\n";
     let first = leaf.chain_pem.replace('\r', "").find(end).unwrap() + end.len();
     leaf.chain_pem = leaf.chain_pem.replace('\r', "");
@@ -247,7 +248,7 @@ fn an_intermediate_of_the_right_role_beside_the_path_does_not_help() {
 }
 
 #[test]
-fn strangers_are_refused() {
+fn foreign_certificates_are_rejected() {
     let (ca, other) = (TestCa::new("td.example"), TestCa::new("other.example"));
     let twin = TestCa::new("td.example");
     let id = other.node_id("web-7");
@@ -274,7 +275,7 @@ fn no_certificate_is_refused_unless_optional() {
 }
 
 #[test]
-fn ports_take_their_roles_only() {
+fn listeners_accept_only_their_roles() {
     let ca = TestCa::new("td.example");
     let server = ca.svid(&ca.server_id("ctl-1"));
     let auth = ClientAuth::Required(&[CaRole::Server]);
@@ -289,7 +290,7 @@ fn ports_take_their_roles_only() {
 }
 
 #[test]
-fn diallers_take_whom_they_dialled() {
+fn clients_accept_only_the_expected_peer() {
     let (ca, other) = (TestCa::new("td.example"), TestCa::new("td.example"));
     let me = ca.svid(&ca.node_id("web-7"));
     let cases = [
@@ -312,7 +313,7 @@ fn diallers_take_whom_they_dialled() {
 }
 
 #[test]
-fn a_pin_needs_no_trust_store_and_the_root_in_the_chain() {
+fn pin_needs_the_root_in_the_chain_but_no_trust_store() {
     let ca = TestCa::new("td.example");
     let good = ca.leaf(&ca.server_id("ctl-1"), |_| {});
     let rootless = Svid::from_der(good.svid().chain[..2].to_vec(), &good.key_der).unwrap();
@@ -325,7 +326,7 @@ fn a_pin_needs_no_trust_store_and_the_root_in_the_chain() {
         let wrong = said(pin, svid);
         assert!(wrong.contains("no certificate of the chain has SHA-256"), "{wrong}");
     }
-    // The pin of another mesh's root, presented beside a chain that it did not sign.
+    // Pin another mesh's root, and present it with a chain that it did not sign.
     let other = TestCa::new("td.example");
     let mut leaf = ca.leaf(&ca.server_id("ctl-1"), |_| {});
     leaf.chain_pem.push_str(&other.root_pem());
@@ -334,7 +335,7 @@ fn a_pin_needs_no_trust_store_and_the_root_in_the_chain() {
 }
 
 #[test]
-fn an_expired_node_is_let_in_to_renew_within_its_grace_and_marked() {
+fn expired_node_is_accepted_and_marked_within_grace_period() {
     let ca = TestCa::new("td.example");
     let node = ca.node_id("web-7");
     let leaf = |id: &SpiffeId, days: i64| {
@@ -359,7 +360,7 @@ fn an_expired_node_is_let_in_to_renew_within_its_grace_and_marked() {
 }
 
 #[test]
-fn the_deny_list_holds_by_identity_key_and_serial() {
+fn deny_list_matches_identity_key_and_serial() {
     let ca = TestCa::new("td.example");
     let (id, innocent) = (ca.node_id("web-7"), ca.node_id("web-8"));
     let (svid, other) = (ca.svid(&id), ca.svid(&innocent));
@@ -437,7 +438,7 @@ fn listeners_choose_by_server_name_and_refuse_unknown_ones() {
 }
 
 #[test]
-fn an_unknown_protocol_is_refused() {
+fn unknown_alpn_protocol_is_rejected() {
     let ca = TestCa::new("td.example");
     let server = ca.svid(&ca.server_id("ctl-1"));
     let me = ca.source(&ca.node_id("web-7"));
@@ -447,7 +448,7 @@ fn an_unknown_protocol_is_refused() {
 }
 
 #[test]
-fn bounds_of_chains_and_bundles_hold() {
+fn chain_and_bundle_limits_are_enforced() {
     let ca = TestCa::new("td.example");
     let id = ca.node_id("web-7");
     let mut long = ca.leaf(&id, |_| {});
@@ -477,7 +478,7 @@ fn bounds_of_chains_and_bundles_hold() {
 }
 
 #[test]
-fn a_key_of_another_leaf_is_refused() {
+fn mismatched_key_is_rejected() {
     let ca = TestCa::new("td.example");
     let (one, two) = (ca.leaf(&ca.node_id("a"), |_| {}), ca.leaf(&ca.node_id("b"), |_| {}));
     assert!(matches!(Svid::from_pem(&one.chain_pem, &two.key_der), Err(TlsError::Key(_))));
@@ -487,7 +488,7 @@ fn a_key_of_another_leaf_is_refused() {
 }
 
 #[test]
-fn a_kept_certificate_shakes_hands_by_its_own_key_alone() {
+fn stored_certificate_works_only_with_its_own_key() {
     let ca = TestCa::new("td.example");
     let [own, other] = ["db", "web"].map(|name| ca.leaf(&ca.service_id(name), |_| {}));
     let chain: Vec<_> = own.svid().chain.iter().map(|cert| CertDer(cert.to_vec())).collect();

@@ -1,4 +1,5 @@
-//! [`TrustStore`]: whom to believe now, swapped while connections run.
+//! The trust store: the current roots and deny list, which can be replaced while connections are
+//! open.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -14,37 +15,38 @@ use rustls::pki_types::{CertificateDer, TrustAnchor};
 use super::{PeerIdentity, ROOTS_MAX, TlsError};
 use crate::clock;
 
-/// The roots and the deny list in force. Handshakes load it once each and never wait.
+/// The current roots and deny list. Each handshake loads them once, without blocking.
 #[derive(Debug)]
 pub struct TrustStore(ArcSwap<Trusted>);
 
-/// A bundle, made ready: anchors parsed, the deny list indexed.
+/// A bundle prepared for verification, with parsed anchors and an indexed deny list.
 #[derive(Debug)]
 pub(crate) struct Trusted {
     pub(crate) bundle: Arc<Bundle>,
     pub(crate) anchors: Vec<TrustAnchor<'static>>,
-    /// Anchors that vouch for nodes which renew, for `servers`, and for nothing else.
+    /// Retired root CAs, trusted only for nodes that are renewing and for `servers`.
     pub(crate) former: Vec<TrustAnchor<'static>>,
-    /// The keys of the servers on record.
+    /// The keys of the known servers.
     pub(crate) servers: HashSet<KeyHash>,
     identities: HashSet<SpiffeId>,
     keys: HashSet<KeyHash>,
     serials: HashSet<String>,
-    /// What denied serials begin with.
+    /// The revoked serial prefixes.
     prefixes: HashSet<String>,
 }
 
 impl TrustStore {
-    /// Trusts `bundle`.
+    /// Creates a store that trusts `bundle`.
     ///
     /// # Errors
-    /// [`TlsError::Roots`] or [`TlsError::Root`] if a root is no trust anchor, or their number is
-    /// out of bounds.
+    /// `TlsError::Root` if a root is not a valid trust anchor, or `TlsError::Roots` if there are
+    /// none or too many.
     pub fn new(bundle: &Bundle) -> Result<Arc<Self>, TlsError> {
         Ok(Arc::new(Self(ArcSwap::from_pointee(Trusted::new(bundle)?))))
     }
 
-    /// Trusts nobody: for configurations that pin a root, before the bundle is known.
+    /// Creates a store that trusts nothing, for configurations that pin a root before the bundle is
+    /// known.
     pub fn empty() -> Arc<Self> {
         #[expect(clippy::expect_used, reason = "a literal of the alphabet")]
         let trust_domain: TrustDomain = "nobody.invalid".parse().expect("a trust domain");
@@ -52,21 +54,20 @@ impl TrustStore {
         Arc::new(Self(ArcSwap::from_pointee(Trusted::index(&bundle, Vec::new()))))
     }
 
-    /// Puts `bundle` in force for every later handshake. The one in force stays on error.
+    /// Uses `bundle` for all later handshakes. On error, the current bundle is kept.
     ///
     /// # Errors
-    /// As [`TrustStore::new`], and [`TlsError::BundleDomain`] if it is of another mesh: a trust
-    /// domain never changes.
+    /// The same as `new`, and `TlsError::BundleDomain` if the bundle has a different trust domain.
     pub fn update(&self, bundle: &Bundle) -> Result<(), TlsError> {
         self.update_with(bundle, &[], &[])
     }
 
-    /// The same with anchors that are trusted no more, but for those who were off meanwhile: what
-    /// lets expired nodes in takes their certificates too, and marks them as expired; a server is
-    /// taken if its key is one of `servers`.
+    /// Like `update`, with retired roots for hosts that were offline during a rotation. Listeners
+    /// that accept expired nodes also accept node certificates under a `former` root, and mark them
+    /// as expired. A server under such a root is accepted if its key is in `servers`.
     ///
     /// # Errors
-    /// As [`TrustStore::update`].
+    /// The same as `update`.
     pub fn update_with(
         &self, bundle: &Bundle, former: &[CertDer], servers: &[KeyHash],
     ) -> Result<(), TlsError> {
@@ -84,30 +85,30 @@ impl TrustStore {
         Ok(())
     }
 
-    /// The bundle in force.
+    /// Returns the current bundle.
     pub fn bundle(&self) -> Arc<Bundle> {
         self.0.load().bundle.clone()
     }
 
-    /// Whether the deny list names the peer, by identity, key or serial, or who vouched for it.
-    /// Connections that were open before are asked this when the list changes.
+    /// Returns whether the deny list matches the peer's identity, key or serial, or its issuer's
+    /// key. Open connections are rechecked with this when the list changes.
     pub fn is_revoked(&self, peer: &PeerIdentity) -> bool {
         let trusted = self.0.load();
         trusted.revoked_by(&peer.id, &peer.key, &peer.serial).is_some()
             || peer.beside.iter().any(|key| trusted.keys.contains(key))
     }
 
-    /// Whether the deny list names a certificate itself: of our own, or of one whose key is known,
-    /// whoever vouched for it.
+    /// Returns whether the deny list matches a certificate itself, ignoring its issuer. Used for
+    /// this process's own certificates and for those whose key is already known.
     pub fn is_named(&self, id: &SpiffeId, key: &KeyHash, serial: &str) -> bool {
         self.0.load().revoked_by(id, key, serial).is_some()
     }
 
-    /// The peer that `certs`, the chain of a finished handshake, speaks for; `None` without a
-    /// certificate. One that only a former anchor vouches for counts as expired.
+    /// Returns the peer identified by `certs`, the chain of a completed handshake, or `None` if
+    /// there is no certificate. A peer that chains only to a retired root counts as expired.
     ///
     /// # Errors
-    /// As [`peer_identity`](super::peer_identity).
+    /// The same as `peer_identity`.
     pub fn peer(
         &self, certs: Option<&[CertificateDer<'_>]>,
     ) -> Result<Option<PeerIdentity>, TlsError> {
@@ -119,10 +120,11 @@ impl TrustStore {
         Ok(peer)
     }
 
-    /// Verifies the chain `certs`, leaf first, as those do who dial its holder, at `now`.
+    /// Verifies the chain `certs`, leaf first, at time `now`, as a client connecting to its holder
+    /// would.
     ///
     /// # Errors
-    /// The first rule that it breaks.
+    /// Returns the first violation.
     pub fn verify(
         &self, certs: &[CertificateDer<'_>], now: UnixMillis,
     ) -> Result<PeerIdentity, TlsError> {
@@ -166,7 +168,7 @@ impl Trusted {
         trusted
     }
 
-    /// What of the deny list names a certificate of `id`, in words.
+    /// Describes the deny list entry that matches a certificate of `id`, if any.
     pub(crate) fn revoked_by(&self, id: &SpiffeId, key: &KeyHash, serial: &str) -> Option<String> {
         if self.identities.contains(id) {
             return Some(format!("identity {id}"));
@@ -174,7 +176,7 @@ impl Trusted {
         self.key_or_serial(key, serial)
     }
 
-    /// The same for a certificate that may have no identity, such as a cross-signed root.
+    /// Like `revoked_by`, for a certificate that may have no identity, such as a cross-signed root.
     pub(crate) fn key_or_serial(&self, key: &KeyHash, serial: &str) -> Option<String> {
         if self.keys.contains(key) {
             return Some(format!("key {key}"));
@@ -186,7 +188,7 @@ impl Trusted {
     }
 }
 
-/// The trust anchors in `roots`, in order.
+/// Parses `roots` into trust anchors, in order.
 pub(crate) fn anchors(roots: &[CertDer]) -> Result<Vec<TrustAnchor<'static>>, TlsError> {
     let found = roots.len();
     if found == 0 || found > ROOTS_MAX {
@@ -199,16 +201,15 @@ pub(crate) fn anchors(roots: &[CertDer]) -> Result<Vec<TrustAnchor<'static>>, Tl
     roots.iter().enumerate().map(parse).collect()
 }
 
-/// The trust anchor in `der`.
+/// Parses `der` into a trust anchor.
 pub(crate) fn anchor(der: &CertificateDer<'_>) -> Result<TrustAnchor<'static>, webpki::Error> {
     webpki::anchor_from_trusted_cert(der).map(|anchor| anchor.to_owned())
 }
 
-/// The certificates of a PEM text, as a bundle holds them.
+/// Parses the certificates in a PEM text as the roots of a bundle.
 ///
 /// # Errors
-/// [`TlsError::Pem`] if a section does not parse; [`TlsError::Roots`] if there is none, or there
-/// are too many.
+/// `TlsError::Pem` if a section does not parse, or `TlsError::Roots` if there are none or too many.
 pub fn roots_from_pem(pem: &str) -> Result<Vec<CertDer>, TlsError> {
     let roots: Vec<CertDer> = certs_from_pem(pem)?.iter().map(|c| CertDer(c.to_vec())).collect();
     match roots.len() {
@@ -217,7 +218,7 @@ pub fn roots_from_pem(pem: &str) -> Result<Vec<CertDer>, TlsError> {
     }
 }
 
-/// Every certificate of a PEM text; other sections are passed over.
+/// Parses all certificates in a PEM text, skipping other sections.
 pub(crate) fn certs_from_pem(pem: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     CertificateDer::pem_slice_iter(pem.as_bytes())
         .collect::<Result<_, _>>()

@@ -1,4 +1,4 @@
-//! The one verification that stands behind both of rustls' verifier traits.
+//! The certificate verification that implements both of rustls' verifier traits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use super::trust::{Trusted, anchor};
 use super::{CERT_BYTES_MAX, CHAIN_CERTS_MAX, Expected, OFFLINE_GRACE_MS, TlsError, TrustStore};
 use crate::hash;
 
-/// What a peer presents, and as what.
+/// A peer's certificate chain, with the usage and time to verify it for.
 struct Presented<'a> {
     leaf: &'a CertificateDer<'a>,
     others: &'a [CertificateDer<'a>],
@@ -27,8 +27,8 @@ struct Presented<'a> {
     allow_expired: bool,
 }
 
-/// Verifies the peer against `trusted`: bounds, SPIFFE profile, trust domain, life, chain to a
-/// root, the issuer's role, and the deny list.
+/// Verifies the peer against `trusted`: size limits, SPIFFE profile, trust domain, validity period,
+/// chain to a root, the issuer's role, and the deny list.
 fn verify(trusted: &Trusted, presented: &Presented<'_>) -> Result<PeerIdentity, TlsError> {
     let leaf = bounded_leaf(presented)?;
     if leaf.id.trust_domain != trusted.bundle.trust_domain {
@@ -43,9 +43,9 @@ fn verify(trusted: &Trusted, presented: &Presented<'_>) -> Result<PeerIdentity, 
     let Err(why) = verify_chain(&leaf, presented, &trusted.anchors, at, &deny) else {
         return Ok(leaf.into_peer(expired, presented.others));
     };
-    // Who was off while the anchor was rotated is known by its key, whoever vouched for it, so that
-    // its issuers may be denied by now: a node may renew and nothing else, where its key is compared
-    // with the one it enrolled with; a server is a server.
+    // A host that was offline during a root rotation is recognized by its key, so its issuers may
+    // be on the deny list by now. A node may only renew, and renewal compares its key with the one
+    // it enrolled with. A server whose key is known is accepted as a server.
     let renews = presented.allow_expired && leaf.role == CaRole::Node;
     let serves = leaf.role == CaRole::Server && trusted.servers.contains(&leaf.key);
     let former = || verify_chain(&leaf, presented, &trusted.former, at, &|_| None);
@@ -55,7 +55,7 @@ fn verify(trusted: &Trusted, presented: &Presented<'_>) -> Result<PeerIdentity, 
     Err(why)
 }
 
-/// Verifies a chain that is no handshake's.
+/// Verifies a chain outside of a handshake.
 pub(super) fn chain(
     trusted: &Trusted, certs: &[CertificateDer<'_>], now: UnixMillis,
 ) -> Result<PeerIdentity, TlsError> {
@@ -66,8 +66,8 @@ pub(super) fn chain(
     verify(trusted, &Presented { leaf, others, usage, now, allow_expired: false })
 }
 
-/// Verifies a server below the root with SHA-256 `pin`, which must be among those presented: a
-/// joiner knows nothing else of the mesh yet.
+/// Verifies a server under the root whose SHA-256 is `pin`. The server must present that root,
+/// because a joining host knows nothing else about the mesh yet.
 fn verify_pinned(pin: [u8; 32], presented: &Presented<'_>) -> Result<PeerIdentity, TlsError> {
     let root = presented.others.iter().find(|cert| hash::equal(&hash::sha256(cert), &pin));
     let root = root.ok_or(TlsError::Pin { expected: KeyHash(pin) })?;
@@ -75,7 +75,7 @@ fn verify_pinned(pin: [u8; 32], presented: &Presented<'_>) -> Result<PeerIdentit
     verify_below(&[root], presented)
 }
 
-/// Verifies a peer below `roots`, of whichever trust domain they vouch for.
+/// Verifies a peer under `roots`, in any trust domain.
 fn verify_below(
     roots: &[TrustAnchor<'_>], presented: &Presented<'_>,
 ) -> Result<PeerIdentity, TlsError> {
@@ -96,9 +96,10 @@ fn bounded_leaf(presented: &Presented<'_>) -> Result<Leaf, TlsError> {
     Leaf::parse(presented.leaf)
 }
 
-/// The time to verify the chain at, and whether the leaf had ended by now.
+/// Returns the time at which to verify the chain, and whether the leaf has expired.
 ///
-/// A node that ended within the grace is judged as of its last second: it may be let in to renew.
+/// A node certificate that expired within the grace period is verified as of its last valid second,
+/// so that the node can renew.
 fn verification_time(leaf: &Leaf, presented: &Presented<'_>) -> Result<(UnixTime, bool), TlsError> {
     let now = UnixMillis(presented.now.as_secs().saturating_mul(1000));
     if now < leaf.not_before {
@@ -121,16 +122,16 @@ fn verification_time(leaf: &Leaf, presented: &Presented<'_>) -> Result<(UnixTime
     Ok((UnixTime::since_unix_epoch(Duration::from_secs(seconds)), true))
 }
 
-/// A certificate of the path above the leaf.
+/// A certificate above the leaf in the verified path.
 struct Issuer {
     key: KeyHash,
     serial: String,
 }
 
-/// Builds the path to an anchor and holds it to the rules of roles and to the deny list.
+/// Builds a path to a trust anchor and checks it against the role rules and the deny list.
 ///
-/// The issuer judged is that of the path found, not merely the second certificate presented: a
-/// peer may present several.
+/// The issuer is taken from the path that was built, not from the second certificate presented,
+/// because a peer may present several.
 fn verify_chain(
     leaf: &Leaf, presented: &Presented<'_>, anchors: &[TrustAnchor<'_>], at: UnixTime,
     deny: &dyn Fn(&Issuer) -> Option<String>,
@@ -168,7 +169,7 @@ fn verify_path(
                 return Err(wrong(name.to_owned()));
             }
         } else if let Some(name) = names.iter().find(|name| is_role(name)) {
-            // An issuing intermediate must never have made itself sub-authorities of other roles.
+            // A role intermediate must never issue sub-CAs, which could claim other roles.
             return Err(wrong(format!("vouched for by {name}")));
         }
         above += 1;
@@ -183,12 +184,12 @@ fn is_role(name: &str) -> bool {
     name.parse().is_ok_and(|id: SpiffeId| matches!(id.subject, Subject::Ca(_)))
 }
 
-/// Verifies the servers and agents that this process dials.
+/// Verifies the servers and agents that this process connects to.
 #[derive(Debug)]
 pub(crate) struct DialledVerifier {
     pub(crate) trust: Arc<TrustStore>,
     pub(crate) expected: Expected,
-    /// Those of [`Expected::Roots`], parsed.
+    /// The parsed roots of `Expected::Roots`.
     pub(crate) anchors: Vec<TrustAnchor<'static>>,
     pub(crate) provider: Arc<CryptoProvider>,
 }
@@ -214,7 +215,7 @@ impl DialledVerifier {
 }
 
 impl ServerCertVerifier for DialledVerifier {
-    /// The TLS server name is not looked at: names do not identify anyone here, SPIFFE IDs do.
+    /// Ignores the TLS server name, because peers are identified by their SPIFFE IDs.
     fn verify_server_cert(
         &self, end_entity: &CertificateDer<'_>, intermediates: &[CertificateDer<'_>],
         _server_name: &ServerName<'_>, _ocsp_response: &[u8], now: UnixTime,
@@ -247,7 +248,7 @@ impl ServerCertVerifier for DialledVerifier {
     }
 }
 
-/// Verifies those who dial this process.
+/// Verifies the clients that connect to this process.
 #[derive(Debug)]
 pub(crate) struct CallerVerifier {
     pub(crate) trust: Arc<TrustStore>,
@@ -269,7 +270,7 @@ impl CallerVerifier {
 }
 
 impl ClientCertVerifier for CallerVerifier {
-    /// None: hints would have to be one fixed list, and roots change under the running server.
+    /// Sends no hints, because they would have to be a fixed list and the roots change at runtime.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }

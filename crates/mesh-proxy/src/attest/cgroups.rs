@@ -1,7 +1,7 @@
-//! From a cgroup's id to the unit it is in.
+//! Maps a cgroup id to the systemd unit that contains it.
 //!
-//! A cgroup's id is the inode number of its directory (Linux 5.5 and later), so the units that
-//! rules name, and what is below them, are looked up by stat. Nothing else in the tree is visited.
+//! A cgroup's id is the inode number of its directory (Linux 5.5 and later), so the index stats the
+//! units that rules name and their descendants. Nothing else in the tree is visited.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::fs::{self, DirEntry};
@@ -19,20 +19,19 @@ const ELSEWHERE_MAX: usize = 4_096;
 const WALK_COST_MIN: u32 = 16;
 const MOUNTINFO_LEN_MAX: u64 = 4 << 20;
 
-/// Where a cgroup is, as far as the index can tell.
+/// The result of looking up a cgroup in the index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Found {
     At(Arc<str>),
     /// In none of the index's units.
     Elsewhere,
-    /// The tree was not walked, or not to its end: a bound was met.
+    /// The scan was skipped or incomplete because it hit a limit.
     Unresolved,
 }
 
-/// Ephemeral: the ids of the cgroups in some units, learned on demand.
+/// An ephemeral index of the cgroup ids in a set of units, filled on demand.
 ///
-/// An id is never given to a second cgroup before the kernel has counted through 64 bits, so what
-/// is learned of an id stays true.
+/// The kernel does not reuse an id until its 64-bit counter wraps, so cached results stay valid.
 #[derive(Debug)]
 pub(super) struct Index {
     root: PathBuf,
@@ -40,7 +39,8 @@ pub(super) struct Index {
     known: HashMap<u64, Arc<str>>,
     elsewhere: HashSet<u64>,
     budget: Budget,
-    /// The most directories visited below one unit, lest one crowd out the others.
+    /// The maximum number of directories visited per unit, so that one unit cannot crowd out the
+    /// others.
     unit_max: usize,
 }
 
@@ -54,9 +54,9 @@ impl Index {
         Self { root, units, known, elsewhere, budget, unit_max: UNIT_DIRECTORIES_MAX }
     }
 
-    /// Where the cgroup `id` is; walks the units again if it is new.
+    /// Looks up the cgroup `id`, rescanning the units if it is unknown.
     ///
-    /// The cgroup must have existed before the call: its absence is remembered.
+    /// The cgroup must exist before the call, because negative results are cached.
     pub(super) fn find(&mut self, id: u64, now: Instant) -> Found {
         if let Some(path) = self.known.get(&id) {
             return Found::At(path.clone());
@@ -81,7 +81,7 @@ impl Index {
         }
     }
 
-    /// Learns the units' cgroups as they are now; says whether all were seen.
+    /// Rescans the units' cgroups. Returns whether the scan was complete.
     fn refresh(&mut self) -> bool {
         let mut walk = Walk { found: HashMap::new(), visited: 0, complete: true };
         for unit in &self.units {
@@ -93,9 +93,10 @@ impl Index {
     }
 }
 
-/// How many directories may be visited: full at first, refilled by the second.
+/// A token bucket of directory visits. It starts full.
 ///
-/// A process may make cgroups where it is allowed to, so it must not decide how long we walk.
+/// Processes can create cgroups, so without this limit they could control how much time the agent
+/// spends scanning.
 #[derive(Debug)]
 struct Budget {
     left: i64,
@@ -106,11 +107,12 @@ impl Budget {
     const FULL: i64 = 20_000;
     const PER_SECOND: i64 = 5_000;
 
-    /// Whether a walk may start; one that overdraws is paid for before the next.
+    /// Returns whether a scan may start. An overdraft must be repaid before the next scan.
     fn allows(&mut self, now: Instant) -> bool {
         let millis = i64::try_from(now.saturating_duration_since(self.at).as_millis());
         let earned = millis.unwrap_or(i64::MAX).saturating_mul(Self::PER_SECOND) / 1_000;
-        // The clock moves on only with what was earned, so that frequent askers lose no fraction.
+        // Advance the clock only when tokens were earned, so that frequent calls do not lose
+        // fractions.
         if earned > 0 {
             self.left = self.left.saturating_add(earned).min(Self::FULL);
             self.at = now;
@@ -126,7 +128,7 @@ struct Walk {
 }
 
 impl Walk {
-    /// Visits the cgroup of `unit` and those below it, the upper ones first.
+    /// Visits the cgroup of `unit` and its descendants, breadth first.
     fn unit(&mut self, root: &Path, unit: &UnitPath, mut left: usize) {
         let top = root.join(unit.as_str().trim_start_matches('/'));
         let device = match fs::symlink_metadata(&top) {
@@ -159,18 +161,19 @@ impl Walk {
         }
     }
 
-    /// Learns `entry` of the cgroup at `path`, if it is a cgroup; gives where to go on.
+    /// Records `entry` if it is a child cgroup of `path`, and returns its directory and path for
+    /// further scanning.
     fn below(
         &mut self, entry: io::Result<DirEntry>, path: &str, device: u64,
     ) -> Option<(PathBuf, String)> {
         let found = entry.and_then(|entry| {
-            // The kernel's files are many: their type is known without a stat.
+            // A cgroup has many control files, and `file_type` skips them without a stat.
             let meta = if entry.file_type()?.is_dir() { Some(entry.metadata()?) } else { None };
             Ok((entry, meta))
         });
         let (entry, meta) = match found {
             Ok((entry, Some(meta))) if meta.dev() == device => (entry, meta),
-            Ok(_) => return None, // a file, or something mounted over a cgroup
+            Ok(_) => return None, // A file, or something mounted over a cgroup.
             Err(error) => {
                 self.missed(&error);
                 return None;
@@ -178,7 +181,7 @@ impl Walk {
         };
         let name = entry.file_name();
         let Some(name) = name.to_str() else {
-            self.complete = false; // systemd names no cgroup so, others may
+            self.complete = false; // systemd never uses non-UTF-8 names, but other programs may.
             return None;
         };
         let path = format!("{path}/{name}");
@@ -191,34 +194,35 @@ impl Walk {
         self.found.insert(id, path.into());
     }
 
-    /// A unit that does not run has no cgroup; anything else leaves the walk without its end.
+    /// Marks the scan as incomplete, unless the error is `NotFound`: a unit that is not running has
+    /// no cgroup.
     fn missed(&mut self, error: &io::Error) {
         self.complete &= matches!(error.kind(), io::ErrorKind::NotFound);
     }
 }
 
-/// Where this host's whole cgroup v2 tree is mounted, if it is.
+/// Returns the mount point of the whole cgroup v2 tree, if there is one.
 ///
 /// # Errors
-/// If the table of mounts cannot be read.
+/// Fails if the mount table cannot be read.
 pub(super) fn find_root() -> io::Result<Option<PathBuf>> {
     let mut table = String::new();
     fs::File::open("/proc/self/mountinfo")?.take(MOUNTINFO_LEN_MAX).read_to_string(&mut table)?;
     Ok(root_in(&table))
 }
 
-/// Whether `root` is the top of a cgroup v2 mount.
+/// Returns whether `root` is on a cgroup v2 file system.
 ///
 /// # Errors
-/// If there is no such directory.
+/// Fails if the directory does not exist.
 pub(super) fn is_cgroup2(root: &Path) -> io::Result<bool> {
     let found = rustix::fs::statfs(root)?.f_type;
     Ok(u64::try_from(found) == Ok(CGROUP2_SUPER_MAGIC))
 }
 
-/// The first mount of the whole cgroup2 tree in `mountinfo` (proc_pid_mountinfo(5)).
+/// Returns the first mount of the whole cgroup2 tree in `mountinfo` (proc_pid_mountinfo(5)).
 ///
-/// A mount of a part of the tree, as in a container, would give other paths: it is passed over.
+/// Mounts of a subtree, as in a container, are skipped because they would yield different paths.
 fn root_in(mountinfo: &str) -> Option<PathBuf> {
     mountinfo.lines().find_map(|line| {
         let (mount, source) = line.split_once(" - ")?;
@@ -228,7 +232,7 @@ fn root_in(mountinfo: &str) -> Option<PathBuf> {
     })
 }
 
-/// Undoes the table's octal escapes of blanks, such as `\040`.
+/// Decodes the mount table's octal escapes, such as `\040`.
 fn unescape(text: &str) -> String {
     let escapes = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")];
     escapes.iter().fold(text.to_owned(), |text, (from, to)| text.replace(from, to))
@@ -295,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_cgroup_is_found_by_walking_again_and_an_absent_one_once() {
+    fn new_cgroup_triggers_rescan_and_misses_are_cached() {
         let now = Instant::now();
         let tree = Tree::new(&["system.slice/web.service"]);
         let mut index = tree.index(&["web.service"], now);
@@ -308,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn walks_are_rationed_and_refused_rather_than_guessed() {
+    fn exhausted_scan_budget_gives_unresolved() {
         let start = Instant::now();
         let tree = Tree::new(&["system.slice/web.service"]);
         let mut index = tree.index(&["web.service"], start);
@@ -324,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn one_units_crowd_hides_no_other_unit() {
+    fn large_unit_does_not_hide_other_units() {
         let now = Instant::now();
         let tree = Tree::new(&["system.slice/z.service", "other"]);
         for n in 0..9 {
@@ -338,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn without_units_nothing_is_walked() {
+    fn no_scan_without_units() {
         let now = Instant::now();
         let mut index = Index::new("/nowhere".into(), vec![], now);
         assert_eq!(index.find(1, now), Found::Elsewhere);
@@ -366,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_directory_is_no_cgroup_tree() {
+    fn plain_directory_is_not_cgroup2() {
         let tree = Tree::new(&[]);
         assert!(!is_cgroup2(tree.0.path()).unwrap());
         assert!(is_cgroup2(&tree.0.path().join("absent")).is_err());

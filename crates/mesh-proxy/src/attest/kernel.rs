@@ -1,4 +1,4 @@
-//! Asking the kernel twice: the shell around [`mesh_sys::sock_diag`].
+//! Looks up the owner of a connection through sock_diag, querying twice to rule out port reuse.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,17 +15,19 @@ use super::matching::UnknownReason;
 
 const KERNEL_SOCKETS_MAX: usize = 64;
 
-/// Netlink sockets, about one a worker: a question holds one for some microseconds.
+/// A pool of netlink sockets, about one per worker. A query holds one for a few microseconds.
 #[derive(Debug)]
 pub(super) struct Kernel {
-    /// `None` after an error, until the next question opens another.
+    /// A slot is `None` after an error, until the next query opens a new socket.
     sockets: Box<[Mutex<Option<Diag>>]>,
     next: AtomicUsize,
 }
 
 impl Kernel {
+    /// Opens the pool.
+    ///
     /// # Errors
-    /// If the kernel gives no sock_diag socket.
+    /// Fails if a sock_diag socket cannot be opened.
     pub(super) fn open() -> io::Result<Self> {
         let cores = available_parallelism().map_or(1, usize::from);
         let first = Diag::open()?;
@@ -34,12 +36,12 @@ impl Kernel {
         Ok(Self { sockets, next: AtomicUsize::new(0) })
     }
 
-    /// The socket of this host at the other end of `accepted`.
+    /// Returns the local socket at the other end of `accepted`.
     ///
-    /// A client's port may be taken by another process as soon as the client has reset its
-    /// connection, while what it sent can still be read here. So the answer counts only if our own
-    /// end, known by its cookie, is still connected after the first look, and the second look sees
-    /// the same socket.
+    /// Another process can take over the client's port as soon as the client resets its connection,
+    /// while the data that it sent is still readable here. The result therefore counts only if the
+    /// accepted socket, identified by its cookie, is still connected after the first lookup, and a
+    /// second lookup finds the same client socket.
     pub(super) fn owner(
         &self, accepted: BorrowedFd<'_>, dialled: Option<SocketAddr>,
     ) -> Result<SocketInfo, UnknownReason> {
@@ -63,13 +65,14 @@ impl Kernel {
             Some(diag) => diag,
             None => Diag::open().map_err(|error| failed(&error))?,
         };
-        // The socket goes back only if it is in order: a late answer must not meet a new question.
+        // Return the socket to the pool only on success, so that a late response is never matched
+        // to a new query.
         let answer = question(&mut diag).map_err(|error| failed(&error))?;
         *slot = Some(diag);
         answer
     }
 
-    /// A socket nobody uses now, or the wait of microseconds for one.
+    /// Returns an idle socket, or waits a few microseconds for one.
     fn socket(&self) -> MutexGuard<'_, Option<Diag>> {
         let start = self.next.fetch_add(1, Ordering::Relaxed);
         let from = |at: usize| &self.sockets[(start.wrapping_add(at)) % self.sockets.len()];
@@ -84,12 +87,12 @@ impl Kernel {
     }
 }
 
-/// An accepted connection: our socket's cookie, and the addresses at both ends.
+/// An accepted connection: the socket's cookie and the addresses of both ends.
 struct Ends {
     cookie: u64,
     here: SocketAddr,
     client: SocketAddr,
-    /// Where the client's socket believes us to be.
+    /// The destination address as the client's socket sees it.
     dialled: SocketAddr,
 }
 
@@ -103,7 +106,7 @@ impl Ends {
             Some(_) | None => return Ok(Err(UnknownReason::Ended)),
         }
         Ok(match live(diag.lookup(self.client, self.dialled)?) {
-            // It may have shut down its sending side between the two looks.
+            // The client may have shut down its sending side between the two lookups.
             Some(second) if SocketInfo { state: first.state, ..second } == first => Ok(first),
             Some(_) => Err(UnknownReason::Changed),
             None => Err(UnknownReason::Gone),
@@ -111,19 +114,20 @@ impl Ends {
     }
 }
 
-/// The states of our socket in which the client can still be answered: `ESTABLISHED`, `CLOSE_WAIT`.
+/// The states in which the accepted socket can still send to the client: `ESTABLISHED` and
+/// `CLOSE_WAIT`.
 const CAN_SEND: [TcpState; 2] = [TcpState::ESTABLISHED, TcpState(8)];
 
 /// The states of a client's socket in which it can still read: `ESTABLISHED`, `FIN_WAIT1`,
 /// `FIN_WAIT2`. A socket that reuses its port reaches none of them without resetting ours.
 const CAN_READ: [TcpState; 3] = [TcpState::ESTABLISHED, TcpState(4), TcpState(5)];
 
-/// A client's socket that a process holds and can read from, though it may be half-closed.
+/// Returns the socket if a process still holds it and can read from it. It may be half-closed.
 fn live(socket: Option<SocketInfo>) -> Option<SocketInfo> {
     socket.filter(|socket| CAN_READ.contains(&socket.state) && socket.inode != 0)
 }
 
-/// An IP address of `accepted`; a reset connection has lost its peer's.
+/// Converts an address of the accepted socket. A reset connection has no peer address.
 fn address(
     found: rustix::io::Result<Option<rustix::net::SocketAddrAny>>,
 ) -> Result<SocketAddr, UnknownReason> {
@@ -141,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_alone_do_not_make_it_our_connection() {
+    fn matching_addresses_with_wrong_cookie_are_rejected() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let here = listener.local_addr().unwrap();
         let client = TcpStream::connect(here).unwrap();
@@ -153,7 +157,7 @@ mod tests {
         };
         let cookie = socket_cookie(&accepted).unwrap();
         assert_eq!(owner(cookie), Ok(socket_cookie(&client).unwrap()));
-        // As if the port had changed hands between our reading its addresses and the first look.
+        // Simulates the port being reused between reading the addresses and the first lookup.
         assert_eq!(owner(cookie + 1), Err(UnknownReason::Ended));
     }
 

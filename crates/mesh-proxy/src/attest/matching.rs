@@ -1,68 +1,69 @@
-//! From what the kernel says of a caller to the service it is. Pure.
+//! Matches a caller's kernel-attested uid and cgroup to a service. Pure.
 
 use std::cmp::Ordering;
 
 use mesh_core::name::ServiceName;
 use mesh_core::unit::UnitPath;
 
-/// One way to recognise a service's processes on this host, from its registration.
+/// A selector for a service's processes on this host, taken from its registration.
 ///
-/// What is given must all match; a rule that gives nothing matches nobody.
+/// All fields that are set must match. A rule with none set matches nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CallerRule {
-    /// The service that such a caller is.
+    /// The service that matching callers belong to.
     pub service: ServiceName,
-    /// The unit that the caller's cgroup must be, or be below.
+    /// The unit that must contain the caller's cgroup.
     pub unit: Option<UnitPath>,
-    /// The user who must have made the caller's socket.
+    /// The user that must have created the caller's socket.
     pub uid: Option<Uid>,
 }
 
-/// The number of a user whom a rule names.
+/// The uid of a user named in a rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Uid {
-    /// This one.
+    /// The resolved uid.
     Known(u32),
-    /// Nobody could say yet: it may be anybody's.
+    /// The name is not resolved yet, so it could be any uid.
     Unknown,
 }
 
-/// What the kernel says of a caller.
+/// The kernel-attested attributes of a caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KernelAnswer<'a> {
-    /// The user who made the socket.
+    /// The user that created the socket.
     pub uid: u32,
-    /// The cgroup its maker was in.
+    /// The cgroup of the process that created the socket.
     pub place: Place<'a>,
 }
 
-/// A caller's cgroup, as far as we can tell.
+/// A caller's cgroup, as far as it can be determined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place<'a> {
     /// The cgroup with this full path.
     At(&'a str),
-    /// Certainly in no unit that a rule names.
+    /// The cgroup is known to be outside every unit that a rule names.
     Elsewhere,
-    /// This kernel, or this host's cgroup tree, cannot tell.
+    /// This kernel or cgroup tree cannot identify cgroups.
     Unavailable,
-    /// Not looked up: too many new cgroups in too short a time. A later call may tell.
+    /// The lookup was skipped because too many new cgroups appeared in a short time. A later lookup
+    /// may succeed.
     Unresolved,
 }
 
-/// Who is calling.
+/// The identity of a local caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Caller {
     /// A process of this service.
     Service(ServiceName),
-    /// A process of this host that is no registered service. It may act as the node, if the
-    /// agent's `local_callers` says so.
+    /// A local process that belongs to no registered service. It may act as the node if
+    /// `local_callers` allows it.
     Other {
-        /// The user who made its socket.
+        /// The user that created its socket.
         uid: u32,
     },
-    /// Nobody can say: to be denied and counted.
+    /// The caller cannot be identified, and must be denied and counted.
     Unknown {
-        /// Why.
+        /// Why identification failed.
         reason: UnknownReason,
     },
 }
@@ -70,26 +71,26 @@ pub enum Caller {
 /// Why a caller is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum UnknownReason {
-    /// The accepted connection is itself over, or no TCP over IP.
+    /// The accepted connection is already closed, or is not TCP over IP.
     Ended,
-    /// No socket of this host is at its other end, established and held by a process.
+    /// The peer is not an established local socket that a process holds.
     Gone,
-    /// Its socket was another one at the second look.
+    /// The second lookup found a different socket.
     Changed,
-    /// The kernel could not be asked.
+    /// The kernel query failed.
     Kernel,
-    /// A rule asks for a unit, and units cannot be told on this host.
+    /// A rule names a unit, but units cannot be identified on this host.
     NoUnits,
-    /// Its unit was not looked up, for there were too many new ones.
+    /// The unit lookup was skipped because of too many new cgroups.
     Busy,
-    /// It matches two services equally well.
+    /// The caller matches two services equally well.
     Ambiguous,
-    /// It may be the user whom a rule asks for, whose number nobody could say yet.
+    /// The caller may be a user that a rule names but whose uid is not resolved yet.
     NoUser,
 }
 
 impl UnknownReason {
-    /// Every reason, for who keeps one counter each.
+    /// All reasons, for keeping one counter per reason.
     pub const ALL: [Self; 8] = [
         Self::Ended,
         Self::Gone,
@@ -101,7 +102,7 @@ impl UnknownReason {
         Self::NoUser,
     ];
 
-    /// The reason as a stable word, for metric labels and logs.
+    /// Returns the reason's stable name, for metric labels and logs.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Ended => "ended",
@@ -116,12 +117,12 @@ impl UnknownReason {
     }
 }
 
-/// The service that `answer` is by `rules`: of those that match, the most specific.
+/// Returns the service of the most specific rule that matches `answer`.
 ///
-/// A deeper unit is more specific than one above it, any unit more than none, and then a user more
-/// than none. Two services that match equally well are neither; the order of `rules` never
-/// matters. Where a unit cannot be told, or a user is not known yet, a rule that could have matched
-/// by it makes the caller unknown rather than leave it to a weaker rule, or to none.
+/// A deeper unit outranks its ancestors, any unit outranks none, and among equal units a rule with
+/// a user outranks one without. A tie between two services makes the caller unknown, so the order
+/// of `rules` never matters. If a rule might have matched but the unit or its user cannot be
+/// determined, the caller is unknown and does not fall through to a weaker rule.
 pub fn resolve(answer: KernelAnswer<'_>, rules: &[CallerRule]) -> Caller {
     let unknown = |reason| Caller::Unknown { reason };
     let of_user = |rule: &&CallerRule| match rule.uid {
@@ -157,13 +158,13 @@ pub fn resolve(answer: KernelAnswer<'_>, rules: &[CallerRule]) -> Caller {
     }
 }
 
-/// How well a rule fits: the length of its unit's path, then whether it names the user.
+/// A rule's specificity: the length of its unit's path, then whether it names a user.
 type Rank = (usize, bool);
 
 enum Best<'a> {
     Nobody,
     One(Rank, &'a CallerRule),
-    /// Different services, equally well.
+    /// Different services match equally well.
     Several(Rank),
 }
 
@@ -190,9 +191,10 @@ impl<'a> Best<'a> {
     }
 }
 
-/// The rank of `rule`, whose user fits, for a caller in `cgroup`; `None` if it does not match.
+/// Returns the rank of `rule` for a caller in `cgroup`, or `None` if it does not match. The caller
+/// has already checked the user.
 ///
-/// Of the units that hold one cgroup, the longer path is the deeper.
+/// Among the units that contain a cgroup, a longer path is deeper.
 fn specificity(rule: &CallerRule, cgroup: Option<&str>) -> Option<Rank> {
     match (&rule.unit, cgroup) {
         (Some(unit), Some(cgroup)) if unit.holds(cgroup) => {
@@ -227,7 +229,7 @@ mod tests {
     const WEB: Place<'_> = Place::At("/system.slice/web.service");
 
     #[test]
-    fn a_unit_is_its_full_path_and_what_is_below() {
+    fn unit_matches_its_full_path_and_descendants() {
         let rules = [rule("web", "web.service", None)];
         let cases = [
             ("itself", "/system.slice/web.service", service("web")),
@@ -248,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_specific_rule_wins_and_ties_are_nobody() {
+    fn most_specific_rule_wins_and_ties_are_ambiguous() {
         let web = || rule("web", "web.service", None);
         let by_uid = || rule("shell", "", 7);
         let sub = || rule("sub", "/system.slice/web.service/sub", None);
@@ -287,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn who_may_be_a_user_that_is_not_known_yet_is_taken_for_nobody_else() {
+    fn possible_match_on_unresolved_user_is_unknown() {
         let shop = |unit| CallerRule { uid: Some(Uid::Unknown), ..rule("shop", unit, None) };
         let web = || rule("web", "web.service", None);
         let no_user = unknown(UnknownReason::NoUser);
@@ -305,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn an_untold_unit_never_falls_to_a_weaker_rule() {
+    fn undetermined_unit_never_falls_back_to_weaker_rule() {
         let no_units = unknown(UnknownReason::NoUnits);
         let busy = unknown(UnknownReason::Busy);
         let mixed = || vec![rule("web", "web.service", 7), rule("shell", "", 7)];

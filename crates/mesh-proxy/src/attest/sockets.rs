@@ -1,4 +1,4 @@
-//! Who has which TCP sockets on this host, by the kernel's word. Only looks.
+//! Lists this host's TCP sockets and the units that own them, as reported by the kernel. Read-only.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -10,39 +10,41 @@ use mesh_sys::sock_diag::{Diag, DiagError, TcpState};
 
 use super::{Callers, CallersError};
 
-/// Cgroups whose unit is looked up for who looks at all sockets.
+/// Maximum number of cgroups scanned when listing all sockets.
 const CGROUPS_SEEN_MAX: usize = 20_000;
 
-/// Listeners, or connections, that he is told of.
+/// Maximum number of listeners, and of connections, in a socket listing.
 const SOCKETS_TOLD_MAX: usize = 10_000;
 
-/// Looks at the host's sockets, again and again.
+/// Lists the host's sockets, caching cgroup lookups between calls.
 #[derive(Debug)]
 pub struct Sockets {
     diag: Diag,
     root: PathBuf,
-    /// The unit of each cgroup, by its number.
+    /// The unit of each cgroup, by cgroup id.
     units: BTreeMap<u64, Option<String>>,
 }
 
-/// Why it cannot be told whose sockets are.
+/// An error while listing sockets and their owners.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SocketsError {
-    /// The kernel, or its tree of cgroups, is out of reach.
+    /// The kernel or its cgroup tree is inaccessible.
     #[error(transparent)]
     Callers(#[from] CallersError),
-    /// The kernel does not say which sockets there are.
+    /// The kernel failed to list the sockets.
     #[error("cannot list sockets")]
     Kernel(#[from] DiagError),
-    /// Units are cgroups.
+    /// Units cannot be identified without cgroup v2.
     #[error("no cgroup v2 tree is mounted")]
     NoCgroups,
 }
 
 impl Sockets {
+    /// Opens a sock_diag socket and locates the cgroup tree.
+    ///
     /// # Errors
-    /// [`SocketsError`]
+    /// Returns `SocketsError` if either is unavailable.
     pub fn open() -> Result<Self, SocketsError> {
         let callers = Callers::new(None, Vec::new())?;
         let root = callers.cgroup_root().map(Path::to_owned).ok_or(SocketsError::NoCgroups)?;
@@ -50,25 +52,25 @@ impl Sockets {
         Ok(Self { diag, root, units: BTreeMap::new() })
     }
 
-    /// All that listen, and all connections, each once. Blocks the thread.
+    /// Returns all listening sockets and deduplicated connections. Blocks the thread.
     ///
     /// # Errors
-    /// [`SocketsError::Kernel`]
+    /// Returns `SocketsError::Kernel` if the query fails.
     pub fn all(&mut self) -> Result<HostSockets, SocketsError> {
         let listening = self.look(TcpState::LISTEN)?;
         Ok(told(listening, self.look(TcpState::ESTABLISHED)?))
     }
 
-    /// The sockets that are in `state` now. Blocks the thread.
+    /// Returns the sockets that are in `state`. Blocks the thread.
     ///
     /// # Errors
-    /// [`SocketsError::Kernel`]
+    /// Returns `SocketsError::Kernel` if the query fails.
     pub fn look(&mut self, state: TcpState) -> Result<Vec<OwnedSocket>, SocketsError> {
         let listed = self.diag.list(state)?;
         let is_new = |id: &u64| !self.units.contains_key(id);
         if listed.iter().filter_map(|one| one.info.cgroup_id).any(|id| is_new(&id)) {
             self.units = units(&self.root);
-            // Of a cgroup that is gone nothing more will be known.
+            // Cache cgroups that no longer exist as well, so that they do not trigger more scans.
             for id in listed.iter().filter_map(|one| one.info.cgroup_id) {
                 self.units.entry(id).or_default();
             }
@@ -81,8 +83,8 @@ impl Sockets {
     }
 }
 
-/// What says who calls whom, without the ports that each connection has of its own: a busy host has many
-/// thousands of those. Pure.
+/// Deduplicates connections by dropping their ephemeral ports, of which a busy host has many
+/// thousands. Pure.
 fn told(listening: Vec<OwnedSocket>, connected: Vec<OwnedSocket>) -> HostSockets {
     let ports: BTreeSet<u16> = listening.iter().map(|one| one.local.port()).collect();
     let without_port = |address: SocketAddr| SocketAddr::new(address.ip(), 0);
@@ -97,14 +99,14 @@ fn told(listening: Vec<OwnedSocket>, connected: Vec<OwnedSocket>) -> HostSockets
     }
 }
 
-/// The unit of each cgroup below `root`, by the number of its directory.
+/// Returns the unit of each cgroup below `root`, by the inode number of its directory.
 fn units(root: &Path) -> BTreeMap<u64, Option<String>> {
     let mut found = BTreeMap::new();
     let mut folders = vec![(root.to_owned(), String::new())];
     while let Some((folder, path)) = folders.pop() {
         let Ok(meta) = std::fs::metadata(&folder) else { continue };
         found.insert(meta.ino(), unit_of(&path).map(str::to_owned));
-        // One that ends just now has nothing below it.
+        // A cgroup that is being removed is treated as having no children.
         for entry in std::fs::read_dir(&folder).into_iter().flatten().flatten() {
             let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
             if is_dir && found.len() + folders.len() < CGROUPS_SEEN_MAX {
@@ -116,7 +118,8 @@ fn units(root: &Path) -> BTreeMap<u64, Option<String>> {
     found
 }
 
-/// The part of a cgroup path that is a unit with processes: the first service or scope on the way.
+/// Returns the prefix of a cgroup path up to its first service or scope, which is the unit that
+/// owns the processes.
 fn unit_of(path: &str) -> Option<&str> {
     let ends = path.match_indices('/').map(|(at, _)| at).skip(1).chain([path.len()]);
     let mut above = ends.filter_map(|end| path.get(..end));
@@ -130,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_unit_is_the_first_service_on_the_way() {
+    fn unit_is_first_service_or_scope_in_path() {
         let cases = [
             ("/system.slice/web.service", Some("/system.slice/web.service")),
             ("/system.slice/web.service/worker", Some("/system.slice/web.service")),
@@ -151,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_are_told_once_by_what_they_are_for() {
+    fn connections_are_deduplicated_without_ephemeral_ports() {
         let one = |unit: &str, local: &str, remote: &str| OwnedSocket {
             unit: Some(unit.to_owned()),
             local: local.parse().unwrap(),
@@ -172,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn own_sockets_are_seen() {
+    fn own_sockets_are_listed() {
         let mut sockets = match Sockets::open() {
             Ok(sockets) => sockets,
             Err(why) => return println!("skipped: {why}"),

@@ -39,7 +39,7 @@ fn listen(at: &str) -> Option<TcpListener> {
     listener.ok()
 }
 
-/// A shell of `uid` that connects to `port` when told to, and holds the connection.
+/// A shell running as `uid` that connects to `port` on command and keeps the connection open.
 struct Client {
     shell: Child,
 }
@@ -68,7 +68,7 @@ impl Client {
 
 impl Drop for Client {
     fn drop(&mut self) {
-        // The end of its input ends the shell; the kill is for a test that failed before.
+        // Closing stdin makes the shell exit. The kill covers tests that failed earlier.
         drop(self.shell.stdin.take());
         let _ = self.shell.kill();
         let _ = self.shell.wait();
@@ -76,7 +76,7 @@ impl Drop for Client {
 }
 
 #[test]
-fn our_own_user_is_seen_over_either_family() {
+fn own_user_is_identified_over_ipv4_and_ipv6() {
     let callers = Callers::new(None, vec![rule("me", None, Some(own_uid()))]).unwrap();
     let cases = [("127.0.0.1:0", "127.0.0.1"), ("[::1]:0", "::1"), ("[::]:0", "127.0.0.1")];
     for (at, dial) in cases {
@@ -91,7 +91,7 @@ fn our_own_user_is_seen_over_either_family() {
 }
 
 #[test]
-fn new_rules_are_in_force_at_once() {
+fn new_rules_apply_immediately() {
     let callers = Callers::new(None, vec![]).unwrap();
     let listener = listen("127.0.0.1:0").unwrap();
     let _client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
@@ -102,7 +102,7 @@ fn new_rules_are_in_force_at_once() {
 }
 
 #[test]
-fn another_user_is_told_from_us() {
+fn other_user_is_distinguished() {
     let rules = vec![rule("me", None, Some(own_uid())), rule("them", None, Some(NOBODY))];
     let callers = Callers::new(None, rules).unwrap();
     let listener = listen("127.0.0.1:0").unwrap();
@@ -141,9 +141,10 @@ fn a_half_closed_client_is_identified() {
     assert_eq!(callers.identify_inline(&accepted), Caller::Service("me".parse().unwrap()));
 }
 
-/// The theft that the look at our own end stops: send, reset, let another take the port.
+/// The check of the accepted socket prevents this attack: send, reset, and let another process take
+/// the port.
 #[test]
-fn a_port_taken_over_lends_no_identity_to_who_reset_it() {
+fn reused_port_does_not_lend_its_identity() {
     let callers = Callers::new(None, vec![rule("me", None, Some(own_uid()))]).unwrap();
     let listener = listen("127.0.0.1:0").unwrap();
     let to = SockAddr::from(listener.local_addr().unwrap());
@@ -170,7 +171,7 @@ fn a_port_taken_over_lends_no_identity_to_who_reset_it() {
 }
 
 #[test]
-fn sockets_that_are_no_tcp_callers_are_unknown() {
+fn non_tcp_callers_are_unknown() {
     let callers = Callers::new(None, vec![rule("me", None, Some(own_uid()))]).unwrap();
     let (unix, _peer) = std::os::unix::net::UnixStream::pair().unwrap();
     assert_eq!(callers.identify_inline(&unix), unknown(UnknownReason::Ended));
@@ -185,7 +186,7 @@ fn sockets_that_are_no_tcp_callers_are_unknown() {
 }
 
 #[test]
-fn identifying_costs_little_and_workers_share_it() {
+fn identification_is_fast_and_thread_safe() {
     let callers = Callers::new(None, vec![rule("me", None, Some(own_uid()))]).unwrap();
     let listener = listen("127.0.0.1:0").unwrap();
     let _client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
@@ -207,7 +208,7 @@ fn identifying_costs_little_and_workers_share_it() {
     assert!(start.elapsed() < Duration::from_secs(20), "orders of magnitude over the usual");
 }
 
-/// Runs itself again in a network namespace of its own, where a rule redirects port 81 to 8181.
+/// Re-runs itself in a new network namespace in which nftables redirects port 81 to 8181.
 #[test]
 fn a_redirected_caller_is_known_by_where_it_dialled() {
     const INSIDE: &str = "MESH_TEST_REDIRECTED";
@@ -258,11 +259,11 @@ fn redirected_caller() {
     }
 }
 
-/// A cgroup of the test's own, removed at its end.
+/// A cgroup that the test creates, and removes on drop.
 struct OwnCgroup(PathBuf);
 
 impl OwnCgroup {
-    /// `None`, with the reason printed, where the machine allows none.
+    /// Creates the cgroup. Prints the reason and returns `None` if the machine does not allow it.
     fn make(root: &Path, name: &str) -> Option<Self> {
         let path = root.join(format!("{name}-{}", std::process::id()));
         match fs::create_dir(&path) {
@@ -297,7 +298,7 @@ impl Drop for OwnCgroup {
 }
 
 #[test]
-fn a_unit_is_told_by_the_cgroup_of_the_process() {
+fn unit_is_identified_by_process_cgroup() {
     let Some(root) = cgroups::find_root().unwrap() else {
         println!("skipped: this machine mounts no cgroup v2 tree");
         return;
@@ -322,7 +323,7 @@ fn a_unit_is_told_by_the_cgroup_of_the_process() {
     assert_eq!(callers.identify_inline(&accepted), service("web"));
     assert_eq!(callers.identify_inline(&other), Caller::Other { uid: own_uid() });
 
-    // A cgroup made later, below the unit, is found by walking again.
+    // A cgroup created later below the unit is found by a rescan.
     let Some(sub) = OwnCgroup::make(&web.0, "sub") else { return };
     let mut below = Client::start(None, port).unwrap();
     sub.take(&below).unwrap();
@@ -332,7 +333,7 @@ fn a_unit_is_told_by_the_cgroup_of_the_process() {
     callers.set_rules(vec![rule("web", Some(&web.unit(&root)), None), deeper]);
     assert_eq!(callers.identify_inline(&accepted), service("sub"));
 
-    drop((inside, outside, below)); // a cgroup is removed once no process is in it
+    drop((inside, outside, below)); // A cgroup can only be removed once it has no processes.
     drop((sub, evil, web));
 }
 

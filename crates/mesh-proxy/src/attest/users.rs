@@ -1,4 +1,4 @@
-//! From the user names of a config to the uids the kernel knows.
+//! Resolves configured user names to uids.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,54 +13,55 @@ const USERS_NAME_LEN_MAX: usize = 255;
 const PASSWD_LEN_MAX: u64 = 16 << 20;
 const GETENT_LEN_MAX: u64 = 64 << 10;
 
-/// Why a user name has no uid.
+/// An error while resolving a user name.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum UserError {
-    /// No name that a user could have.
+    /// The name is not a valid user name.
     #[error("user {0:?} is no user name, expected letters, digits and '_', '-', '.'")]
     Name(String),
-    /// Neither `/etc/passwd` nor `getent` knows it, perhaps for want of a directory server.
+    /// Neither `/etc/passwd` nor `getent` knows the user, possibly because a directory server is
+    /// unreachable.
     #[error("user {0:?} does not exist on this host")]
     Missing(String),
-    /// The list of users could not be read.
+    /// The passwd file could not be read.
     #[error("cannot read {path}", path = path.display())]
     Passwd {
-        /// The list.
+        /// The file's path.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// The name services could not be asked.
+    /// `getent` could not be run.
     #[error("cannot ask getent for user {name:?}")]
     Getent {
-        /// The name asked for.
+        /// The user name.
         name: String,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// The name services failed: not the same as an unknown name.
+    /// The name service failed, which is different from an unknown name.
     #[error("getent failed for user {name:?}: {status}")]
     Failed {
-        /// The name asked for.
+        /// The user name.
         name: String,
-        /// How it ended.
+        /// The exit status of `getent`.
         status: ExitStatus,
     },
 }
 
-/// The uid of the user `name`; a number is taken as it is.
+/// Returns the uid of the user `name`. A numeric name is used as the uid.
 ///
-/// Looks in `/etc/passwd`, then asks the name services through `getent`, at most for
-/// [`GETENT_TIMEOUT`]. A user that systemd makes for a unit (`DynamicUser=`) has a uid only while
-/// that unit runs, and another one later: recognise such a service by its unit.
+/// Checks `/etc/passwd` first, then runs `getent` for at most `GETENT_TIMEOUT`. A `DynamicUser=` of
+/// systemd has a uid only while its unit runs, and a different one next time, so such a service
+/// should be matched by unit.
 ///
-/// Cancel safe: a `getent` under way is killed.
+/// Cancel safe: a running `getent` is killed.
 ///
 /// # Errors
-/// [`UserError`] if there is no such user, or nobody could say.
+/// Returns `UserError` if the user does not exist or the lookup fails.
 pub async fn uid_of(name: &str) -> Result<u32, UserError> {
     uid_in(Path::new("/etc/passwd"), name).await
 }
@@ -111,7 +112,7 @@ async fn ask_getent(name: &str) -> Result<u32, UserError> {
     let ended = timeout(GETENT_TIMEOUT, run).await.map_err(late).and_then(|ended| ended);
     let (table, status) = ended.map_err(failed)?;
     match status.code() {
-        // The line must be the one asked for: name services may fold or alias names.
+        // Require an exact name match, because name services may case-fold or alias names.
         Some(0) => find(&table, name).ok_or_else(|| UserError::Missing(name.to_owned())),
         Some(GETENT_NOT_FOUND) => Err(UserError::Missing(name.to_owned())),
         _ => Err(UserError::Failed { name: name.to_owned(), status }),
@@ -135,12 +136,13 @@ fn find(table: &str, name: &str) -> Option<u32> {
     })
 }
 
-/// `(uid_t)-1`, which is no user.
+/// `(uid_t)-1`, which is not a valid user.
 const NO_UID: u32 = u32::MAX;
-/// getent(1): a key was not found. It says the same while a directory server cannot be asked.
+/// The exit code of getent(1) for a missing key. An unreachable directory server gives the same
+/// code.
 const GETENT_NOT_FOUND: i32 = 2;
 
-/// The longest wait for `getent`, which may ask a directory server.
+/// The timeout for `getent`, which may query a directory server.
 pub const GETENT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
 #[cfg(test)]
@@ -150,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_gives_its_uid_only_to_its_name() {
+    fn passwd_lookup_requires_exact_name() {
         let table = "root:x:0:0:root:/root:/bin/sh\n\
                      webby:x:1001:1001::/:/bin/false\n\
                      web:x:1002:1002:a\u{fffd}b:/:/bin/false\n\
@@ -176,7 +178,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn names_are_looked_up_and_numbers_taken() {
+    async fn names_are_resolved_and_numbers_used_directly() {
         assert_eq!(uid_of("root").await.unwrap(), 0);
         assert_eq!(uid_of("1000").await.unwrap(), 1000);
         for name in ["", "-h", "a:b", "a b", "4294967295", "99999999999", "--", &"a".repeat(256)] {
@@ -185,7 +187,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_name_services_are_asked_last() {
+    async fn getent_is_the_fallback() {
         let empty = tempfile::NamedTempFile::new().unwrap();
         let answers =
             (uid_in(empty.path(), "root").await, uid_in(empty.path(), "no-such-user-here").await);

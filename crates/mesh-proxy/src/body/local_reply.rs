@@ -7,16 +7,16 @@ use super::ProxyBody;
 use crate::error::{ERROR_HEADER, RULE_HEADER, Refusal};
 use crate::http::grpc;
 
-/// Header that says that the agent is overloaded, not the service.
+/// The header that indicates that the agent is overloaded, not the service.
 const SHED_HEADER: &str = "x-mesh-shed";
 
 impl Refusal {
-    /// As the whole answer to a call of gRPC, or of any other kind.
+    /// Builds the error response, in gRPC form if `is_grpc` is set.
     pub(crate) fn response_to(&self, is_grpc: bool) -> Response<ProxyBody> {
         if is_grpc { grpc_reply(self) } else { self.response() }
     }
 
-    /// As the whole answer.
+    /// Builds the HTTP error response.
     pub(crate) fn response(&self) -> Response<ProxyBody> {
         let body = ProxyBody::own(format!("mesh: {self}\n"));
         let mut response = Response::new(self.status(), body);
@@ -41,7 +41,7 @@ impl Refusal {
     }
 }
 
-/// The refusal as a gRPC client reads it: a status in headers that are trailers at once.
+/// Builds the trailers-only gRPC response for a proxy error.
 fn grpc_reply(refusal: &Refusal) -> Response<ProxyBody> {
     let mut response = refusal.response().map(|_| ProxyBody::empty());
     response.status = StatusCode::OK;

@@ -1,4 +1,4 @@
-//! [`Replay`]: a request's body that may be sent more than once.
+//! Buffers a request body so that it can be sent more than once.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
@@ -9,47 +9,49 @@ use mesh_http::message::{Body, Part};
 use super::ProxyBody;
 use crate::error::BodyError;
 
-/// Parts of a kept body up to this are copied, and count as this at least.
+/// Parts of a replay buffer up to this size are copied. Each part counts as at least
+/// `REPLAY_PART_MIN` bytes.
 const REPLAY_COPIED: usize = 1 << 10;
 const REPLAY_PART_MIN: usize = 64;
 
-/// Keeps what was read of a body, up to a bound, so that it can be read again from its beginning.
+/// Buffers a body as it is read, up to a limit, so that it can be read again from the start.
 #[derive(Debug)]
 pub(crate) struct Replay(Arc<Mutex<Kept>>);
 
 #[derive(Debug)]
 struct Kept {
     body: ProxyBody,
-    /// What was read of it; nothing once that is more than may be kept.
+    /// The parts read so far. Cleared once they exceed the limit.
     parts: Vec<Part>,
-    /// Bytes that may still be kept; `None` once something was not.
+    /// The remaining buffer capacity in bytes, or `None` once the body can no longer be replayed.
     room: Option<usize>,
-    /// The reading that may go on; those before it were given up.
+    /// The number of the only reader that may continue. Earlier readers have been abandoned.
     current: u32,
 }
 
-/// One reading of a kept body.
+/// One reader of a buffered body.
 #[derive(Debug)]
 pub(super) struct Reading {
     kept: Arc<Mutex<Kept>>,
     number: u32,
-    /// Parts that this one has given.
+    /// The number of parts that this reader has returned.
     at: usize,
 }
 
 impl Replay {
-    /// Keeps up to `max` bytes of `body`.
+    /// Buffers up to `max` bytes of `body`.
     pub(crate) fn new(body: ProxyBody, max: usize) -> Self {
         let kept = Kept { body, parts: Vec::new(), room: Some(max), current: 0 };
         Self(Arc::new(Mutex::new(kept)))
     }
 
-    /// Whether the body can be read from its beginning.
+    /// Returns whether the body can still be read from the start.
     pub(crate) fn is_whole(&self) -> bool {
         lock(&self.0).room.is_some()
     }
 
-    /// The body from its beginning, if that was kept. Whoever read it before reads no further.
+    /// Returns the body from the start, if it is still replayable. This invalidates the previous
+    /// reader.
     pub(crate) fn read(&self) -> Option<ProxyBody> {
         let mut kept = lock(&self.0);
         kept.room?;
@@ -59,7 +61,8 @@ impl Replay {
 }
 
 impl Replay {
-    /// All of the body beside whoever reads it now, if it has come to its end and was kept.
+    /// Returns a copy of the whole body without affecting the current reader, if the body has ended
+    /// and is fully buffered.
     pub(crate) fn copy(&self) -> Option<ProxyBody> {
         let kept = lock(&self.0);
         kept.room.filter(|_| kept.body.is_end())?;
@@ -76,7 +79,8 @@ impl Kept {
     fn keep(&mut self, part: &Part) {
         let Some(room) = self.room else { return };
         let (part, takes) = match part {
-            // a small part would hold the whole buffer that it was read into
+            // Copy small parts, because they would otherwise pin the whole buffer that they were
+            // read into.
             Part::Data(data) if data.len() <= REPLAY_COPIED => {
                 let copied = Part::Data(Bytes::copy_from_slice(data));
                 (copied, data.len().max(REPLAY_PART_MIN))
@@ -111,7 +115,7 @@ impl Reading {
         let next = ready!(kept.body.poll_part(cx));
         match &next {
             Some(Ok(part)) => kept.keep(part),
-            // after a failure a body may look like one that is over
+            // After a failure, a body could look as if it had ended normally.
             Some(Err(_)) => kept.forget(),
             None => {}
         }
@@ -160,7 +164,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_body_is_read_again_as_long_as_it_is_kept() {
+    async fn body_is_replayable_within_the_limit() {
         for (len, max, whole) in [(10, 64, true), (5_000, 5_000, true), (5_001, 5_000, false)] {
             let sent: Vec<u8> = (0..len).map(|at| at as u8).collect();
             let replay = Replay::new(ProxyBody::own(sent.clone()), max);
@@ -179,7 +183,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_was_given_up_reads_no_further() {
+    async fn superseded_reader_fails() {
         let replay = Replay::new(ProxyBody::own("abc"), 1 << 10);
         let mut first = replay.read().unwrap();
         let mut second = replay.read().unwrap();
@@ -190,7 +194,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_copy_is_all_that_came_and_disturbs_nobody() {
+    async fn copy_returns_whole_body_without_affecting_reader() {
         let replay = Replay::new(ProxyBody::own("abc"), 1 << 10);
         let mut first = replay.read().unwrap();
         assert!(replay.copy().is_none(), "nobody has read it yet");
@@ -204,7 +208,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_body_that_failed_is_not_read_again() {
+    async fn failed_body_is_not_replayable() {
         let replay = Replay::new(ProxyBody::own("abc"), 1 << 10);
         let failing = replay.read().unwrap();
         let _current = replay.read();
@@ -214,10 +218,10 @@ mod tests {
     }
 
     proptest! {
-        /// However a body is cut: what is kept of it is all that was read, within its bound, or nothing,
-        /// and then it is never sent again.
+        /// However a body is chunked, the buffer either holds everything that was read, within the
+        /// limit, or it is empty and the body is never replayed.
         #[test]
-        fn what_is_kept_is_all_or_nothing(lens in prop::collection::vec(0..3_000_usize, 0..20), max in 0..9_000_usize) {
+        fn buffer_holds_everything_or_nothing(lens in prop::collection::vec(0..3_000_usize, 0..20), max in 0..9_000_usize) {
             let replay = Replay::new(ProxyBody::empty(), max);
             let mut read = Vec::new();
             for (at, len) in lens.iter().enumerate() {

@@ -4,7 +4,8 @@ use bytes::Bytes;
 use mesh_http::message::Part;
 use tokio::sync::mpsc;
 
-/// Copies what passes of a body, as long as the copy keeps up and within its bound.
+/// Copies a body to the mirror as it passes, as long as the mirror keeps up and the size limit is
+/// not exceeded.
 #[derive(Debug)]
 pub(crate) struct Copying {
     pub(crate) parts: mpsc::Sender<Copied>,
@@ -18,12 +19,12 @@ pub(crate) enum Copied {
 }
 
 impl Copying {
-    /// Copies `part`, which `ends` the body or not; says whether to go on.
+    /// Copies `part`, which is the last one if `ends` is set. Returns whether to continue copying.
     pub(crate) fn copy(&mut self, part: Option<&Part>, ends: bool) -> bool {
         if let Some(Part::Data(data)) = part {
             let Some(left) = self.left.checked_sub(data.len()) else { return false };
             self.left = left;
-            // the last place is for the end
+            // The last slot in the channel is reserved for the end marker.
             if self.parts.capacity() < 2 || self.parts.try_send(Copied::Data(data.clone())).is_err()
             {
                 return false;
@@ -32,7 +33,7 @@ impl Copying {
         let trailers = matches!(part, Some(Part::Trailers(_)));
         let ends = ends || trailers || part.is_none();
         if ends {
-            // who is gone needs none
+            // Ignore the error if the receiver is gone.
             drop(self.parts.try_send(Copied::End));
         }
         !ends

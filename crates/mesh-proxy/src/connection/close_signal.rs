@@ -1,4 +1,5 @@
-//! [`Close`]: how the registry tells a connection that it must close, and learns where it went.
+//! The signal that the connection tracker uses to close a connection. It also records which
+//! application port the connection reached.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -8,50 +9,51 @@ use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
 
-/// How long local clients of HTTP/1.1 that ask nothing keep their connection while an agent
-/// stops. Who asks within it is told to come back; who sends just as it is closed has lost a call.
+/// How long idle local HTTP/1.1 connections stay open while the agent stops. A client that sends a
+/// request in that window is asked to reconnect, whereas a request sent just as the connection
+/// closes is lost.
 pub(crate) const PARTING: Duration = Duration::from_millis(400);
 
-/// Said once, heard by one task at a time. Clones share it.
+/// A one-shot close signal that one task at a time can wait for. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Close(Arc<State>);
 
 #[derive(Debug, Default)]
 struct State {
     said: AtomicBool,
-    /// The port of the application that it reached; 0 for none yet.
+    /// The application port that the connection reached, or 0 if there is none yet.
     port: AtomicU16,
     waiter: AtomicWaker,
 }
 
 impl Close {
-    /// Says it.
+    /// Signals the connection to close.
     pub(crate) fn close(&self) {
         self.0.said.store(true, Ordering::Release);
         self.0.waiter.wake();
     }
 
-    /// Notes that it goes to the application on `port` of this host.
+    /// Records that the connection goes to the local application on `port`.
     pub(crate) fn reaches(&self, port: u16) {
         self.0.port.store(port, Ordering::Relaxed);
     }
 
-    /// The port of the application that it reached; 0 for none yet.
+    /// Returns the application port that the connection reached, or 0 if there is none yet.
     pub(crate) fn port(&self) -> u16 {
         self.0.port.load(Ordering::Relaxed)
     }
 
-    /// Ready once it was said. Who asks last is woken.
+    /// Returns `Ready` once the signal has fired. Only the task that polled last is woken.
     pub(crate) fn poll_closed(&self, cx: &Context<'_>) -> Poll<()> {
         if self.is_closed() {
             return Poll::Ready(());
         }
         self.0.waiter.register(cx.waker());
-        // it may have been said before the waker was there
+        // The signal may have fired before the waker was registered.
         if self.is_closed() { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Waits until it was said. Cancel safe.
+    /// Waits until the signal fires. Cancel safe.
     pub(crate) async fn closed(&self) {
         poll_fn(|cx| self.poll_closed(cx)).await;
     }
@@ -69,7 +71,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn it_is_heard_before_and_after_it_is_waited_for() {
+    async fn signal_wakes_earlier_and_later_waiters() {
         let close = Close::default();
         let said = close.clone();
         let waiter = tokio::spawn(async move { close.closed().await });

@@ -1,4 +1,4 @@
-//! [`Peer`]: a caller whose certificate was verified, as the callee's side knows it.
+//! The verified identity of a caller, as the inbound side sees it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -7,14 +7,14 @@ use mesh_core::flow::Wire;
 use mesh_core::identity::SpiffeId;
 use mesh_net::tls::PeerIdentity;
 
-/// How a caller comes.
+/// How a caller reaches this agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Way {
-    /// By the link of its agent.
+    /// Over a link from its agent.
     Link,
     /// From this host.
     Host,
-    /// By itself, with a certificate of the mesh and no agent.
+    /// Directly, with a mesh certificate and no agent.
     Plain,
 }
 
@@ -27,22 +27,22 @@ impl Way {
     }
 }
 
-/// A caller, with what is said of it in each of its calls.
+/// A verified caller, with the strings that each of its requests needs.
 #[derive(Debug)]
 pub(crate) struct Verified {
-    /// What its certificate says.
+    /// The contents of its certificate.
     pub(crate) identity: PeerIdentity,
     /// Its short name, for metrics and logs.
     pub(crate) name: String,
-    /// Its identity as text, for the application.
+    /// Its SPIFFE ID as a string, for the application.
     pub(crate) uri: Arc<str>,
-    /// How it came.
+    /// How it connected.
     pub(crate) way: Way,
     /// Where it connected from, if it is on another host.
     pub(crate) address: Option<SocketAddr>,
 }
 
-/// One is shared by all calls of a connection.
+/// A verified caller, shared by all requests of a connection.
 pub(crate) type Peer = Arc<Verified>;
 
 impl Verified {
@@ -55,13 +55,13 @@ impl Verified {
         Arc::new(Self { identity, name, uri, way, address })
     }
 
-    /// Who it is.
+    /// Returns the caller's SPIFFE ID.
     pub(crate) fn id(&self) -> &SpiffeId {
         &self.identity.id
     }
 }
 
-/// The short name of an identity for metrics and logs: a service's name, or `node:NAME`.
+/// Returns the short name of an identity for metrics and logs: the service name, or `node:NAME`.
 pub(crate) fn short(id: &SpiffeId) -> String {
     if let Some((_, service)) = id.as_service() {
         return service.to_string();

@@ -1,5 +1,6 @@
-//! The registry of open connections: entered before they are decided, decided again when policy,
-//! revocation or identity changes. What is now denied is closed, and nothing else.
+//! Tracks open connections so that they can be re-authorized. A connection is registered before it
+//! is authorized, and is checked again whenever policy, revocation or identity changes. Only
+//! connections that have become denied are closed.
 
 use std::ptr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -27,65 +28,66 @@ use crate::http::normalize;
 use crate::http::normalize::Canonical;
 use crate::state::config_store::InForce;
 
-/// What is open.
+/// The open connections of one worker.
 #[derive(Debug)]
 pub(crate) struct Connections {
     next: AtomicU64,
     open: Mutex<HashMap<u64, Entry>>,
-    /// How many of them are links.
+    /// The number of entries that are links.
     links: AtomicUsize,
     idle: Notify,
-    /// What they were checked by last.
+    /// The inputs of the most recent check.
     checked: Mutex<Option<Grounds>>,
 }
 
-/// What to check of an open connection.
+/// What to re-check for an open connection.
 #[derive(Clone, Debug)]
 pub(crate) enum Check {
-    /// Accepted, and not yet known whose it is: a handshake, or a local caller.
+    /// Accepted but not yet identified: a TLS handshake in progress, or a local caller.
     Opening,
-    /// A link with another agent: its peer must not be revoked. Its streams check for themselves.
+    /// A link with another agent. The peer must not be revoked. Its streams are checked separately.
     Link(Peer),
-    /// A TCP connection to a service of this host: its caller must be allowed.
+    /// A TCP connection to a local service. The caller must still be allowed.
     Tcp {
-        /// Who called.
+        /// The caller.
         peer: Peer,
-        /// The service.
+        /// The destination service.
         service: ServiceName,
     },
-    /// An HTTP exchange with a service of this host, which may last: the same.
+    /// A possibly long-lived HTTP request to a local service. The caller must still be allowed.
     Http {
-        /// Who called.
+        /// The caller.
         peer: Peer,
-        /// The service.
+        /// The destination service.
         service: ServiceName,
-        /// What is asked.
+        /// The request.
         asked: Arc<Asked>,
     },
-    /// A connection of a local caller that acts as this service, or as the node: that must still
-    /// be of this host. The rest the callee's agent decides.
+    /// A connection from a local caller that acts as this service, or as the node if `None`. The
+    /// service must still be registered on this host. Everything else is decided by the callee's
+    /// agent.
     Local(Option<ServiceName>),
 }
 
 impl Check {
-    /// How many links it is of.
+    /// Returns 1 for a link and 0 otherwise.
     fn links(&self) -> usize {
         usize::from(matches!(self, Self::Link(_)))
     }
 }
 
-/// The parts of a request that rules look at.
+/// The parts of a request that access rules match on.
 #[derive(Debug)]
 pub(crate) struct Asked {
     pub(crate) method: Method,
-    /// As the client sent it.
+    /// The target as the client sent it.
     pub(crate) target: Target,
     pub(crate) canonical: Canonical,
     /// Whether the application gets the canonical path instead of the original.
     pub(crate) is_normalized: AtomicBool,
     /// The headers, with the canonical host and one `upgrade` for each offered protocol.
     pub(crate) fields: Fields,
-    /// Bytes of its body that have passed.
+    /// The number of request body bytes forwarded so far.
     pub(crate) sent: AtomicU64,
 }
 
@@ -95,7 +97,8 @@ struct Entry {
     close: Close,
 }
 
-/// What connections are decided by. As long as it is held, nothing else has its place in memory.
+/// The inputs that connections are authorized against. Holding them keeps their addresses from
+/// being reused, so they can be compared by pointer.
 #[derive(Debug)]
 struct Grounds {
     in_force: Arc<InForce>,
@@ -103,7 +106,7 @@ struct Grounds {
 }
 
 impl Grounds {
-    /// Whether all that `check` is decided by is the very same as `before`.
+    /// Returns whether every input that `check` depends on is the same object as in `before`.
     fn are_those(&self, before: &Self, check: &Check) -> bool {
         let trusts = Arc::ptr_eq(&self.trust, &before.trust);
         let rules = |of: &Self, service| of.in_force.snapshot.rules(service).map(ptr::from_ref);
@@ -113,18 +116,18 @@ impl Grounds {
                 let same_options = Arc::ptr_eq(&self.in_force.options, &before.in_force.options);
                 trusts && same_options && rules(self, service) == rules(before, service)
             }
-            // costs nothing to decide
+            // These are cheap to re-check.
             Check::Opening | Check::Local(_) => false,
         }
     }
 }
 
-/// Keeps a connection in the registry until dropped.
+/// Keeps a connection in the tracker until dropped.
 #[derive(Debug)]
 pub(crate) struct Registered {
     id: u64,
     connections: Arc<Connections>,
-    /// Said when the connection must close.
+    /// Fires when the connection must close.
     pub(crate) close: Close,
 }
 
@@ -139,8 +142,8 @@ impl Connections {
         })
     }
 
-    /// Enters a connection. Enter it before deciding on it: a change in between is then seen by
-    /// the next check.
+    /// Registers a connection. Call this before authorizing it, so that the next check catches any
+    /// change in between.
     pub(crate) fn register(self: &Arc<Self>, check: Check) -> Registered {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let close = Close::default();
@@ -149,24 +152,26 @@ impl Connections {
         Registered { id, connections: Arc::clone(self), close }
     }
 
-    /// How many are open.
+    /// Returns the number of open connections.
     pub(crate) fn open(&self) -> usize {
         self.lock().len()
     }
 
-    /// How many are open besides links, which stay for hours whatever is asked on them.
+    /// Returns the number of open connections excluding links, which stay open for hours regardless
+    /// of traffic.
     pub(crate) fn passing(&self) -> usize {
         self.open().saturating_sub(self.links.load(Ordering::Relaxed))
     }
 
-    /// Frees the room that was made for many more than are open.
+    /// Releases excess capacity in the connection table.
     pub(crate) fn shrink(&self) {
         let mut open = self.lock();
         let room = open.len() * 2;
         open.shrink_to(room);
     }
 
-    /// How many calls are under way to this host's instance of `service` on `port`, or may yet go there.
+    /// Returns the number of requests and connections that are using the local instance of
+    /// `service` on `port`, or could still be sent there.
     pub(crate) fn serving(&self, service: &ServiceName, port: u16) -> usize {
         let goes_there = |entry: &&Entry| match &entry.check {
             Check::Tcp { service: of, .. } | Check::Http { service: of, .. } => {
@@ -177,7 +182,7 @@ impl Connections {
         self.lock().values().filter(goes_there).count()
     }
 
-    /// Waits until none is open. Cancel safe.
+    /// Waits until no connection is open. Cancel safe.
     pub(crate) async fn idle(&self) {
         self.none(|_| true).await;
     }
@@ -189,7 +194,7 @@ impl Connections {
 
     async fn none(&self, counts: fn(&Check) -> bool) {
         loop {
-            // from its creation on it hears of every change
+            // `Notified` receives every notification from the moment it is created.
             let changed = self.idle.notified();
             if !self.lock().values().any(|entry| counts(&entry.check)) {
                 return;
@@ -198,10 +203,11 @@ impl Connections {
         }
     }
 
-    /// Closes what `in_force` and `trust` now deny; says how many.
+    /// Closes the connections that `in_force` and `trust` deny, and returns their number.
     ///
-    /// Most changes are of endpoints: what the same rules and the same trust decided stands. Who
-    /// entered since the last check was decided by what that went by, or by what came after it.
+    /// Most changes only affect endpoints, so a connection is skipped if its rules and the trust
+    /// bundle are unchanged. This also holds for connections registered since the last check,
+    /// because they were authorized against that check's inputs or newer ones.
     fn recheck(&self, in_force: &Arc<InForce>, trust: &TrustStore) -> usize {
         let now = Grounds { in_force: Arc::clone(in_force), trust: trust.bundle() };
         let mut checked = self.checked.lock().unwrap_or_else(PoisonError::into_inner);
@@ -217,7 +223,7 @@ impl Connections {
         closed
     }
 
-    /// Keeps everybody from entering, until dropped.
+    /// Blocks all registrations until the result is dropped.
     #[cfg(test)]
     pub(crate) fn hold(&self) -> impl Sized {
         self.lock()
@@ -244,7 +250,8 @@ fn is_denied(check: &Check, in_force: &InForce, trust: &TrustStore) -> bool {
     }
 }
 
-/// Whether the access in force still lets the call through: the protocol too is decided anew.
+/// Returns whether the active access policy still allows the request or connection. The protocol is
+/// re-checked too.
 fn allows(
     in_force: &InForce, service: &ServiceName, peer: &PeerIdentity, asked: Option<&Asked>,
 ) -> bool {
@@ -274,12 +281,12 @@ impl Asked {
         self.canonical.path(&self.target.path_and_query)
     }
 
-    /// See [`admit::is_unusual`].
+    /// Returns whether the method or path needs a spelling check.
     pub(crate) fn is_unusual(&self) -> bool {
         normalize::is_unusual(&self.method, &self.canonical)
     }
 
-    /// Which spelling of its path `inspector` lets `caller` send to the application.
+    /// Returns which spelling of the path `inspector` lets `caller` send to the application.
     pub(crate) fn spelling(
         &self, inspector: &Inspector<'_>, caller: &SpiffeId,
     ) -> Result<Forward, Refusal> {
@@ -309,12 +316,14 @@ impl Asked {
 }
 
 impl Registered {
-    /// A second entry with the same check, for a part of the call that may outlive this one.
+    /// Creates a second entry with the same check, for a part of the request that may outlive this
+    /// entry.
     pub(crate) fn duplicate(&self) -> Self {
         let connections = Arc::clone(&self.connections);
         let (id, close) = (connections.next.fetch_add(1, Ordering::Relaxed), Close::default());
         close.reaches(self.close.port());
-        // A check closes entries under this lock, so it closes both or has closed this one.
+        // A re-check closes entries under this lock, so it either closes both entries or has
+        // already closed this one.
         let mut open = self.connections.lock();
         match open
             .get(&self.id)
@@ -330,7 +339,7 @@ impl Registered {
         Self { id, connections, close }
     }
 
-    /// Changes what is checked, now that more is known of the connection.
+    /// Replaces the check once more is known about the connection.
     pub(crate) fn becomes(&self, check: Check) {
         if let Some(entry) = self.connections.lock().get_mut(&self.id) {
             let links = &self.connections.links;
@@ -368,7 +377,7 @@ mod tests {
     use crate::testing::empty;
 
     #[test]
-    fn what_the_same_rules_and_trust_decided_is_not_decided_again() {
+    fn recheck_is_skipped_when_rules_and_trust_are_unchanged() {
         let id: SpiffeId = "spiffe://td/ns/default/dc/dc1/svc/orders".parse().unwrap();
         let service: ServiceName = "orders".parse().unwrap();
         let peer = PeerIdentity {
@@ -401,7 +410,7 @@ mod tests {
         let connections = Connections::new();
         let peer = Verified::new(peer, Way::Plain);
         let _open = connections.register(Check::Tcp { peer, service });
-        // nobody may call, so that whoever decides counts one
+        // No caller is allowed, so the result is 1 whenever the connection is re-checked.
         let cases = [
             ("at first", &first, &trust, 1),
             ("other endpoints", &endpoints, &trust, 0),

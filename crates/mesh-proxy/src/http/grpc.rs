@@ -1,5 +1,5 @@
-//! gRPC over HTTP/2: what a proxy must know of it. A refusal is a status that gRPC clients read, and
-//! the caller's own deadline counts. (gRPC's PROTOCOL-HTTP2.md and its mapping of HTTP statuses.)
+//! gRPC support. Proxy errors are returned as gRPC statuses, and the caller's deadline is honored.
+//! See gRPC's PROTOCOL-HTTP2.md and its mapping of HTTP statuses.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -11,26 +11,28 @@ use tokio::time::Instant;
 
 use crate::error::Refusal;
 
-/// Whether the request is a gRPC call: `application/grpc`, or that with a suffix or parameters.
+/// Returns whether the content type is `application/grpc`, optionally with a suffix or parameters.
 pub(crate) fn is_call(fields: &Fields) -> bool {
     let value = fields.get(name::CONTENT_TYPE).unwrap_or_default();
     let Some((name, rest)) = value.split_at_checked(CALL.len()) else { return false };
     name.eq_ignore_ascii_case(CALL) && matches!(rest.first(), None | Some(b'+' | b';'))
 }
 
-/// Has a gRPC call say that it takes trailers: its servers look for that (PROTOCOL-HTTP2).
+/// Adds `te: trailers` to a gRPC call, because gRPC servers check for it (PROTOCOL-HTTP2).
 pub(crate) fn take_trailers(fields: &mut Fields) {
     if is_call(fields) {
         fields.set(name::TE, b"trailers");
     }
 }
 
-/// Whether `request` is answered as a gRPC call: never CONNECT, whose success opens a tunnel.
+/// Returns whether `request` is treated as a gRPC call. CONNECT never is, because a successful
+/// response to it opens a tunnel.
 pub(crate) fn asks<B>(request: &Request<B>) -> bool {
     request.method != Method::CONNECT && is_call(&request.fields)
 }
 
-/// How long the caller waits: at most eight digits and a unit. What is no time is no deadline.
+/// Parses `grpc-timeout`, which is at most eight digits and a unit. An invalid value means no
+/// deadline.
 pub(crate) fn deadline(fields: &Fields) -> Option<Duration> {
     let text = str::from_utf8(fields.get(TIMEOUT)?).ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
@@ -49,7 +51,7 @@ pub(crate) fn deadline(fields: &Fields) -> Option<Duration> {
     })
 }
 
-/// Sets the timeout of a call to what is left until its client's `deadline`.
+/// Sets `grpc-timeout` to the time remaining until the client's `deadline`.
 pub(crate) fn set_deadline(fields: &mut Fields, deadline: Instant) {
     const AMOUNT_MAX: u128 = 99_999_999;
     let left = deadline.saturating_duration_since(Instant::now()).as_micros().max(1);
@@ -60,14 +62,15 @@ pub(crate) fn set_deadline(fields: &mut Fields, deadline: Instant) {
     }
 }
 
-/// Counts `more` attempts before this one, on top of those of a client that retries by itself (gRFC A6).
+/// Adds `more` to `grpc-previous-rpc-attempts`, on top of any retries that the client made itself
+/// (gRFC A6).
 pub(crate) fn add_attempts(fields: &mut Fields, more: u64) {
     let before =
         fields.get(PREVIOUS_ATTEMPTS).and_then(|text| str::from_utf8(text).ok()?.parse().ok());
     fields.set_number(PREVIOUS_ATTEMPTS, more.saturating_add(before.unwrap_or(0)));
 }
 
-/// What a server says about retrying a call (gRFC A6).
+/// A server's instruction about retrying a call (gRFC A6).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pushback {
     /// Retry after this time.
@@ -76,13 +79,13 @@ pub(crate) enum Pushback {
     Stop,
 }
 
-/// The pushback in the `fields` of a response. A value that is negative or no number means stop.
+/// Parses the pushback in the `fields` of a response. A negative or non-numeric value means stop.
 pub(crate) fn pushback(fields: &Fields) -> Option<Pushback> {
     let text = str::from_utf8(fields.get("grpc-retry-pushback-ms")?).unwrap_or_default();
     Some(text.parse().map_or(Pushback::Stop, |ms| Pushback::Wait(Duration::from_millis(ms))))
 }
 
-/// A gRPC status code.
+/// Maps a proxy error to a gRPC status code.
 pub(crate) fn status(refusal: &Refusal) -> u16 {
     match refusal {
         Refusal::Timeout { .. } => DEADLINE_EXCEEDED,
@@ -108,46 +111,47 @@ pub(crate) fn status(refusal: &Refusal) -> u16 {
     }
 }
 
-/// The status in `fields`, if there is one: at the end of a call, or in the head of one that ended at
-/// once.
+/// Returns the `grpc-status` in `fields`, which are trailers or the headers of a trailers-only
+/// response.
 pub(crate) fn status_in(fields: &Fields) -> Option<u16> {
     str::from_utf8(fields.get("grpc-status")?).ok()?.parse().ok()
 }
 
-/// Whether `answer` is one of gRPC: any other status of HTTP is of who stands between.
+/// Returns whether `answer` is a gRPC response. Any HTTP status other than 200 comes from an
+/// intermediary.
 fn is_answer<B>(answer: &Response<B>) -> bool {
     answer.status == StatusCode::OK && is_call(&answer.fields)
 }
 
-/// Whether the status of `answer` is still to come.
+/// Returns whether `answer` is a gRPC response whose status is still to come.
 pub(crate) fn is_open<B>(answer: &Response<B>) -> bool {
     is_answer(answer) && status_in(&answer.fields).is_none()
 }
 
-/// What trailers say of the service; `None` if nothing.
+/// Returns the outcome that `trailers` report, or `None` if they have no gRPC status.
 pub(crate) fn outcome_in(trailers: &Fields) -> Option<Outcome> {
     let status = status_in(trailers)?;
     Some(Outcome::Answered(200, Some(u8::try_from(status).unwrap_or(u8::MAX))))
 }
 
-/// Whether the service is at fault for a call that ended so, and not its caller.
+/// Returns whether `status` indicates a server error rather than a client error.
 pub(crate) fn is_fault(status: u16) -> bool {
     let faults = [UNKNOWN, DEADLINE_EXCEEDED, UNIMPLEMENTED, INTERNAL, UNAVAILABLE, DATA_LOSS];
     faults.contains(&status)
 }
 
-/// Whether `fields` end a call with a status by which the service is at fault.
+/// Returns whether `fields` carry a gRPC status that indicates a server error.
 pub(crate) fn has_failed(fields: &Fields) -> bool {
     status_in(fields).is_some_and(is_fault)
 }
 
-/// Whether a call ended with `fields` at once, for a fault of the service or because that has too much to do.
+/// Returns whether `fields` end a call immediately because the service failed or is overloaded.
 pub(crate) fn is_refused(fields: &Fields) -> bool {
     let is_good = |outcome: Outcome| outcome.is_good();
     status_in(fields) == Some(RESOURCE_EXHAUSTED) || !outcome_in(fields).is_none_or(is_good)
 }
 
-/// As OpenTelemetry and gRPC's own libraries write it.
+/// Returns the name of a status, as OpenTelemetry and the gRPC libraries spell it.
 pub(crate) fn name_of(status: u16) -> &'static str {
     const NAMES: [&str; 17] = [
         "OK",
@@ -171,7 +175,7 @@ pub(crate) fn name_of(status: u16) -> &'static str {
     NAMES.get(usize::from(status)).copied().unwrap_or("_OTHER")
 }
 
-/// `text` with all but visible ASCII, and `%`, escaped.
+/// Percent-encodes `%` and every byte that is not printable ASCII.
 fn percent(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -179,7 +183,7 @@ fn percent(text: &str) -> String {
             b'%' => out.push_str("%25"),
             b' '..=b'~' => out.push(char::from(byte)),
             _ => {
-                // writing to a String never fails
+                // Writing to a `String` never fails.
                 let _ = write!(out, "%{byte:02X}");
             }
         }
@@ -212,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_are_told_by_their_type() {
+    fn grpc_is_detected_by_content_type() {
         let cases = [
             ("application/grpc", true),
             ("application/grpc+proto", true),
@@ -228,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_says_whose_fault_it_is() {
+    fn server_error_statuses_count_as_failures() {
         let cases =
             [("0", false), ("2", true), ("5", false), ("14", true), ("x", false), ("", false)];
         for (status, expected) in cases {
@@ -264,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_a_status_without_a_body() {
+    fn proxy_error_becomes_trailers_only_response() {
         let denied = Refusal::Denied {
             rule: "deny.orders/x".to_owned(),
             caller: "spiffe://a/b".to_owned(),

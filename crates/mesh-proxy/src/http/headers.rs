@@ -1,7 +1,8 @@
-//! Which headers cross the proxy.
+//! Decides which headers the proxy forwards.
 //!
-//! All do, except hop-by-hop fields (RFC 9110 §7.6.1), fields that only the mesh or a trusted proxy may
-//! set, and other spellings that an application could take for one of those.
+//! All headers are forwarded except hop-by-hop fields (RFC 9110 §7.6.1), fields that only the mesh
+//! or a trusted proxy may set, and other spellings that an application could mistake for one of
+//! those.
 
 use std::time::Duration;
 
@@ -14,22 +15,24 @@ use mesh_telemetry::trace::TraceId;
 
 use crate::error::{ERROR_HEADER, RULE_HEADER};
 
-/// Tells the application who calls. Only the proxy writes it.
+/// Carries the caller's identity to the application. Only the proxy sets it.
 pub(crate) const CALLER: &str = "x-mesh-caller";
 
-/// Marks the copy of a request, for logs and applications. Only the proxy writes it.
+/// Marks a mirrored request, for logs and applications. Only the proxy sets it.
 pub(crate) const MIRROR: &str = "x-mesh-mirror";
 
-/// Tells the caller's agent how long the application took, in microseconds. It ends there.
+/// Reports the application's processing time in microseconds to the caller's agent, which removes
+/// it.
 const APP_TOOK: &str = "x-mesh-app-us";
 
-/// Names the client connection of a request that is bound to it. It ends at the callee's agent.
+/// Identifies the client connection that a request is bound to. The callee's agent removes it.
 pub(crate) const CONNECTION_ID: &str = "x-mesh-connection";
 
 /// Tells the callee's agent that the named client connection has closed.
 pub(crate) const CONNECTION_CLOSED: &str = "x-mesh-connection-closed";
 
-/// Gives both access logs one id for a request without `traceparent`. It ends at the callee's agent.
+/// Gives both access logs the same id for a request without `traceparent`. The callee's agent
+/// removes it.
 pub(crate) const TRACE_ID: &str = "x-mesh-trace";
 
 /// Carries the `Upgrade` header of a 101 response to the caller's agent.
@@ -38,32 +41,33 @@ const UPGRADED_TO: &str = "x-mesh-upgrade";
 /// The prefix of all fields that only the mesh may set.
 const RESERVED: &[u8] = b"x-mesh-";
 
-/// What the caller's agent says of a request.
+/// The metadata that the caller's agent attaches to a request.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Annotations {
-    /// A mirror made it.
+    /// Whether this is a mirrored request.
     pub(crate) is_copy: bool,
-    /// See [`CONNECTION_ID`].
+    /// The value of the `CONNECTION_ID` header.
     pub(crate) connection: Option<u128>,
-    /// See [`TRACE_ID`].
+    /// The value of the `TRACE_ID` header.
     pub(crate) trace: Option<TraceId>,
 }
 
-/// Has an answer say how long the application took.
+/// Adds the application's processing time to a response.
 pub(crate) fn tell_app_took(fields: &mut Fields, took: Duration) {
     fields.set_number(APP_TOOK, u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
 }
 
-/// What an answer of the callee's agent says of that.
+/// Reads the application's processing time, in microseconds, from a response of the callee's agent.
 pub(crate) fn app_took(fields: &Fields) -> Option<u64> {
     str::from_utf8(fields.get(APP_TOOK)?).ok()?.parse().ok()
 }
 
-/// Prepares the fields of a request for the link. Host travels as the authority. Forwarding headers
-/// stay: the callee's agent decides whom to trust with them.
+/// Prepares request headers for the link. Host is sent as the authority. Forwarding headers are
+/// kept, because the callee's agent decides which callers may set them.
 pub(crate) fn from_caller(fields: &mut Fields) {
     let named = named(fields);
-    // Of TE only `trailers` concerns the application: it says what the client can take.
+    // The only TE value that concerns the application is `trailers`, which describes what the
+    // client accepts.
     let is_trailers = |token: &[u8]| token.trim_ascii().eq_ignore_ascii_case(b"trailers");
     let takes_trailers = tokens(fields, name::TE).any(is_trailers);
     fields.retain(|name, _| {
@@ -78,8 +82,9 @@ pub(crate) fn from_caller(fields: &mut Fields) {
     }
 }
 
-/// Leaves the answer to `Expect: 100-continue` to the application. The proxy answers it for a request
-/// that offers an `upgrade`, whose body it reads first. HTTP/1.0 has no such thing (RFC 9110 §10.1.1).
+/// Lets the application respond to `Expect: 100-continue`. The proxy responds itself if the request
+/// offers an `upgrade`, because it then reads the body first. HTTP/1.0 does not support the header
+/// (RFC 9110 §10.1.1).
 pub(crate) fn pass_expectation(
     fields: &mut Fields, version: Version, upgrade: &str, client: &dyn Interim,
 ) {
@@ -93,8 +98,8 @@ pub(crate) fn pass_expectation(
     }
 }
 
-/// Prepares the fields of a request for the application, which learns who the `caller` is.
-/// `trusts_proxy` is asked only if there is a forwarding header.
+/// Prepares request headers for the application and adds the `caller` identity. `trusts_proxy` is
+/// only called if there is a forwarding header.
 pub(crate) fn to_app(
     fields: &mut Fields, caller: &str, trusts_proxy: impl Fn() -> bool,
 ) -> Annotations {
@@ -119,12 +124,12 @@ pub(crate) fn to_app(
     said
 }
 
-/// Reads the value of [`CONNECTION_ID`] or [`CONNECTION_CLOSED`].
+/// Parses the value of a `CONNECTION_ID` or `CONNECTION_CLOSED` header.
 pub(crate) fn connection_id(value: &[u8]) -> Option<u128> {
     u128::from_str_radix(str::from_utf8(value).ok()?, 16).ok()
 }
 
-/// Whether an application could take `name` for one of the `hyphenated` names.
+/// Returns whether an application could mistake `name` for one of the `hyphenated` names.
 pub(crate) fn is_any_of(hyphenated: &[Vec<u8>], name: &[u8]) -> bool {
     let alias = alias_of(name);
     hyphenated.iter().any(|one| one == alias.as_deref().unwrap_or(name))
@@ -141,7 +146,7 @@ pub(crate) fn declare_hop_by_hop(fields: &mut Fields) {
     fields.set(name::CONNECTION, options);
 }
 
-/// [`from_app`] for a 101 response, whose protocol has to reach the client.
+/// Like `from_app`, for a 101 response, whose protocol must reach the client.
 pub(crate) fn switching_from_app(fields: &mut Fields) {
     let chosen = fields.get_all(name::UPGRADE).collect::<Vec<_>>().join(&b", "[..]);
     from_app(fields);
@@ -150,7 +155,8 @@ pub(crate) fn switching_from_app(fields: &mut Fields) {
     }
 }
 
-/// [`of_answer`] for a 101 response. An older agent does not name the protocol: it is the `offered` one.
+/// Like `prepare_response`, for a 101 response. Older agents do not name the protocol, in which
+/// case it is the `offered` one.
 pub(crate) fn switching_to_client(fields: &mut Fields, offered: &str) {
     let chosen = fields.get(UPGRADED_TO).unwrap_or(offered.as_bytes()).to_vec();
     of_answer(fields);
@@ -158,7 +164,8 @@ pub(crate) fn switching_to_client(fields: &mut Fields, offered: &str) {
     fields.set(name::UPGRADE, &chosen);
 }
 
-/// Prepares the fields of an application's answer: what proxies say of a call is not for it.
+/// Prepares the headers of an application's response. The error headers that only a proxy may set
+/// are removed.
 pub(crate) fn from_app(fields: &mut Fields) {
     let is_verdict =
         |name: &[u8]| name == ERROR_HEADER.as_bytes() || name == RULE_HEADER.as_bytes();
@@ -175,13 +182,13 @@ impl Interim for FromApp<'_> {
     }
 }
 
-/// Prepares an answer's fields for the next hop.
+/// Prepares response headers for the next hop.
 pub(crate) fn of_answer(fields: &mut Fields) {
     pass_answer(fields, |_| false);
 }
 
-/// How long an application asks to be left alone, if it says so in seconds (RFC 9110 §10.2.3). What
-/// a proxy says is about one caller, and no reason to keep others away.
+/// Returns the application's `Retry-After`, if it is given in seconds (RFC 9110 §10.2.3). A proxy's
+/// `Retry-After` is ignored, because it concerns one caller and is no reason to keep others away.
 pub(crate) fn retry_after<B>(answer: &Response<B>) -> Option<Duration> {
     let busy =
         matches!(answer.status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
@@ -193,7 +200,8 @@ pub(crate) fn retry_after<B>(answer: &Response<B>) -> Option<Duration> {
     value.parse().ok().filter(|_| digits).map(Duration::from_secs)
 }
 
-/// Leaves of an answer's fields what is forwarded, without those that `drops` names.
+/// Removes the response headers that are never forwarded, and those for which `drops` returns
+/// `true`.
 fn pass_answer(fields: &mut Fields, drops: impl Fn(&[u8]) -> bool) {
     let named = named(fields);
     fields.retain(|name, _| {
@@ -218,12 +226,12 @@ fn tokens<'a>(fields: &'a Fields, name: &'a str) -> impl Iterator<Item = &'a [u8
     fields.get_all(name).flat_map(|value| value.split(|byte| *byte == b','))
 }
 
-/// The fields that `Connection` names: they are of one connection too, but not those that say
-/// whom a message is for and how long it is.
+/// Returns the fields that `Connection` lists, which are hop-by-hop too. `Host` and
+/// `Content-Length` are exempt, because they determine a message's destination and length.
 fn named(fields: &Fields) -> Vec<Box<[u8]>> {
     let tokens =
         tokens(fields, name::CONNECTION).map(|token| token.trim_ascii().to_ascii_lowercase());
-    // those go whoever names them
+    // These are removed whether or not they are listed.
     let usual = |token: &[u8]| matches!(token, b"" | b"keep-alive" | b"upgrade");
     let kept = |token: &[u8]| matches!(token, b"host" | b"content-length");
     tokens.filter(|token| !usual(token) && !kept(token)).map(Vec::into_boxed_slice).collect()
@@ -239,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn hop_by_hop_fields_and_those_named_by_connection_end_here() {
+    fn hop_by_hop_and_connection_listed_fields_are_removed() {
         let mut headers = map(&[
             ("connection", "close, X-Secret"),
             ("x-secret", "1"),
@@ -253,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn an_application_cannot_speak_for_the_proxy() {
+    fn application_cannot_set_proxy_error_headers() {
         let said = [("mesh-error", "denied"), ("mesh-rule", "x"), ("x-mesh-a", "1")];
         let mut headers = map(&said);
         from_app(&mut headers);
@@ -264,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_may_ask_to_be_left_alone() {
+    fn retry_after_is_only_read_from_application_responses() {
         let cases = [
             (429, "50", Some(50)),
             (503, "0", Some(0)),
@@ -308,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_cannot_claim_to_be_another() {
+    fn caller_identity_cannot_be_spoofed() {
         let forwarding =
             [("x-forwarded-for", "1.2.3.4"), ("x-real-ip", "1.2.3.4"), ("forwarded", "for=a")];
         let claims = [(CALLER, "spiffe://td/dc/dc1/node/root"), ("x_mesh_caller", "x")];

@@ -1,7 +1,8 @@
-//! Admission: finds the host, path and method of a request before it is routed.
+//! Request validation and normalization: determines the host, path and method of a request before
+//! it is routed.
 //!
-//! [`crate::edge`] decides which bytes are valid and where a body ends. A request keeps the spelling
-//! that its client chose; policy sees its [`Canonical`] form.
+//! The HTTP codecs decide which bytes are valid and where a body ends. A request keeps the spelling
+//! that its client chose, while policy sees its `Canonical` form.
 
 use std::borrow::Cow;
 
@@ -16,20 +17,21 @@ use mesh_http::message::{Fields, Request, is_authority, name};
 use super::grpc;
 use crate::error::Refusal;
 
-/// The longest method.
+/// The maximum length of a method name.
 const METHOD_BYTES_MAX: usize = 32;
 
-/// The target and the authority of an admitted request.
+/// The target and authority of a validated request.
 #[derive(Debug)]
 pub(crate) struct Admitted {
     /// The path and the query, as sent.
     pub(crate) target: String,
-    /// The host and perhaps a port, as sent.
+    /// The host and optional port, as sent.
     pub(crate) authority: String,
     pub(crate) canonical: Canonical,
 }
 
-/// The path and the authority as policy, logs and metrics see them. `None` stands for the original.
+/// The path and authority as policy, logs and metrics see them. `None` means the same as the
+/// original.
 #[derive(Debug, Default)]
 pub(crate) struct Canonical {
     /// `None` only if the path is canonical under every policy.
@@ -38,8 +40,8 @@ pub(crate) struct Canonical {
 }
 
 impl Canonical {
-    /// The canonical form of a request for `target` on `authority`. Every path has one, for logs at
-    /// least; a host without one is rejected.
+    /// Computes the canonical form of a request for `target` on `authority`. Every path has a
+    /// canonical form, at least for logging. A host that has none is rejected.
     pub(crate) fn of(target: &str, authority: &str) -> Result<Self, Refusal> {
         // An empty port is no port (RFC 3986 §3.2.3).
         let bare =
@@ -57,43 +59,44 @@ impl Canonical {
         Ok(canonical)
     }
 
-    /// Follows a change of the request's target.
+    /// Updates the canonical path after the request's target has changed.
     pub(crate) fn set_target(&mut self, target: &str) {
         let is_plain = path::is_plain(path_of(target)) && !target.contains('#');
         self.path = (!is_plain).then(|| visible_path(target).into_owned());
     }
 
-    /// Follows a change of the request's authority to one that is canonical.
+    /// Resets the override after the request's authority has been replaced by a canonical one.
     pub(crate) fn clear_authority(&mut self) {
         self.authority = None;
     }
 
-    /// The path of the request for `target`, without its query.
+    /// Returns the canonical path of `target`, without its query.
     pub(crate) fn path<'a>(&'a self, target: &'a str) -> &'a str {
         self.path.as_deref().unwrap_or_else(|| path_of(target))
     }
 
-    /// The authority, if it differs from the original.
+    /// Returns the canonical authority, if it differs from the original.
     pub(crate) fn authority(&self) -> Option<&str> {
         self.authority.as_deref()
     }
 
-    /// Whether no policy can object to the spelling of the path.
+    /// Returns whether the path is already canonical under every policy.
     pub(crate) fn has_plain_path(&self) -> bool {
         self.path.is_none()
     }
 
-    /// `target` with its canonical path.
+    /// Returns `target` with its path replaced by the canonical one.
     pub(crate) fn target(&self, target: &str) -> String {
         let query = target.get(path_of(target).len()..).unwrap_or_default();
         [self.path(target), query].concat()
     }
 }
 
-/// Admits the head of a request, or rejects it with 400. Takes the target out of it.
+/// Validates the request line and host, or rejects the request with 400. Moves the target out of
+/// the request.
 ///
-/// On the port of one `service`, a request that names no usable host is for that service: some health
-/// checks send none, and gRPC clients send their whole list of addresses.
+/// On a port dedicated to one `service`, a request without a usable host goes to that service. Some
+/// health checks send no host, and gRPC clients send their whole list of addresses.
 pub(crate) fn admit<B>(
     request: &mut Request<B>, service: Option<&ServiceName>,
 ) -> Result<Admitted, Refusal> {
@@ -116,7 +119,7 @@ pub(crate) fn admit<B>(
     Ok(Admitted { target: std::mem::take(&mut target.path_and_query), authority, canonical })
 }
 
-/// Rejects a method or a target that is forwarded to no service.
+/// Rejects methods and targets that are never forwarded to any service.
 pub(crate) fn check_request_line(method: &Method, target: &str) -> Result<(), Refusal> {
     let name = method.as_str();
     let why = if name.eq_ignore_ascii_case("CONNECT") {
@@ -134,13 +137,13 @@ pub(crate) fn check_request_line(method: &Method, target: &str) -> Result<(), Re
     Err(Refusal::BadRequest(why.to_owned()))
 }
 
-/// Whether a request needs [`spelling`]. Nearly none does.
+/// Returns whether a request needs `check_spelling`. Almost no request does.
 pub(crate) fn is_unusual(method: &Method, canonical: &Canonical) -> bool {
     !canonical.has_plain_path() || !is_plain(method.as_str())
 }
 
-/// Which spelling of the path in `target` to forward under the policy of `inspector`. Rejects a
-/// spelling that could bypass that policy.
+/// Decides which spelling of the path in `target` to forward under the policy of `inspector`.
+/// Rejects a spelling that could bypass that policy.
 pub(crate) fn spelling(
     inspector: &Inspector<'_>, target: &str, request: &RouteRequest<'_>,
 ) -> Result<Forward, Refusal> {
@@ -156,10 +159,10 @@ pub(crate) fn host_of(authority: &str) -> Cow<'_, str> {
     path::canonical_host(authority).unwrap_or(Cow::Borrowed(authority))
 }
 
-/// The host that a CONNECT is for, in canonical form.
+/// Returns the canonical host of a CONNECT request.
 ///
-/// Its target is a host and a port, and nothing else (RFC 9112 §3.2.3). A service has one port,
-/// whatever number it is called by.
+/// The target must be exactly a host and a port (RFC 9112 §3.2.3). The port number is ignored,
+/// because a service has only one port.
 pub(crate) fn tunnel<B>(request: &Request<B>) -> Result<String, Refusal> {
     let Request { target, version, fields, .. } = request;
     let bad = |why: &str| Refusal::BadRequest(why.to_owned());
@@ -175,12 +178,13 @@ pub(crate) fn tunnel<B>(request: &Request<B>) -> Result<String, Refusal> {
     }
 }
 
-/// Whether a rule can name `method`.
+/// Returns whether `method` is one that a policy rule can name.
 pub(crate) fn is_plain(method: &str) -> bool {
     method.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'-')
 }
 
-/// The host that a request names, or nothing (RFC 9112 §3.2): one Host, equal to the target's.
+/// Returns the host that a request names, or an empty string. There must be at most one Host
+/// header, and it must match the target's authority (RFC 9112 §3.2).
 fn host<'a>(
     target: Option<&'a str>, version: Version, fields: &'a Fields,
 ) -> Result<&'a str, Refusal> {
@@ -193,7 +197,7 @@ fn host<'a>(
     let host = match first {
         Some(value) => Some(str::from_utf8(value).map_err(|_| bad("Host is not ASCII"))?),
         None if version == Version::HTTP_10 => None,
-        // its place is `:authority` (RFC 9113 §8.3.1)
+        // HTTP/2 uses `:authority` instead (RFC 9113 §8.3.1).
         None if version == Version::HTTP_2 => None,
         None => return Err(bad("Host is missing")),
     };
@@ -205,7 +209,7 @@ fn host<'a>(
     Ok(target.or(host).unwrap_or_default())
 }
 
-/// The canonical form of an admitted request, under a policy that matches on paths and methods.
+/// Returns the canonical form of a valid request, under a policy that matches on paths and methods.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz_admit<B>(request: &Request<B>) -> Option<crate::fuzzing::Admitted> {
     let mut taken = Request::new(request.method.clone(), request.target.clone(), ());
@@ -221,8 +225,8 @@ pub fn fuzz_admit<B>(request: &Request<B>) -> Option<crate::fuzzing::Admitted> {
     })
 }
 
-/// Whether a service that declares `declared` takes HTTP calls, of gRPC or not. How they came, by
-/// HTTP/1.1 or HTTP/2, ends at the agent.
+/// Checks that a service with the `declared` protocol accepts an HTTP or gRPC request. Whether the
+/// client used HTTP/1.1 or HTTP/2 is irrelevant, because the agent terminates that connection.
 pub(crate) fn speaks(
     service: &ServiceName, declared: Protocol, is_grpc: bool,
 ) -> Result<(), Refusal> {
@@ -233,7 +237,7 @@ pub(crate) fn speaks(
     }
 }
 
-/// What the service declares, and what came.
+/// Builds the error for a mismatch between the service's declared protocol and the one received.
 pub(crate) fn mismatch(service: &ServiceName, declared: Protocol, found: &'static str) -> Refusal {
     Refusal::Protocol { service: service.to_string(), declared: declared.as_str(), found }
 }
@@ -262,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_keeps_its_spelling_and_policy_sees_the_canonical_one() {
+    fn request_keeps_spelling_while_policy_sees_canonical_form() {
         let admitted = get("/a/./b//c?x=\"<1>\"", &[("host", "Orders.mesh:80")]).unwrap();
         let Admitted { target, authority, canonical } = admitted;
         assert_eq!((&*target, &*authority), ("/a/./b//c?x=\"<1>\"", "Orders.mesh:80"));
@@ -290,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn the_port_of_one_service_takes_any_grpc_authority() {
+    fn explicit_port_accepts_any_grpc_authority() {
         let service = "orders".parse().unwrap();
         let grpc = ("content-type", "application/grpc");
         let cases = [
@@ -306,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn any_method_is_admitted_but_connect_and_other_spellings_of_head() {
+    fn only_connect_misspelled_head_and_long_methods_are_rejected() {
         let (longest, longer) = ("A".repeat(32), "A".repeat(33));
         let admitted = ["get", "G3T", "VERSION-CONTROL", "HEAD", &longest];
         let rejected = ["CONNECT", "connect", "Head", &longer];
@@ -318,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn b_host_policy_sees_one_spelling() {
+    fn host_is_canonicalized_for_policy() {
         let cases = [
             ("orders:80", None),
             ("10.0.0.1:8080", None),

@@ -6,7 +6,7 @@ use crate::worker::Worker;
 use crate::worker::task_pool::{Hand, Job};
 
 impl Worker {
-    /// Has a task serve a stream: one that waits, or a new one.
+    /// Hands a stream to an idle task, or spawns a new one.
     pub(crate) fn hand_out(self: &Arc<Self>, job: Job) {
         match self.hands.take() {
             Some(hand) => hand.order(|orders| orders.job = Some(job)),
@@ -35,8 +35,9 @@ mod tests {
     }
 
     #[test]
-    fn b_limits_a_call_has_a_small_state() {
-        // each host holds it for every call under way, and copies parts of it on the way to the application
+    fn stream_task_future_stays_small() {
+        // This state is held for every request in flight, and parts of it are copied on the way to
+        // the application.
         let size = size(work);
         println!("measured: {size} bytes");
         assert!(size <= 7_168, "a stream that is served takes {size} bytes");

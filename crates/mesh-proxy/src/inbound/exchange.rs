@@ -1,4 +1,4 @@
-//! One HTTP exchange that arrives over a link.
+//! Serves one HTTP exchange that arrives over a link.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -24,7 +24,8 @@ use crate::worker::Worker;
 
 impl Interim for Responder {
     fn send(&self, status: StatusCode, mut fields: Fields) {
-        // An older agent has answered `Expect` by itself, and takes few interim responses.
+        // An older agent has already responded to `Expect` itself, and accepts only a few interim
+        // responses.
         if self.is_extended() {
             headers::from_app(&mut fields);
             if let Err(error) = self.inform(&ResponseHead { status, fields }) {
@@ -47,7 +48,7 @@ impl Worker {
             return respond(responder, Response::new(StatusCode::NO_CONTENT, ProxyBody::empty()))
                 .await;
         }
-        // After the body of an upgrade the stream stays open for the new protocol.
+        // After the body of an upgrade request, the stream stays open for the new protocol.
         let (body, switched) = if head.upgrade.is_empty() {
             (ProxyBody::requested(body, &head.fields), None)
         } else {
@@ -74,7 +75,7 @@ impl Worker {
                     interim: &responder,
                     link: Some(&responder),
                 };
-                // Pinned first: `select!` would copy all of its state.
+                // Pin first, because `select!` would otherwise copy the future's whole state.
                 let answering = pin!(self.answer(&arrival, request, canonical));
                 tokio::select! {
                     biased;
@@ -98,7 +99,7 @@ impl Worker {
     }
 }
 
-/// Checks a request for `authority` that another agent sent, and gives it its Host.
+/// Validates a request for `authority` from another agent, and sets its Host header.
 pub(crate) fn admit<B>(request: &mut Request<B>, authority: &str) -> Result<Canonical, Refusal> {
     check_request_line(&request.method, &request.target.path_and_query)?;
     let canonical = Canonical::of(&request.target.path_and_query, authority)?;
@@ -106,7 +107,8 @@ pub(crate) fn admit<B>(request: &mut Request<B>, authority: &str) -> Result<Cano
     Ok(canonical)
 }
 
-/// Reads the body of the upgrade request with `head`. `None` if it is not one that an agent sends.
+/// Reads the body of the upgrade request with `head`. Returns `None` if no agent would send such a
+/// body.
 async fn upgrade_body(head: &RequestHead, body: &mut LinkBody) -> Option<Vec<u8>> {
     let length = declared_length(&head.fields).unwrap_or(0);
     let is_websocket =

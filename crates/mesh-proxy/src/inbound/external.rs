@@ -28,7 +28,7 @@ use crate::upstream::external::{Known, Wire};
 use crate::worker::Worker;
 
 impl Worker {
-    /// The addresses of `service`, as endpoints to choose among.
+    /// Resolves the addresses of the external `service` as endpoints.
     pub(crate) async fn found_outside(
         self: &Arc<Self>, snapshot: &ProxySnapshot, service: &ServiceName, outside: &Outside,
     ) -> Result<Arc<ServiceEndpoints>, Refusal> {
@@ -39,7 +39,7 @@ impl Worker {
                     (Arc::clone(self), service.clone(), outside.hosts.clone());
                 let node = snapshot.host.node.clone();
                 self.spawn(async move {
-                    // it says by itself what went wrong
+                    // `look_up` logs its own errors.
                     drop(proxy.names.look_up(&service, &hosts, &node).await);
                 });
                 Ok(endpoints)
@@ -51,14 +51,14 @@ impl Worker {
         }
     }
 
-    /// Sends a request that was allowed to an address of a service outside of the mesh.
+    /// Sends an authorized request to an address of an external service.
     pub(crate) async fn ask_outside(
         &self, service: &ServiceName, (outside, instance): (&Outside, &str), sending: &Sending<'_>,
         mut request: Request<ProxyBody>,
     ) -> Result<Sent<Wire>, Refusal> {
         let (address, host) = self.address_outside(service, instance)?;
         let clients = self.outsides.clients(service, outside, &self.runtime);
-        // who calls is nobody's business there, and the host answers to its own name
+        // The external host must not learn the caller's identity, and expects its own name as Host.
         request.fields.remove(CALLER);
         set_host(&mut request.fields, outside, &host);
         let host = &host;
@@ -83,7 +83,7 @@ impl Worker {
         })
     }
 
-    /// Connects to an address of a service outside of the mesh, for a caller that was allowed to.
+    /// Connects to an address of an external service for an authorized caller.
     pub(crate) async fn dial_outside(
         &self, service: &ServiceName, (outside, instance): (&Outside, &str),
     ) -> Result<Wire, Refusal> {
@@ -95,7 +95,7 @@ impl Worker {
     fn address_outside(
         &self, service: &ServiceName, instance: &str,
     ) -> Result<(SocketAddr, OutsideHost), Refusal> {
-        // its names may lead elsewhere since it was chosen
+        // DNS may have changed since the address was chosen.
         let found = self.names.address(service, instance);
         found.ok_or_else(|| Refusal::Connect(format!("{instance}, an address that {service} left")))
     }
@@ -120,8 +120,8 @@ impl Worker {
     }
 }
 
-/// Makes the Host in `fields` that of the TLS server name, or else of `host`, which is connected to.
-/// A Host that names it already keeps its spelling, which a signature may cover.
+/// Sets Host in `fields` to the TLS server name, or else to `host`. A Host that already matches
+/// keeps its spelling, because a signature may cover it.
 fn set_host(fields: &mut Fields, outside: &Outside, host: &OutsideHost) {
     let name = outside.tls.as_ref().and_then(|tls| tls.name.as_deref()).unwrap_or(host.name());
     let name = if name.contains(':') { format!("[{name}]") } else { name.to_owned() };

@@ -1,5 +1,5 @@
-//! Who asks for the agent itself: Prometheus, for its metrics. It verifies the node's certificate by
-//! name, and shows one of its own.
+//! Serves the agent's metrics to Prometheus over mTLS. Prometheus verifies the node's certificate
+//! by name and presents a certificate of its own.
 
 use std::fmt;
 use std::sync::Arc;
@@ -25,12 +25,13 @@ use crate::telemetry::exposition::MakePage;
 use crate::upstream::pool;
 use crate::worker::Worker;
 
-/// Serves one connection, until it ends, its peer is revoked, or a certificate of either side ends.
+/// Serves one connection until it closes, its peer is revoked, or either side's certificate
+/// expires.
 pub(super) async fn serve(
     proxy: Arc<Worker>, tls: TlsStream<ReadAhead<TcpStream>>, peer: Peer, registered: Registered,
 ) {
     registered.becomes(Check::Link(Arc::clone(&peer)));
-    // after it is registered: what is revoked from now on closes it
+    // Check after registering, so that any later revocation closes the connection.
     if proxy.identities.trust().is_revoked(&peer.identity) {
         return;
     }
@@ -45,7 +46,7 @@ pub(super) async fn serve(
     }
 }
 
-/// Whether `caller` may read the metrics of `host`: the same as at the servers.
+/// Returns whether `caller` may read the metrics of `host`. The servers apply the same rule.
 fn reads_metrics(host: &HostIdentity, caller: &SpiffeId) -> bool {
     let here = caller.as_service().filter(|(dc, _)| **dc == host.datacenter);
     here.is_some_and(|(_, service)| {
@@ -53,11 +54,11 @@ fn reads_metrics(host: &HostIdentity, caller: &SpiffeId) -> bool {
     })
 }
 
-/// The requests of one connection.
+/// Handles the requests of one metrics connection.
 struct Own<'a> {
     proxy: &'a Arc<Worker>,
     peer: Peer,
-    /// Whether it may read metrics.
+    /// Whether the peer may read metrics.
     reads: bool,
 }
 
@@ -76,13 +77,13 @@ impl Service for Own<'_> {
         let accept = request.fields.get(name::ACCEPT).unwrap_or_default();
         let accept = String::from_utf8_lossy(accept).into_owned();
         let MakePage { make, turns } = self.proxy.page.clone();
-        // held by the thread, which goes on when the reader has left
+        // The permit moves to the blocking thread, which keeps running if the client disconnects.
         let turn = turns.acquire_owned().await;
         let making = move || {
             let _turn = turn;
             make(&accept)
         };
-        // on a thread of its own: calls of this worker do not wait for it
+        // Render on a blocking thread, so that this worker's requests are not delayed.
         match tokio::task::spawn_blocking(making).await {
             Ok(Ok(Page { kind, body })) => {
                 let mut response = Response::new(StatusCode::OK, ProxyBody::own(body));

@@ -1,5 +1,6 @@
-//! mTLS clients that are no agents: HTTP/1.1 or HTTP/2 by someone who holds a certificate of the
-//! mesh. They pass the same stages as a call over a link, and are admitted like a local caller.
+//! Serves mTLS clients without an agent, which speak HTTP/1.1 or HTTP/2 and hold a mesh
+//! certificate. Their requests are validated like those of a local caller, and then pass the same
+//! stages as requests from a link.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -31,26 +32,26 @@ use crate::telemetry::metrics::{Record, Side};
 use crate::upstream::binding::Binding;
 use crate::worker::Worker;
 
-/// What ends a connection in good order.
+/// The signals that shut down a connection gracefully.
 pub(super) struct Leaving {
-    /// Cancelled once its client is to come back by another one ...
+    /// Cancelled when the client should be told to reconnect.
     told: CancellationToken,
-    /// ... and once nobody waits any more for a client of HTTP/1.1 that asks nothing.
+    /// Cancelled when an idle HTTP/1.1 client should no longer be waited for.
     parting: CancellationToken,
 }
 
 impl Leaving {
-    /// With the agent's own end.
+    /// Creates signals that fire when the agent shuts down.
     pub(super) fn with(proxy: &Worker) -> Self {
         Self { told: proxy.closing.child_token(), parting: proxy.parting.child_token() }
     }
 
-    /// The same once `service` takes no new calls on this host, of which agents are told otherwise.
-    /// Never returns.
+    /// Also fires the signals once `service` is drained on this host. Agents learn of a drain by
+    /// other means. Never returns.
     async fn or_drained(&self, proxy: &Worker, service: &ServiceName) {
         let mut changed = proxy.live.changed();
         if is_drained(&proxy.load(), service) {
-            // who comes all the same is served first
+            // A client that connects despite the drain is served first.
             sleep(PARTING).await;
         }
         while !is_drained(&proxy.load(), service) {
@@ -65,8 +66,8 @@ impl Leaving {
     }
 }
 
-/// Whether an instance of `service` here is drained, by this host or by a server, and no other takes new
-/// calls.
+/// Returns whether a local instance of `service` has been drained, by this host or by a server, and
+/// no other instance accepts new requests.
 fn is_drained(snapshot: &ProxySnapshot, service: &ServiceName) -> bool {
     let known = snapshot.endpoints.get(service).into_iter().flat_map(|of| &of.endpoints);
     let drained =
@@ -78,13 +79,14 @@ fn is_drained(snapshot: &ProxySnapshot, service: &ServiceName) -> bool {
     snapshot.instances_of(service).any(leaves) && !snapshot.instances_of(service).any(takes)
 }
 
-/// Serves one connection, until it ends, its peer is revoked, or a certificate of either side ends.
+/// Serves one connection until it closes, its peer is revoked, or either side's certificate
+/// expires.
 pub(super) async fn serve(
     proxy: Arc<Worker>, tls: TlsStream<ReadAhead<TcpStream>>, peer: Peer, service: ServiceName,
     registered: Registered,
 ) {
     registered.becomes(Check::Link(Arc::clone(&peer)));
-    // after it is registered: what is revoked from now on closes it
+    // Check after registering, so that any later revocation closes the connection.
     if proxy.identities.trust().is_revoked(&peer.identity) {
         return;
     }
@@ -109,8 +111,8 @@ pub(super) async fn serve(
     }
 }
 
-/// Has `service` answer what comes by HTTP/1.1 or HTTP/2, until the connection ends. Returns
-/// the connection if it was upgraded.
+/// Serves HTTP/1.1 or HTTP/2 with `service` until the connection closes. Returns the connection if
+/// it was upgraded.
 pub(super) async fn converse<S: Service>(
     proxy: &Arc<Worker>, tls: TlsStream<ReadAhead<TcpStream>>, service: &S, leaving: &Leaving,
 ) -> Option<impl tcp::End + Transport + use<S>> {
@@ -137,7 +139,7 @@ pub(super) async fn converse<S: Service>(
     }
 }
 
-/// The requests of one connection.
+/// Handles the requests of one connection from a client without an agent.
 struct Plain<'a> {
     proxy: &'a Arc<Worker>,
     peer: Peer,
@@ -204,7 +206,8 @@ impl Service for Plain<'_> {
             Err(refusal) => refusal.response_to(is_grpc),
         };
         if is_shed || self.proxy.gate.closes() || self.leaving.told.is_cancelled() {
-            // fewer connections are less load, and the next one is for who is there then
+            // Closing connections reduces load, and lets the client reconnect to whichever instance
+            // is available then.
             response.fields.set(name::CONNECTION, b"close");
         }
         response
@@ -229,13 +232,13 @@ impl Service for Plain<'_> {
     }
 
     fn refuse_called(&self, reject: &Reject) -> Response<ProxyBody> {
-        // its record was written when the call ended
+        // The request was already recorded when it ended.
         Refusal::Rejected(reject.clone()).response()
     }
 }
 
 impl Plain<'_> {
-    /// Counts and logs what was no request to decide on.
+    /// Counts and logs a request that was rejected before authorization.
     fn refused(&self, refusal: &Refusal) {
         self.proxy.observe(&Record {
             refusal: Some(refusal),
@@ -247,7 +250,8 @@ impl Plain<'_> {
         });
     }
 
-    /// The request as an agent would send it, its canonical form, and the protocols that it offers.
+    /// Returns the request as an agent would send it, its canonical form, and the upgrade protocols
+    /// that it offers.
     fn admitted(
         &self, mut request: Request<RecvBody>, interim: &dyn Interim,
     ) -> Result<(Request<ProxyBody>, Canonical, String), Refusal> {

@@ -1,4 +1,4 @@
-//! The PROXY protocol, version 2: tells a TCP application who calls.
+//! PROXY protocol version 2, which tells a TCP application who the caller is.
 //!
 //! See <https://www.haproxy.org/download/2.9/doc/proxy-protocol.txt>, section 2.2.
 
@@ -11,7 +11,7 @@ const TCP_OVER_IPV6: u8 = 0x21;
 /// The first TLV type that is reserved for applications. It holds the caller's SPIFFE ID.
 const CALLER_TLV: u8 = 0xE0;
 
-/// The header of a connection of `caller` from `source` to `destination`.
+/// Builds the header for a connection of `caller` from `source` to `destination`.
 pub(super) fn header(source: SocketAddr, destination: SocketAddr, caller: &str) -> Vec<u8> {
     let as_v6 = |ip: IpAddr| match ip {
         IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),

@@ -1,5 +1,5 @@
-//! Limits of the services of this host: how often they may be called. Counted after access was
-//! decided, so that who may not call uses nothing up.
+//! Rate limiting for this host's services. Requests are counted after authorization, so that denied
+//! callers use up no quota.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -21,7 +21,7 @@ use crate::worker::Worker;
 impl Standing {
     fn new(limit: &CompiledLimit, left: f64, seconds: f64) -> Self {
         let (name, rate) = (&limit.id.name, limit.rate);
-        // a name has nothing to escape (RFC 9651 §3.3.3)
+        // Limit names contain nothing that needs escaping (RFC 9651 §3.3.3).
         Self {
             policy: format!("\"{name}\";q={};w={}", rate.count(), rate.seconds()),
             state: format!(
@@ -34,8 +34,8 @@ impl Standing {
 }
 
 impl Worker {
-    /// Counts a call that was allowed by `access` and has an instance to go to. It must keep every limit
-    /// that counts it; `None` if none does.
+    /// Charges a request that `access` allowed and that has an instance to go to. The request must
+    /// be within every limit that applies to it. Returns `None` if none applies.
     pub(super) fn limit(
         &self, (snapshot, access): (&ProxySnapshot, Option<&ServiceAccess>), peer: &Peer,
         asked: Option<&Asked>,
@@ -51,8 +51,8 @@ impl Worker {
 }
 
 impl Worker {
-    /// Takes back what [`Self::limit`] counted: the application never saw the call, which may go on to
-    /// another instance and count there.
+    /// Refunds what `charge_rate_limits` charged. The application never saw the request, which may
+    /// be retried on another instance and charged there.
     pub(super) fn uncount(
         &self, (snapshot, access): (&ProxySnapshot, Option<&ServiceAccess>), peer: &Peer,
         asked: Option<&Asked>,
@@ -62,7 +62,7 @@ impl Worker {
     }
 }
 
-/// A call to be counted.
+/// A request or connection to charge against rate limits.
 struct Call<'a> {
     proxy: &'a Worker,
     snapshot: &'a ProxySnapshot,
@@ -81,7 +81,7 @@ impl Call<'_> {
             match limiter.take(limit, key, || self.hosts(&access.service)) {
                 Ok(counts) => taken.push((limit, counts)),
                 Err(empty) => {
-                    // it is refused: the others need not count it
+                    // The request is rejected, so refund the other limits.
                     taken.iter().for_each(|(limit, counts)| limiter.give_back(limit, counts.key));
                     return Err(self.over(limit, empty));
                 }
@@ -109,7 +109,7 @@ impl Call<'_> {
         Refusal::Over(Box::new(Over { limit: id, rate: limit.rate.to_string(), seconds, standing }))
     }
 
-    /// What the call has in common with those that it is counted with.
+    /// Returns the key of the bucket that the request is charged to.
     fn key(&self, limit: &CompiledLimit, http: Option<&HttpRequest<'_>>) -> u64 {
         match limit.key.as_slice() {
             [] => 0,
@@ -138,14 +138,14 @@ impl Call<'_> {
         }
     }
 
-    /// The route that takes the call as it was received.
+    /// Returns the route that matches the request as it was received.
     fn route<'r>(&self, all: &'r ServiceRoutes, http: Option<&HttpRequest<'_>>) -> Found<'r> {
         let query = self.asked.and_then(|asked| asked.target.parts().1);
         let caller = self.peer.id();
         find(all, http.map(|http| RouteRequest { caller, http: *http, query }).as_ref())
     }
 
-    /// How many hosts run the service.
+    /// Returns the number of hosts that run the service.
     fn hosts(&self, service: &ServiceName) -> usize {
         let endpoints = self.snapshot.endpoints.get(service);
         let nodes = endpoints.into_iter().flat_map(|of| &of.endpoints).map(|e| &e.node);

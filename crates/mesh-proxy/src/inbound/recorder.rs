@@ -1,4 +1,4 @@
-//! [`Told`]: what is counted and logged of a request at its callee's side, once.
+//! Records the metrics and access log entry of an inbound request, exactly once.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,53 +28,55 @@ use crate::telemetry::response_tracker::{Followed, Hop};
 use crate::upstream::external::Wire;
 use crate::worker::Worker;
 
-/// A request until its answer begins. One that is dropped before has lost its caller, and is told all the same.
+/// Records an inbound request when its response starts. If it is dropped earlier, it records that
+/// the caller went away.
 pub(super) struct Told<'a> {
     pub(super) proxy: &'a Arc<Worker>,
     pub(super) peer: &'a Peer,
     pub(super) service: &'a ServiceName,
-    /// The instance that it was for.
+    /// The instance that the request was for.
     pub(super) instance: &'a String,
     pub(super) asked: &'a Asked,
     pub(super) snapshot: &'a ProxySnapshot,
     pub(super) decided: &'a Result<Decision, Refusal>,
-    /// Bytes of the request, as its head declares.
+    /// The request body size, as declared in the headers.
     pub(super) size: Option<u64>,
-    /// A mirror made it.
+    /// Whether this is a mirrored request.
     pub(super) is_copy: bool,
-    /// It left the mesh.
+    /// Whether the request went to an external service.
     pub(super) is_outside: bool,
     pub(super) began: Instant,
-    /// When the application was asked.
+    /// When the request was sent to the application.
     pub(super) sent: Instant,
     pub(super) traced: Traced,
     pub(super) is_told: bool,
 }
 
-/// What goes on once an answer begins.
+/// The trackers that continue after the response has started.
 pub(super) struct Rest {
-    /// Counts the rest of it, if this side is to.
+    /// Counts the remaining bytes, if this side counts the flow.
     pub(super) weight: Option<Arc<Weight>>,
     pub(super) followed: Option<Box<Followed>>,
-    /// Counts and tells an answer of gRPC by its end.
+    /// Counts and logs a gRPC response by its final status.
     pub(super) ending: Option<Ending>,
-    /// How much of the time was the application's.
+    /// The time spent in the application.
     pub(super) app: Duration,
 }
 
-/// The trace of a request, and the span of this hop if it is recorded.
+/// The trace context of a request, and this hop's span if it is recorded.
 #[derive(Clone, Copy)]
 pub(super) struct Traced(Context, Option<SpanId>);
 
 impl Traced {
-    /// Of a request to `service` with `fields`, which carry it on. Without a `traceparent` it keeps the
-    /// id that the caller's agent `gave` it.
+    /// Starts tracing a request to `service`, and propagates the context in `fields`. A request
+    /// without `traceparent` keeps the id that the caller's agent `gave` it.
     pub(super) fn enter(
         proxy: &Worker, service: &ServiceName, fields: &mut Fields, gave: Option<TraceId>,
     ) -> Self {
         let begin = || Context::begin(gave.unwrap_or_else(|| proxy.ids.trace()), &proxy.ids);
         let context = Context::of(fields).unwrap_or_else(begin);
-        // of callers without an agent; by whatever snapshot, for it decides nothing else
+        // The sampling rate for callers without an agent. Any snapshot will do, because it decides
+        // nothing else.
         let share = || proxy.load().routes.get(service).and_then(|routes| routes.trace);
         let span = proxy.tracer.begin(context, &proxy.ids, share);
         if let Some(span) = span {
@@ -85,7 +87,7 @@ impl Traced {
 }
 
 impl Told<'_> {
-    /// Tells what came of it.
+    /// Records the outcome of the request.
     pub(super) fn tell(&mut self, outcome: &Result<Sent<Wire>, Refusal>) -> Rest {
         self.is_told = true;
         let now = Instant::now();
@@ -108,7 +110,8 @@ impl Told<'_> {
             Answered { status: Some(status), refusal, reason, is_outside: self.is_outside };
         let request = Some((asked.method.as_str(), asked.path()));
         let flow = || Flow::inbound(peer, service.as_str(), request, &answered, self.snapshot);
-        // where its caller has an agent, that one counts what may be tried elsewhere, and what it gave up
+        // If the caller has an agent, that agent counts the requests that may be retried elsewhere
+        // and those that it abandoned.
         let is_open = |why: &Refusal| why.is_unseen() || *why == Refusal::CallerGone;
         let is_theirs = refusal.is_some_and(is_open) && peer.way != Way::Plain;
         let answer = outcome.as_ref().ok().and_then(Sent::answer);
@@ -136,8 +139,8 @@ impl Told<'_> {
         (weight, ending.map(|ending| ending.telling(Held::new(&proxy.recorder, &record, marks))))
     }
 
-    /// Follows it to the end of its answer, if somebody may ask about it: its caller's agent tells what
-    /// was slow, where there is one.
+    /// Tracks the request to the end of its response if it is traced or slow. If the caller has an
+    /// agent, that agent reports slow requests instead.
     fn follow(
         &self, outcome: &Result<Sent<Wire>, Refusal>, (head, app): (Duration, Duration),
     ) -> Option<Box<Followed>> {

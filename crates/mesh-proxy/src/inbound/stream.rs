@@ -1,4 +1,4 @@
-//! Connections of bytes at the callee's side: TCP, and what left HTTP.
+//! Inbound byte streams: TCP connections and upgraded HTTP connections.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -28,11 +28,12 @@ use crate::telemetry::metrics::{OpenGuard, Record, Side};
 use crate::upstream::external::Wire;
 use crate::worker::Worker;
 
-/// How long nothing may move on a connection at the callee's side: no policy lets its caller's agent
-/// wait longer, and that one ends it in time.
+/// The idle timeout of a connection on the inbound side. It exceeds any that policy allows on the
+/// caller's side, so the caller's agent closes first.
 pub(crate) const TAKEN_IDLE: Duration = Duration::from_secs(25 * 3600);
 
-/// Connects to the application on `address`, and sends a PROXY header if a caller is to be `announced`.
+/// Connects to the application at `address`, and sends a PROXY header for the caller `announced`,
+/// if set.
 async fn connect(address: SocketAddr, announced: Option<&Peer>) -> Result<TcpStream, SendError> {
     let mut app = http1::connect(address).await?;
     if let Some(peer) = announced {
@@ -58,7 +59,7 @@ impl Worker {
         }
     }
 
-    /// Decides a TCP connection and connects it to the application.
+    /// Authorizes a TCP connection and connects it to the application.
     pub(crate) async fn take_tcp(
         self: &Arc<Self>, peer: &Peer, service: &ServiceName, target: &Target,
     ) -> Result<Taken, Refusal> {
@@ -116,7 +117,8 @@ impl Worker {
         }
     }
 
-    /// A connection to `app` that was allowed by `rule` and `began` then; `weight` counts its bytes.
+    /// Wraps a connection to `app` that `rule` allowed and that started at `began`. `weight` counts
+    /// its bytes.
     pub(super) fn taken(
         &self, (app, began): (Raw<Wire>, Instant), registered: Registered,
         (peer, service): (&Peer, &ServiceName), (rule, weight): (String, Option<Arc<Weight>>),
@@ -126,8 +128,8 @@ impl Worker {
         Taken { app, registered, began, rule, peer, dst, weight, passage: None, _open: open }
     }
 
-    /// Tells the caller that its exchange left HTTP, and carries what it is from now on: `body` is
-    /// what comes from the caller.
+    /// Sends the 101 response to the caller and starts relaying the upgraded connection. `body` is
+    /// the data from the caller.
     pub(super) fn switch(
         self: &Arc<Self>, mut responder: Responder, body: LinkBody, response: Response<Taken>,
     ) {
@@ -139,15 +141,16 @@ impl Worker {
         }
     }
 
-    /// [`Self::carry`] as a task of its own: the one that decided is large, and this may last.
+    /// Runs `relay_inbound` in its own task, because the task that authorized the stream is large
+    /// and the stream may be long-lived.
     fn carry_apart(self: &Arc<Self>, taken: Taken, mut caller: LinkStream) {
         let proxy = Arc::clone(self);
         self.spawn(async move {
             let ended = proxy.carry(taken, &mut caller).await;
             match ended {
-                // what the application said last still arrives
+                // No reset, so that the application's last bytes still arrive.
                 tcp::Ended::Done | tcp::Ended::Broken => {}
-                // nobody takes it, or nobody may
+                // The remaining data is not being read, or may no longer be delivered.
                 tcp::Ended::Idle | tcp::Ended::Over | tcp::Ended::Closed => {
                     caller.reset(Code::BROKEN);
                 }
@@ -155,17 +158,18 @@ impl Worker {
         });
     }
 
-    /// Copies a connection that was taken, until it ends.
+    /// Relays between the caller and the application until the connection ends.
     pub(crate) fn carry<S>(
         self: &Arc<Self>, mut taken: Taken, caller: &mut S,
     ) -> impl Future<Output = tcp::Ended>
     where
         S: tcp::End,
     {
-        // no `async fn`, which holds its arguments twice
+        // This is not an `async fn`, because that would store its arguments twice.
         let close = taken.registered.close.clone();
         async move {
-            // all of it is held until the end: one that is not registered would not be closed
+            // Capture all of `taken` until the end. Without its registration, a policy change could
+            // not close the stream.
             let taken = &mut taken;
             let weight = taken.weight.take();
             let (copied, ended) =

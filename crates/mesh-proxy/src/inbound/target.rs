@@ -1,4 +1,4 @@
-//! Where a call goes that was allowed.
+//! Picks the destination of an authorized inbound request.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,11 +12,11 @@ use mesh_link::Target;
 use crate::error::Refusal;
 use crate::worker::Worker;
 
-/// Where a call goes that was allowed.
+/// The destination of an authorized inbound request.
 pub(crate) enum Place<'a> {
-    /// To an instance of this host.
+    /// An instance on this host.
     Here(&'a HostedInstance),
-    /// Out of the mesh, to the address of this name.
+    /// An external service, at the address with this name.
     Outside(&'a Outside, &'a str),
 }
 
@@ -29,17 +29,17 @@ pub(crate) fn place<'a>(
     }
 }
 
-/// The instance of `service` on this host that takes the call: the one asked for, or any, that passes
-/// its checks; rather one that is in service.
+/// Returns the local instance of `service` that gets the request: the requested one, or else any.
+/// It must pass its health checks, and one that is not draining is preferred.
 fn local<'a>(
     snapshot: &'a ProxySnapshot, service: &ServiceName, target: &Target,
 ) -> Result<&'a Arc<HostedInstance>, Refusal> {
     let found = if target.instance.is_empty() {
         let find = |health: Health| snapshot.instances_of(service).find(|one| one.health == health);
-        // Who calls one that drains does not know that yet: it still works.
+        // A caller may not know yet that an instance is draining, and the instance still works.
         find(Health::Passing).or_else(|| find(Health::Draining))
     } else {
-        // not looked for among them all: a host may have a thousand
+        // Look it up by id instead of scanning, because a host may have a thousand instances.
         let asked = snapshot.hosted.get(target.instance.as_str());
         let works = |one: &HostedInstance| matches!(one.health, Health::Passing | Health::Draining);
         asked.filter(|one| one.service == *service && works(one))
@@ -54,7 +54,8 @@ fn local<'a>(
 }
 
 impl Worker {
-    /// Closes the connections to `target` of `service` that client connection `owner` of `caller` had.
+    /// Closes the connections to `target` of `service` that were dedicated to client connection
+    /// `owner` of `caller`.
     pub(crate) fn release(
         &self, caller: &Arc<str>, owner: u128, service: &ServiceName, target: &Target,
     ) {
@@ -87,7 +88,7 @@ mod tests {
     use crate::testing::empty;
 
     #[test]
-    fn one_that_drains_is_called_if_nobody_else_is_there() {
+    fn draining_instance_is_used_as_last_resort() {
         use Health::{Critical, Draining, Passing};
         let service: ServiceName = "web".parse().unwrap();
         let cases: &[(&[Health], &str, Option<&str>)] = &[

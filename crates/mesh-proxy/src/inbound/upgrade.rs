@@ -1,4 +1,4 @@
-//! Which of the protocols that a client offers to switch to are offered to the application.
+//! Decides which of a client's upgrade protocols are offered to the application.
 
 use mesh_core::name::ServiceName;
 use mesh_core::resource::{ProxyOptions, is_upgrade_protocol};
@@ -7,7 +7,7 @@ use mesh_http::message::{Fields, name};
 use crate::log_throttle::Throttle;
 use crate::state::config_store::InForce;
 
-/// Has a request with `fields` offer those of the `offered` protocols that `service` allows.
+/// Sets the `Upgrade` header in `fields` to those of the `offered` protocols that `service` allows.
 pub(super) fn offer(fields: &mut Fields, offered: &str, service: &ServiceName, in_force: &InForce) {
     static THROTTLE: Throttle = Throttle::new();
     let inspector = in_force.inspector(service);
@@ -26,8 +26,8 @@ pub(super) fn offer(fields: &mut Fields, offered: &str, service: &ServiceName, i
     }
 }
 
-/// Gives `fields` one `upgrade` for each of the `offered` protocols, so that a rule or route matches
-/// whatever the case and the order. It is spelled as `options` list it, or else in lower case.
+/// Adds one `upgrade` field for each of the `offered` protocols, so that rules and routes match
+/// regardless of case and order. Each is spelled as listed in `options`, or else in lower case.
 pub(crate) fn show_to_policy(fields: &mut Fields, offered: &str, options: &ProxyOptions) {
     fields.remove(name::UPGRADE);
     for protocol in offered.split(',').map(str::trim) {

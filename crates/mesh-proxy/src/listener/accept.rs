@@ -17,17 +17,17 @@ use crate::log_throttle::REFUSAL_SAID_EVERY;
 use crate::state::overload::ACCEPT_PAUSE;
 use crate::worker::Worker;
 
-/// How even the workers' shares of a listener's connections are kept.
+/// How evenly a listener's connections are spread over the workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Share {
-    /// Exactly: each connection carries much.
+    /// Exactly evenly, for connections that each carry a lot of traffic.
     Even,
-    /// Nearly: handing a connection over costs a wake-up of another core.
+    /// Roughly evenly, because moving a connection costs a wake-up on another core.
     Near,
 }
 
 impl Share {
-    /// How many connections more than the least loaded worker one may have.
+    /// Returns how many more connections a worker may have than the least loaded one.
     fn slack(self) -> usize {
         match self {
             Self::Even => 0,
@@ -36,12 +36,12 @@ impl Share {
     }
 }
 
-/// Accepts on every worker until `stop`, each connection as a task of the worker that has least.
-/// At the cap new ones wait in the kernel's backlog. The listener is one open file, whatever the
-/// number of workers.
+/// Accepts connections on every worker until `stop`, and serves each on the least loaded worker. At
+/// the connection limit, new connections wait in the kernel's backlog. All workers share one
+/// listening socket.
 ///
 /// # Errors
-/// If the listener cannot be shared.
+/// Fails if the listener cannot be shared between the workers.
 pub(crate) fn accept<F>(
     workers: &[Arc<Worker>], listener: &std::net::TcpListener, share: Share,
     stop: &CancellationToken,
@@ -53,10 +53,11 @@ where
     accept_at(workers, 0..workers.len(), listener, share, stop, serve)
 }
 
-/// [`accept`] on the workers `at` alone, each of which takes a file and a task; all of them serve.
+/// Like `accept`, but only the workers in `at` accept, because each of them needs a file descriptor
+/// and a task. All workers still serve the connections.
 ///
 /// # Errors
-/// If the listener cannot be shared.
+/// Fails if the listener cannot be shared between the workers.
 pub(crate) fn accept_at<F>(
     workers: &[Arc<Worker>], at: Range<usize>, listener: &std::net::TcpListener, share: Share,
     stop: &CancellationToken,
@@ -69,7 +70,7 @@ where
     let max = first.limits.connections_max;
     let (places, said) = (Arc::new(Semaphore::new(max)), Arc::new(Mutex::new(None)));
     let open: Arc<[AtomicUsize]> = workers.iter().map(|_| AtomicUsize::new(0)).collect();
-    // all of them first: one that began would go on though the others cannot
+    // Duplicate all descriptors first, so that no loop is left running if a later one fails.
     let files = at.clone().map(|_| listener.try_clone()).collect::<io::Result<Vec<_>>>()?;
     let accepting = workers.iter().enumerate().take(at.end).skip(at.start);
     for ((here, worker), listener) in accepting.zip(files) {
@@ -84,7 +85,7 @@ where
         };
         let (stop, serve) = (stop.clone(), serve.clone());
         worker.spawn_accepting(async move {
-            // here, so that it is this worker's runtime that waits for it
+            // Register the listener here, so that this worker's runtime polls it.
             match TcpListener::from_std(listener) {
                 Ok(listener) => accepting.run(&listener, &stop, serve).await,
                 Err(error) => tracing::error!(%error, "cannot listen"),
@@ -94,18 +95,18 @@ where
     Ok(())
 }
 
-/// One worker's loop of one listener.
+/// One worker's accept loop for one listener.
 struct Accepting {
     workers: Vec<Arc<Worker>>,
-    /// Which of them this is.
+    /// The index of this worker.
     here: usize,
-    /// Connections of this listener open on each.
+    /// The number of this listener's connections that are open on each worker.
     open: Arc<[AtomicUsize]>,
     share: Share,
     places: Arc<Semaphore>,
-    /// How many places there are.
+    /// The connection limit.
     max: usize,
-    /// When it was last said that none was left.
+    /// When reaching the limit was last logged.
     said: Arc<Mutex<Option<Instant>>>,
 }
 
@@ -140,11 +141,12 @@ impl Accepting {
         }
     }
 
-    /// A place for one more connection. Those that come while there is none look as if they were
-    /// open to who made them, so that only this log says what is wrong.
+    /// Acquires a permit for one more connection. Clients that connect while there is none see an
+    /// established connection, so this warning is the only sign of the problem.
     async fn place(&self, listener: &TcpListener) -> Result<OwnedSemaphorePermit, AcquireError> {
         let taken: usize = self.open.iter().map(|open| open.load(Ordering::Relaxed)).sum();
-        // other workers may each hold a place for what they will accept
+        // Count open connections rather than permits, because each worker may hold one for its next
+        // accept.
         if taken >= self.max && is_due(&self.said, Instant::now()) {
             let (at, max) = (listener.local_addr().ok(), self.max);
             tracing::warn!(?at, max, "limits.connections is reached: new connections wait");
@@ -157,7 +159,7 @@ impl Accepting {
         choose(open, self.here, self.share.slack())
     }
 
-    /// Serves the connection as a task of worker `at`.
+    /// Serves the connection in a task on worker `at`.
     fn deal<F>(
         &self, at: usize, stream: TcpStream, from: SocketAddr, counted: Counted,
         serve: impl Fn(Arc<Worker>, TcpStream, SocketAddr) -> F + Send + 'static,
@@ -166,7 +168,7 @@ impl Accepting {
     {
         let worker = Arc::clone(&self.workers[at]);
         if at == self.here {
-            // boxed, or the task would hold its place once more at each step on the way in
+            // Boxed, because each enclosing future would otherwise store its state again.
             let serving = Box::pin(serve(Arc::clone(&worker), stream, from));
             worker.spawn(async move {
                 serving.await;
@@ -194,7 +196,7 @@ impl Accepting {
     }
 }
 
-/// Whether to say again what was last `said` so long ago; if so it is said now.
+/// Returns whether enough time has passed since `said` to log again, and if so updates it.
 fn is_due(said: &Mutex<Option<Instant>>, now: Instant) -> bool {
     let mut said = said.lock().unwrap_or_else(PoisonError::into_inner);
     let is_due = said.is_none_or(|last| now.duration_since(last) >= REFUSAL_SAID_EVERY);
@@ -204,8 +206,8 @@ fn is_due(said: &Mutex<Option<Instant>>, now: Instant) -> bool {
     is_due
 }
 
-/// The worker for a connection that was accepted at `here`: that one, unless it has over `slack`
-/// more than the one that has least.
+/// Chooses the worker for a connection accepted on `here`. It stays there unless that worker has
+/// over `slack` more connections than the least loaded one.
 fn choose(mut open: impl Iterator<Item = usize> + Clone, here: usize, slack: usize) -> usize {
     let least = open.clone().enumerate().min_by_key(|(_, open)| *open);
     let mine = open.nth(here).unwrap_or(0);
@@ -215,7 +217,7 @@ fn choose(mut open: impl Iterator<Item = usize> + Clone, here: usize, slack: usi
     }
 }
 
-/// A connection counted for its worker, and its place under the cap, until dropped.
+/// Counts a connection for its worker and holds its permit until dropped.
 struct Counted {
     open: Arc<[AtomicUsize]>,
     at: usize,
@@ -242,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn that_no_place_is_left_is_said_at_once_and_then_seldom() {
+    fn connection_limit_warning_is_throttled() {
         let (said, began) = (Mutex::new(None), Instant::now());
         assert!(is_due(&said, began));
         assert!(!is_due(&said, began + REFUSAL_SAID_EVERY / 2));
@@ -250,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_stays_where_it_was_accepted_unless_that_is_uneven() {
+    fn connection_stays_on_accepting_worker_unless_unbalanced() {
         let cases: &[(&str, &[usize], usize, Share, usize)] = &[
             ("alone", &[7], 0, Share::Even, 0),
             ("all alike", &[3, 3, 3], 1, Share::Even, 1),

@@ -11,10 +11,10 @@ use crate::connection::tracker::Check;
 use crate::outbound::serve_by_host;
 use crate::worker::Worker;
 
-/// Serves the Host-routed listener until the proxy closes.
+/// Serves the Host-routed listener until the proxy shuts down.
 ///
 /// # Errors
-/// If the listener cannot be shared.
+/// Fails if the listener cannot be shared between the workers.
 pub(crate) fn serve_http_listener(
     workers: &[Arc<Worker>], listener: &TcpListener,
 ) -> io::Result<()> {

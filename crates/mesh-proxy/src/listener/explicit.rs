@@ -1,4 +1,4 @@
-//! The explicit ports: opened once, and kept while wanted.
+//! Explicit per-upstream ports. Each is bound once and stays open for as long as it is configured.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -21,19 +21,19 @@ use crate::outbound;
 use crate::outbound::Upstream;
 use crate::worker::Worker;
 
-/// After this a port that could not be bound is tried again.
+/// The delay before retrying a failed bind.
 pub(crate) const REBIND_PAUSE: Duration = Duration::from_secs(5);
 
 /// An explicit port, and whether it is bound.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct ListenerState {
-    /// Where it listens.
+    /// The listen address.
     pub address: SocketAddr,
     /// The instance whose file declares it.
     pub instance: InstanceId,
-    /// The service called through it.
+    /// The destination service.
     pub service: ServiceName,
-    /// Why it is not bound, if it is not.
+    /// The reason the port is not bound, if it is not.
     pub error: Option<String>,
 }
 
@@ -43,7 +43,7 @@ struct Running {
     socket: Listening<TcpListener>,
 }
 
-/// Keeps the explicit ports as the snapshot has them, until the proxy ends.
+/// Keeps the explicit ports in sync with the snapshot until the proxy stops.
 pub(crate) async fn follow(
     workers: Arc<[Arc<Worker>]>, listeners: Listeners, states: watch::Sender<Vec<ListenerState>>,
 ) {
@@ -70,7 +70,7 @@ pub(crate) async fn follow(
     }
 }
 
-/// Starts and stops listeners; says whether one could not be bound.
+/// Starts and stops listeners. Returns whether any port could not be bound.
 fn reconcile(
     workers: &[Arc<Worker>], listeners: &Listeners, running: &mut BTreeMap<SocketAddr, Running>,
     states: &watch::Sender<Vec<ListenerState>>,
@@ -82,7 +82,7 @@ fn reconcile(
         .into_iter()
         .partition(|(address, running)| is_as_wanted(address, running));
     *running = kept;
-    // a port that somebody else uses from now on stays open meanwhile
+    // A port that is being reassigned stays open in the meantime.
     let mut free = BTreeMap::new();
     for (address, Running { stop, socket, .. }) in other {
         stop.cancel();
@@ -115,7 +115,8 @@ fn reconcile(
     failed
 }
 
-/// The explicit ports of the snapshot; of two claims on one port the first by instance name holds.
+/// Returns the explicit ports in the snapshot. If two instances claim one port, the first by name
+/// wins.
 fn wanted(snapshot: &ProxySnapshot) -> BTreeMap<SocketAddr, Upstream> {
     let mut wanted = BTreeMap::new();
     for instance in snapshot.hosted.values() {

@@ -1,4 +1,4 @@
-//! The inbound port: its connections, from being accepted to the streams that they bring.
+//! The inbound mTLS listener: accepts connections and the streams that they carry.
 
 pub(crate) mod client_hello;
 pub(crate) mod handshake;
@@ -28,8 +28,8 @@ use crate::upstream::pool;
 use crate::worker::Worker;
 use crate::worker::task_pool::Job;
 
-/// The TLS side of the inbound port: TLS 1.3, a service's or node's certificate required, our
-/// identity by the service asked for, or that of the node.
+/// Builds the TLS acceptor of the inbound port. It requires TLS 1.3 and a service or node
+/// certificate, and presents the identity of the requested service or of the node.
 pub(crate) fn acceptor(identities: &Arc<Identities>) -> Result<TlsAcceptor, TlsError> {
     let known = Arc::clone(identities);
     let find = move |sni: &str| {
@@ -50,10 +50,10 @@ pub(crate) fn acceptor(identities: &Arc<Identities>) -> Result<TlsAcceptor, TlsE
     Ok(TlsAcceptor::from(config))
 }
 
-/// Serves other agents until the proxy closes.
+/// Serves other agents until the proxy shuts down.
 ///
 /// # Errors
-/// If the listener cannot be shared.
+/// Fails if the listener cannot be shared between the workers.
 pub(crate) fn serve(
     workers: &[Arc<Worker>], listener: &TcpListener, acceptor: TlsAcceptor,
 ) -> io::Result<()> {
@@ -73,7 +73,7 @@ async fn serve_connection(
         tracing::debug!(%from, %error, "connection ended before its handshake");
         return;
     }
-    // boxed, so that a connection does not hold its place for good
+    // Boxed, so that the connection does not hold the handshake's memory for its whole life.
     let Some(entered) = Box::pin(door.enter(&proxy, stream, from)).await else { return };
     let Entered { secured, name, peer } = entered;
     if let Secured::Plain(tls) = &secured
@@ -87,7 +87,7 @@ async fn serve_connection(
         .as_deref()
         .and_then(|name| identity::parse_server_name(&host.trust_domain, name))
         .filter(|(_, datacenter)| *datacenter == host.datacenter);
-    // boxed, so that none holds the others' places
+    // Boxed, so that no branch pays for the memory of the others.
     match (secured, asked, peer) {
         (Secured::Plain(tls), _, Some(peer)) if name.as_deref() == Some(identity::MESH_NAME) => {
             Box::pin(metrics_endpoint::serve(
@@ -112,14 +112,14 @@ async fn serve_connection(
     }
 }
 
-/// Serves one link: its driver and its streams, until it ends, its peer is revoked, or a
-/// certificate of either side ends.
+/// Runs the driver and serves the streams of one link until it closes, its peer is revoked, or
+/// either side's certificate expires.
 async fn serve_link(
     proxy: Arc<Worker>, tls: Session<TcpStream>, peer: Peer, service: ServiceName,
     registered: Registered,
 ) {
     registered.becomes(Check::Link(Arc::clone(&peer)));
-    // after it is registered: what is revoked from now on closes it
+    // Check after registering, so that any later revocation closes the link.
     if proxy.identities.trust().is_revoked(&peer.identity) {
         return;
     }
@@ -152,7 +152,7 @@ async fn serve_link(
 async fn accept_streams(proxy: Arc<Worker>, server: LinkServer, peer: Peer, service: ServiceName) {
     while let Some(mut incoming) = server.accept().await {
         if !proxy.gate.takes_calls() {
-            // its caller may try another host
+            // The caller may retry on another host.
             incoming.responder.reset(Refusal::Shed.link_code());
             continue;
         }

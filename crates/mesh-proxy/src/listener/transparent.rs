@@ -1,5 +1,6 @@
-//! Connections that the packet filter brings here though their callers dialled another address: to
-//! the service of the mesh that is there, as any other call of it, or else to the address itself.
+//! The transparent listener, for connections that nftables redirects to the agent. If a mesh
+//! service is at the original destination, the connection is handled like any other for that
+//! service. Otherwise it is passed through to that address.
 
 mod addresses;
 
@@ -30,48 +31,49 @@ use crate::tcp;
 use crate::telemetry::metrics::{Record, Side};
 use crate::worker::Worker;
 
-/// Connections carried at once to addresses where no service of the mesh is.
+/// Maximum concurrent passthrough connections to addresses outside the mesh.
 const PASSED_MAX: usize = 4_096;
 
-/// For one of them to be made.
+/// The connect timeout of a passthrough connection.
 const PASSED_CONNECT: Duration = Duration::from_secs(15);
 
-/// After this without a byte it ends: long, for its ends know nothing of an agent between them.
+/// The idle timeout of a passthrough connection. It is long because neither end knows about the
+/// agent.
 const PASSED_IDLE: Duration = Duration::from_secs(24 * 3600);
 
-/// What stands for the callee, in logs and metrics, of a connection that leaves the mesh as it is. No
-/// service can have this name.
+/// The destination name, in logs and metrics, of a connection that is passed through. No service
+/// can have this name.
 const OUTSIDE: &str = "(outside)";
 
-/// Where redirected connections arrive.
+/// The listening sockets for redirected connections.
 #[derive(Debug)]
 pub(crate) struct Door {
     listeners: Vec<Listening<TcpListener>>,
-    /// The port of the first.
+    /// The port of the first listener.
     first: u16,
     hall: Hall,
 }
 
-/// What its connections share.
+/// The state shared by all redirected connections.
 #[derive(Debug)]
 struct Hall {
     addresses: Addresses,
-    /// Whether connections to others than services go on.
+    /// Whether connections to addresses outside the mesh are passed through.
     passes: bool,
-    /// Places of those that do.
+    /// Limits the number of passthrough connections.
     places: Arc<Semaphore>,
-    /// The user whom this process runs as.
+    /// The user id of this process.
     own: u32,
-    /// Where this process connects to see whether it is brought here.
+    /// The address that this process probes to detect the redirect rule.
     sign: SocketAddr,
 }
 
 impl Door {
-    /// Listens on the address and the [ports after it](intercept::PORTS), and on the same ports of ::1
-    /// if the host has that.
+    /// Listens on the configured port and those after it, `intercept::PORTS` in total, and on the
+    /// same ports of ::1 if the host has IPv6.
     ///
     /// # Errors
-    /// [`ProxyError::Bind`]
+    /// Returns `ProxyError::Bind` if a port cannot be bound.
     pub(crate) fn open(redirected: Redirected, sockets: &Listeners) -> Result<Self, ProxyError> {
         let Redirected { address, passes } = redirected;
         let ports = intercept::ports_from(address.port()).unwrap_or(Ports::USUAL);
@@ -81,7 +83,8 @@ impl Door {
                 let address = SocketAddr::new(ip, port);
                 match sockets.tcp(address) {
                     Ok(listener) => listeners.push(listener),
-                    // what is redirected there would be another program's to read
+                    // Otherwise another program could read the traffic that is redirected to this
+                    // port.
                     Err(source) if ip.is_ipv4() || source.kind() == io::ErrorKind::AddrInUse => {
                         let (purpose, key) = ("redirected connections", "intercept");
                         return Err(ProxyError::Bind { address, purpose, key, source });
@@ -103,10 +106,11 @@ impl Door {
         Ok(Self { listeners, first: ports.first(), hall })
     }
 
-    /// Serves what arrives until the proxy closes. The listeners are the caller's to keep.
+    /// Serves connections until the proxy shuts down. The caller must keep the returned listeners
+    /// alive.
     ///
     /// # Errors
-    /// If a listener cannot be shared.
+    /// Fails if a listener cannot be shared between the workers.
     pub(crate) fn serve(self, workers: &[Arc<Worker>]) -> io::Result<Vec<Listening<TcpListener>>> {
         let hall = Arc::new(self.hall);
         for (number, listener) in self.listeners.iter().enumerate() {
@@ -116,7 +120,7 @@ impl Door {
                 let hall = Arc::clone(&hall);
                 opened(Box::pin(async move { hall.serve(proxy, stream, registered).await }))
             };
-            // the kernel takes the first that is free, which is nearly always the first of all
+            // The kernel picks the first free port, which is almost always the very first.
             let at = match listener.local_addr()?.port() == self.first {
                 true => 0..workers.len(),
                 false => number % workers.len()..number % workers.len() + 1,
@@ -128,18 +132,18 @@ impl Door {
     }
 }
 
-/// Why a connection is closed at once.
+/// The reason a redirected connection is closed immediately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stray {
-    /// It was not redirected: somebody dialled the listener itself.
+    /// The client connected to the listener directly, without being redirected.
     Direct,
-    /// It is this agent's own, and would come back for ever.
+    /// The connection is the agent's own and would loop forever.
     Own,
-    /// It is for a name of the mesh that no service has, at least on this port.
+    /// The destination is a virtual IP that belongs to no service, at least on this port.
     Name,
-    /// No service is at the address, and others are refused.
+    /// No service is at the destination, and passthrough is disabled.
     Outside,
-    /// Too many go on to other addresses already.
+    /// The limit on passthrough connections is reached.
     Crowded,
 }
 
@@ -179,7 +183,7 @@ impl Hall {
         if dialled == self.sign {
             return Serving(Box::pin(std::future::ready(())));
         }
-        // before a byte is read, and before anything is waited for
+        // Identify the caller before reading or waiting for anything.
         let caller = proxy.callers.identify_redirected_inline(&stream, dialled);
         if matches!(caller, Caller::Other { uid } if uid == self.own) {
             return refuse(&proxy, &stream, Some(dialled), Stray::Own);
@@ -188,7 +192,7 @@ impl Hall {
             let source = proxy.told(proxy.source_of(caller, None));
             return serve_target(proxy, stream, source, target, registered).await;
         }
-        // it would only come back
+        // Passing it through would only redirect it back here.
         if Net::NAMES.contains(dialled.ip()) {
             return refuse(&proxy, &stream, Some(dialled), Stray::Name);
         }
@@ -207,7 +211,7 @@ impl Hall {
     }
 }
 
-/// Where the caller believes to be connected to; `None` if that is the listener itself.
+/// Returns the connection's original destination, or `None` if that is the listener itself.
 fn dialled(stream: &TcpStream) -> Option<SocketAddr> {
     let own = stream.local_addr().ok()?;
     let dialled = original_dst(stream).ok().flatten()?;
@@ -240,14 +244,14 @@ fn refuse(proxy: &Worker, stream: &TcpStream, to: Option<SocketAddr>, why: Stray
         took: Duration::ZERO,
         sizes: Sizes::default(),
     });
-    // who only looks whether somebody listens here sees an orderly end
+    // A client that only checks whether the port is open gets an orderly close instead of a reset.
     if why != Stray::Direct {
         stream.abort();
     }
     Serving(Box::pin(std::future::ready(())))
 }
 
-/// Carries a connection to where it was going.
+/// Relays a connection to its original destination.
 async fn pass(
     proxy: Arc<Worker>, mut caller: TcpStream, dialled: SocketAddr, src: String,
     (_place, registered): (OwnedSemaphorePermit, Registered),
@@ -279,8 +283,8 @@ async fn pass(
     });
 }
 
-/// Connects to where `caller` was going. Both ends are watched by the kernel, for a connection may be
-/// silent for long.
+/// Connects to the original destination of `caller`. Enables TCP keepalive on both sides, because
+/// the connection may be idle for a long time.
 async fn connect(caller: &TcpStream, dialled: SocketAddr) -> io::Result<TcpStream> {
     let connecting = timeout(PASSED_CONNECT, TcpStream::connect(dialled));
     let callee = connecting.await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;

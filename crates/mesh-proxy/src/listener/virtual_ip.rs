@@ -1,12 +1,13 @@
-//! Listeners at the services' own addresses, for who calls them by name.
+//! Listeners on service virtual IPs, for clients that connect by DNS name.
 //!
-//! A listener keeps every process off its port that would listen there on all addresses, as many
-//! applications do. So a port of one of this host's own instances is only taken while that listens: if
-//! it does on all addresses, the port cannot be had, and if not, neither is in the other's way. A port
-//! that another program was found on is left to it for a while after the next start, for it may come
-//! up later than the agent. And the operator can name ports.
+//! A listener blocks other processes from binding the same port on all addresses, which many
+//! applications do. The port of a local instance is therefore only bound while that instance is
+//! listening. If it listens on all addresses, the bind fails; otherwise the two do not conflict. A
+//! port that another program was seen using stays free for a while after the next start, because
+//! that program may start later than the agent. Operators can also exclude ports.
 //!
-//! None is needed where a rule of the packet filter brings all calls by name here.
+//! No listeners are needed if an nftables rule redirects all connections to virtual IPs to the
+//! agent.
 
 mod listening;
 mod rule;
@@ -35,46 +36,48 @@ use crate::listener::explicit::REBIND_PAUSE;
 use crate::outbound;
 use crate::worker::Worker;
 
-/// Listeners at services' own addresses, each with a file and a task.
+/// Maximum number of listeners on service virtual IPs. Each takes a file descriptor and a task.
 const NAMED_LISTENERS_MAX: usize = 2_000;
 
-/// How long changes are let come together before they are looked through for those.
+/// How long changes are batched before those listeners are reconciled.
 const NAMED_SETTLE: Duration = Duration::from_millis(100);
 
-/// How long after its start an agent leaves ports free there that others were found on before.
+/// How long after startup the agent leaves free the virtual IP ports that other programs used
+/// before.
 const OTHERS_FIRST: Duration = Duration::from_secs(300);
 
-/// Ports of one service there.
+/// Maximum number of virtual IP ports per service.
 const NAMED_PORTS_MAX: usize = 16;
 
-/// Which services are called by name on this host, and what is not to be taken for that.
+/// Which services need listeners on their virtual IPs, and which ports must stay free.
 #[derive(Clone, Debug)]
 pub struct Named {
-    /// The services.
+    /// The services that local clients call by name.
     pub services: watch::Receiver<BTreeSet<ServiceName>>,
-    /// Ports that are left to other programs of this host.
+    /// Ports that are reserved for other programs on this host.
     pub left: BTreeSet<u16>,
-    /// Ports that other programs were found on, now or before this process: kept up to date.
+    /// Ports that other programs have been seen using, by this process or an earlier one. The proxy
+    /// keeps this set up to date.
     pub others: watch::Sender<BTreeSet<u16>>,
-    /// The first port on which redirected connections arrive, if any do.
+    /// The first port of the transparent listener, if there is one.
     pub redirected: Option<u16>,
 }
 
-/// What listens for one service at its own address.
+/// The state of the listeners on one service's virtual IP.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NameState {
-    /// The address.
+    /// The virtual IP.
     pub address: Ipv4Addr,
-    /// The ports that are open there.
+    /// The ports that are open.
     pub ports: Vec<u16>,
-    /// Which ports are not, and why.
+    /// Which ports are not open, and why.
     pub problem: Option<String>,
 }
 
-/// The same of all that are called by name and exist.
+/// The listener state of every existing service that is called by name.
 pub type NameStates = Arc<BTreeMap<ServiceName, NameState>>;
 
-/// Keeps the listeners as the snapshot and `named` have them, until the proxy ends.
+/// Keeps the listeners in sync with the snapshot and `named` until the proxy stops.
 pub(crate) async fn follow(
     workers: Arc<[Arc<Worker>]>, sockets: Listeners, mut named: Named,
     states: watch::Sender<NameStates>,
@@ -93,7 +96,7 @@ pub(crate) async fn follow(
         let snapshot = proxy.load();
         let wanted = ports.of(&snapshot, &services);
         let is_settled = listeners.has_all(&wanted) && !listeners.stands_in_the_way(&snapshot);
-        // looked for at all times: it frees ports that others may want
+        // Always probe for the rule, because it frees ports that other programs may want.
         listeners.redirected = match named.redirected {
             Some(first) => rule::is_in_force(sign(first)).await,
             None => false,
@@ -103,7 +106,7 @@ pub(crate) async fn follow(
             false => in_use(listeners.places()).await,
         };
         let mut kept = kept(&snapshot, &named.left, &in_use);
-        // programs that are started anew find their ports free
+        // Keep these ports free, so that restarting programs can bind them again.
         for port in named.others.borrow().iter() {
             let had = last_had.entry(*port).or_insert_with(Instant::now);
             if in_use.contains(port) {
@@ -116,15 +119,15 @@ pub(crate) async fn follow(
         let next = listeners.reconcile(&wanted, &kept);
         listeners.tell_others(&named.others);
         tell(&states, next);
-        // Cancel safe: nothing is taken.
+        // Cancel safe: no branch consumes anything.
         let is_gone = tokio::select! {
             changed = changed.changed() => {
-                // in a large mesh something changes all the time
+                // Debounce, because in a large mesh something changes all the time.
                 let settled = tokio::time::sleep(NAMED_SETTLE);
                 changed.is_err() || proxy.closing.run_until_cancelled(settled).await.is_none()
             }
             changed = named.services.changed() => changed.is_err(),
-            // what failed may do now, and what was left may be free to take
+            // A failed bind may succeed now, and a reserved port may have become available.
             _ = again.tick(), if named.redirected.is_some() || !listeners.has_all(&wanted) => false,
             () = proxy.closing.cancelled() => true,
         };
@@ -134,7 +137,8 @@ pub(crate) async fn follow(
     }
 }
 
-/// The ports on which others listen than `own`; none if that cannot be told.
+/// Returns the ports that have listeners other than `own`, or an empty set if that cannot be
+/// determined.
 async fn in_use(own: BTreeSet<SocketAddrV4>) -> BTreeSet<u16> {
     match tokio::task::spawn_blocking(move || listening::ports(&own)).await {
         Ok(Ok(ports)) => ports,
@@ -142,12 +146,12 @@ async fn in_use(own: BTreeSet<SocketAddrV4>) -> BTreeSet<u16> {
             tracing::warn!(%error, "cannot tell who listens on this host");
             BTreeSet::new()
         }
-        // a panic, which has been said
+        // The task panicked, which has already been logged.
         Err(_) => BTreeSet::new(),
     }
 }
 
-/// Publishes `next`, and logs what is newly wrong.
+/// Publishes `next` and logs any new problems.
 fn tell(states: &watch::Sender<NameStates>, next: BTreeMap<ServiceName, NameState>) {
     states.send_if_modified(|states| {
         if **states == next {
@@ -164,7 +168,8 @@ fn tell(states: &watch::Sender<NameStates>, next: BTreeMap<ServiceName, NameStat
     });
 }
 
-/// Ports that are not taken now, and for whom they are kept free.
+/// Returns the ports that must not be bound at present, each with a description of who it is
+/// reserved for.
 fn kept(
     snapshot: &ProxySnapshot, left: &BTreeSet<u16>, in_use: &BTreeSet<u16>,
 ) -> BTreeMap<u16, String> {
@@ -175,11 +180,11 @@ fn kept(
     own.chain(left).collect()
 }
 
-/// Where services are to be reached.
+/// The virtual IP and ports of each service.
 type Wanted = BTreeMap<ServiceName, (Ipv4Addr, Vec<u16>)>;
 
-/// The ports of services. What did not change is not looked through again: a service may have
-/// thousands of endpoints, and some service changes all the time.
+/// Caches the ports of each service. Unchanged services are not scanned again, because a service
+/// may have thousands of endpoints and some service is always changing.
 #[derive(Default)]
 struct Ports(BTreeMap<ServiceName, Seen>);
 
@@ -190,7 +195,7 @@ struct Seen {
 }
 
 impl Ports {
-    /// Where each of `services` is to be reached that exists.
+    /// Returns the virtual IP and ports of each of `services` that exists.
     fn of(&mut self, snapshot: &ProxySnapshot, services: &BTreeSet<ServiceName>) -> Wanted {
         let mut before = std::mem::take(&mut self.0);
         for service in services {
@@ -213,7 +218,8 @@ impl Ports {
     }
 }
 
-/// 80 for HTTP, then the ports of its instances, or of the hosts outside, in order.
+/// Returns a service's ports: 80 if it speaks HTTP, then the ports of its instances or external
+/// hosts in ascending order.
 pub(crate) fn ports(endpoints: &ServiceEndpoints, routes: &ServiceRoutes) -> Vec<u16> {
     let http = routes.protocol.is_some_and(|protocol| protocol.is_http()).then_some(HTTP);
     let outside = routes.outside.iter().flat_map(|outside| &outside.hosts);
@@ -233,9 +239,9 @@ struct Doors {
     workers: Arc<[Arc<Worker>]>,
     sockets: Listeners,
     running: BTreeMap<SocketAddrV4, Running>,
-    /// Ports that could not be had, for other programs have them.
+    /// Ports that could not be bound because other programs use them.
     taken: BTreeSet<u16>,
-    /// Whether calls arrive without them.
+    /// Whether nftables redirects the connections, which makes listeners unnecessary.
     redirected: bool,
 }
 
@@ -245,7 +251,7 @@ struct Running {
 }
 
 impl Doors {
-    /// Whether all of `wanted` is open.
+    /// Returns whether every address in `wanted` has a listener.
     fn has_all(&self, wanted: &Wanted) -> bool {
         places(wanted).all(|place| self.running.contains_key(&place))
     }
@@ -254,20 +260,20 @@ impl Doors {
         self.running.keys().copied().collect()
     }
 
-    /// Whether one is open on the port of an instance of this host, which may be about to listen there.
+    /// Returns whether a listener uses the port of a local instance, which may be about to bind it.
     fn stands_in_the_way(&self, snapshot: &ProxySnapshot) -> bool {
         let own: BTreeSet<u16> = snapshot.hosted.values().map(|own| own.address.port()).collect();
         self.running.keys().any(|place| own.contains(&place.port()))
     }
 
-    /// Starts and stops listeners; says what is open then.
+    /// Starts and stops listeners, and returns the resulting state.
     fn reconcile(
         &mut self, wanted: &Wanted, kept: &BTreeMap<u16, String>,
     ) -> BTreeMap<ServiceName, NameState> {
-        // the rule leaves SSH alone
+        // The rule does not redirect SSH.
         let redirected = self.redirected;
         let comes_alone = |port: u16| redirected && port != SSH_PORT;
-        // an address is one service's for ever, so only ports come and go
+        // A virtual IP always belongs to the same service, so only the ports change.
         let places: BTreeSet<SocketAddrV4> = places(wanted).collect();
         self.running.retain(|place, running| {
             let is_needed = !kept.contains_key(&place.port()) && !comes_alone(place.port());
@@ -298,7 +304,7 @@ impl Doors {
         states
     }
 
-    /// Listens at `place` for `service`, unless that is done already, or the port is kept for another.
+    /// Listens on `place` for `service`, unless a listener exists already or the port is reserved.
     fn open(
         &mut self, place: SocketAddrV4, service: &ServiceName, kept: Option<&String>,
     ) -> Result<(), String> {
@@ -322,7 +328,8 @@ impl Doors {
         Ok(())
     }
 
-    /// Adds to `others` the ports that are theirs, and takes out those that are not.
+    /// Adds the ports that other programs use to `others`, and removes those that the proxy has
+    /// bound.
     fn tell_others(&self, others: &watch::Sender<BTreeSet<u16>>) {
         let ours: BTreeSet<u16> = self.running.keys().map(SocketAddrV4::port).collect();
         others.send_if_modified(|others| {
@@ -358,11 +365,11 @@ fn start(
         let registered = proxy.connections.register(Check::Opening);
         outbound::serve_named(proxy, stream, service.clone(), registered)
     };
-    // of so many listeners each has one worker that accepts
+    // There can be many of these listeners, so only one worker accepts on each.
     let at = place.ip().to_bits() as usize % workers.len();
     accept::accept_at(workers, at..at + 1, &socket, Share::Near, &stop, serve)?;
     Ok(Running { stop, _socket: socket })
 }
 
-/// Where HTTP is expected.
+/// The default HTTP port.
 const HTTP: u16 = 80;

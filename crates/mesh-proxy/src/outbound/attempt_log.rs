@@ -1,4 +1,4 @@
-//! [`Tries`]: what a call went through on its way, for who looks at it later.
+//! Records the attempts of a request and their timings, for logs, traces and the slow-request list.
 
 use std::time::Duration;
 
@@ -12,21 +12,21 @@ use crate::error::Refusal;
 use crate::telemetry::flags::Marks;
 use crate::upstream::endpoints::Times;
 
-/// The tries of one call.
+/// The attempts of one request.
 #[derive(Debug, Default)]
 pub(super) struct Tries {
-    /// The endpoint of the last one.
+    /// The endpoint of the last attempt.
     pub(super) upstream: Option<Upstream>,
-    /// How long it waited for a place among the calls of this host.
+    /// The time spent waiting for a concurrency permit.
     pub(super) waited: Duration,
-    /// What was done about endpoints that are slow or fail.
+    /// Flags for retries, hedging and ejections.
     pub(super) marks: Marks,
-    /// Those that another one followed. Policy bounds them.
+    /// The attempts that were retried. Policy limits their number.
     again: Vec<(Instant, Outcome, Upstream)>,
 }
 
 impl Tries {
-    /// The last one came to `outcome`, and there is to be another.
+    /// Records that the last attempt ended with `outcome` and will be retried.
     pub(super) fn again(&mut self, outcome: Outcome) {
         self.marks.add(Marks::RETRIED);
         if let Some(Upstream(node, instance)) = &self.upstream {
@@ -35,7 +35,7 @@ impl Tries {
         }
     }
 
-    /// Those that another one followed, of a call that `began` then.
+    /// Returns the attempts that were retried, with times relative to `began`.
     pub(super) fn retried(&self, began: Instant) -> Vec<Retried> {
         let told =
             |(at, outcome, Upstream(node, instance)): &(Instant, Outcome, Upstream)| Retried {
@@ -46,8 +46,9 @@ impl Tries {
         self.again.iter().map(told).collect()
     }
 
-    /// Where the time of a call went whose answer began after `head`: that of its last try by its
-    /// `times`, if an endpoint answered; if not, `refusal` says what it was lost to.
+    /// Breaks down `head`, the time until the response headers, by stage. `times` holds the timings
+    /// of the last attempt if an endpoint responded. Otherwise `refusal` determines which stage
+    /// gets the time.
     pub(super) fn stages(
         &self, head: Duration, times: Option<Times>, refusal: Option<&Refusal>,
     ) -> Stages {
@@ -59,7 +60,7 @@ impl Tries {
             let lost_to = match refusal {
                 _ if !is_first => &mut stages.tries_us,
                 Some(Refusal::Connect(_)) => &mut stages.connect_us,
-                // an answer that never came: nobody else is known to have taken so long
+                // No response arrived, and nothing else is known to have taken the time.
                 Some(Refusal::Timeout { .. } | Refusal::Broken(_) | Refusal::CallerGone) => {
                     &mut stages.app_us
                 }
@@ -92,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn stages_add_up_to_all_of_the_time() {
+    fn stages_add_up_to_total_time() {
         let us = Duration::from_micros;
         let times =
             |connect, took, app| Some(Times { connect: us(connect), took: us(took), app: us(app) });

@@ -1,4 +1,4 @@
-//! Connections of bytes: to one endpoint after the other, as policy has it.
+//! Opens outbound TCP connections, trying one endpoint after another as policy allows.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -28,52 +28,52 @@ use crate::upstream::pool::LinkKey;
 use crate::upstream::resilience::Place;
 use crate::worker::Worker;
 
-/// A connection that was made.
+/// An established upstream connection.
 pub(super) struct Connected {
     pub(super) carried: Carried,
-    /// Where it goes, for the log.
+    /// The endpoint's name, for the access log.
     pub(super) endpoint: String,
     pub(super) flight: InFlight,
-    /// Its place among the connections that policy counts, until it ends.
+    /// The concurrency permit, held until the connection ends.
     pub(super) place: Option<Place>,
-    /// What policy did on its way.
+    /// The policy actions that were applied.
     pub(super) marks: Marks,
-    /// The service that took it in place of the one it was for.
+    /// The fallback service that accepted the connection, if any.
     pub(super) instead: Option<ServiceName>,
 }
 
-/// Where a connection goes, and what holds on its way.
+/// The routing decision for a TCP connection.
 pub(super) struct Way {
     snapshot: Arc<ProxySnapshot>,
-    /// Of the service that was asked for.
+    /// The routes of the requested service.
     routes: Arc<ServiceRoutes>,
-    /// Which of them takes the connection.
+    /// The index of the route that matched.
     route: Option<usize>,
-    /// The service that it goes to.
+    /// The backend service.
     pub(super) service: ServiceName,
     subset: Option<SubsetName>,
     connect: Duration,
 }
 
 impl Way {
-    /// What is done when no connection can be made.
+    /// Returns the resilience policy of the matched route.
     pub(super) fn resilience(&self) -> &Resilience {
         of_route(&self.routes, self.route)
     }
 
-    /// The routes of the service that it goes to.
+    /// Returns the routes of the backend service.
     fn called(&self) -> Option<&ServiceRoutes> {
         called(&self.snapshot, &self.routes, &self.service)
     }
 
-    /// What holds for all connections of the service that it goes to.
+    /// Returns the service-wide resilience policy of the backend service.
     fn guarded(&self) -> Option<&Resilience> {
         self.called().map(|routes| &routes.resilience)
     }
 }
 
-/// Finds where a connection to `target` goes, all by one snapshot. A route to a service that is
-/// not known here yet waits for it, and then the way is found anew.
+/// Routes a connection to `target` using a single snapshot. If the backend service is not known
+/// here yet, waits for it and routes again.
 pub(super) async fn way(
     proxy: &Arc<Worker>, target: &ServiceName,
     (mut snapshot, mut routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>),
@@ -99,7 +99,7 @@ pub(super) async fn way(
     Err(Refusal::NoRoutes(target.to_string()))
 }
 
-/// Connects by `way`, or to what policy has in place of where it leads.
+/// Connects to the backend of `way`, or to the fallback service that policy specifies.
 pub(super) async fn connect(
     proxy: &Arc<Worker>, source: &Source, way: &Way,
 ) -> Result<Connected, Refusal> {
@@ -122,7 +122,7 @@ pub(super) async fn connect(
     Ok(connected)
 }
 
-/// Connects once there is a place among the connections of this host.
+/// Acquires a concurrency permit, if policy requires one, and connects.
 async fn enter(proxy: &Arc<Worker>, source: &Source, way: &Way) -> Result<Connected, Refusal> {
     let Some(policy) = way.guarded().filter(|policy| policy.circuit.is_some()) else {
         return try_each(proxy, source, way).await;
@@ -142,18 +142,19 @@ async fn enter(proxy: &Arc<Worker>, source: &Source, way: &Way) -> Result<Connec
     connected
 }
 
-/// What a connection that was made, or refused, says of who was to take it; `None` if nothing.
+/// Returns what a connection result says about the backend, or `None` if it says nothing.
 fn outcome_of(refusal: Option<&Refusal>) -> Option<Outcome> {
     match refusal {
-        // of those nobody was asked
+        // No endpoint was contacted.
         Some(Refusal::NoIdentity(_) | Refusal::NoEndpoint(_)) => None,
         Some(refusal) if !is_decided(refusal) => Some(Outcome::Unseen),
-        // a connection is an answer, and so is what rules say
+        // Both a successful connection and a policy rejection show that the backend responds.
         Some(_) | None => Some(Outcome::Answered(200, None)),
     }
 }
 
-/// Whether the callee's policy refuses: no other endpoint would decide otherwise.
+/// Returns whether the callee's policy rejected the connection, in which case every other endpoint
+/// would too.
 fn is_decided(refusal: &Refusal) -> bool {
     matches!(refusal, Refusal::Denied { .. } | Refusal::Over(_) | Refusal::Limited(_))
 }
@@ -162,7 +163,7 @@ async fn try_each(proxy: &Arc<Worker>, source: &Source, way: &Way) -> Result<Con
     let Way { snapshot, service, subset, connect, .. } = way;
     let called = way.called();
     let outside = match called.and_then(|routes| routes.outside.as_deref()) {
-        // boxed, for connections within the mesh need not carry its state
+        // Boxed, so that connections within the mesh do not carry this future's state.
         Some(at) => Some(Box::pin(proxy.found_outside(snapshot, service, at)).await?),
         None => None,
     };
@@ -194,7 +195,7 @@ async fn try_each(proxy: &Arc<Worker>, source: &Source, way: &Way) -> Result<Con
         }
         let mut endpoint = proxy.pick(&choice, &tried);
         if let (None, Some(policy)) = (endpoint, policy) {
-            // one that was tried is better than none, after a while
+            // All endpoints have been tried. Back off, then allow them again.
             let pause = retry::pause_ms(policy, number, proxy.endpoints.draw());
             sleep(Duration::from_millis(pause)).await;
             tried.clear();
@@ -208,14 +209,14 @@ async fn try_each(proxy: &Arc<Worker>, source: &Source, way: &Way) -> Result<Con
         let flight = proxy.endpoints.begin(service, endpoint);
         let outcome = connect_to(proxy, source, way, endpoint, Instant::now() + *connect).await;
         let seen = outcome_of(outcome.as_ref().err().map(|(refusal, _)| refusal));
-        // how soon its rules refuse says nothing of how soon it answers
+        // How quickly an endpoint's rules reject a connection says nothing about its latency.
         if outcome.is_ok() {
             flight.done(true);
         } else if seen == Some(Outcome::Unseen) {
             flight.unseen();
         }
         if outcome.is_err() && seen == Some(Outcome::Unseen) && outside.is_some() {
-            // nobody checks the health of what is outside
+            // External endpoints have no health checks.
             proxy.endpoints.later(&flight, UNREACHED);
         }
         if let (Some(attempt), Some(seen)) = (attempt, seen) {
@@ -247,7 +248,8 @@ async fn try_each(proxy: &Arc<Worker>, source: &Source, way: &Way) -> Result<Con
     Err(last.unwrap_or_else(none))
 }
 
-/// Connects to one endpoint, or says why not, and what came of it if another may be tried.
+/// Connects to one endpoint. The error includes the attempt's outcome if another endpoint may be
+/// tried.
 async fn connect_to(
     proxy: &Arc<Worker>, source: &Source, way: &Way, endpoint: &Endpoint, deadline: Instant,
 ) -> Result<Carried, (Refusal, Option<Outcome>)> {
@@ -279,7 +281,8 @@ async fn connect_to(
         let opening = open_on(&link, open.clone());
         match timeout_at(deadline, opening).await {
             Ok(Ok(stream)) => return Ok(Carried::There(stream)),
-            // the link was retired under it: the same endpoint may be tried on another, once
+            // The link was retired while the stream was opening. Try the same endpoint once more on
+            // another link.
             Ok(Err(why)) if why.unprocessed() && !link.is_open() && !stale => stale = true,
             Ok(Err(why)) => return Err(refused_there(&why, called, &source.id)),
             Err(_) => {
@@ -290,8 +293,8 @@ async fn connect_to(
     }
 }
 
-/// Why a connection of `caller` was not made over a link, and what came of it if another endpoint may be
-/// tried: however the link ended, nothing that the caller sent was on it yet.
+/// Converts a link error into the error for `caller`, with the attempt's outcome if another
+/// endpoint may be tried. None of the caller's data has been sent yet, however the link failed.
 fn refused_there(
     why: &LinkError, called: &ServiceName, caller: &impl Display,
 ) -> (Refusal, Option<Outcome>) {
@@ -322,7 +325,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_is_judged_by_who_was_asked() {
+    fn outcome_only_counts_when_an_endpoint_was_contacted() {
         let of = |refusal: Refusal| outcome_of(Some(&refusal));
         assert_eq!(of(Refusal::NoEndpoint("db".to_owned())), None);
         assert_eq!(of(Refusal::Connect("refused".to_owned())), Some(Outcome::Unseen));
@@ -330,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_is_tried_elsewhere_unless_rules_refuse_it() {
+    fn connection_is_retried_unless_policy_rejects_it() {
         let cases = [
             (LinkError::PeerGone, Some(Outcome::Unseen)),
             (LinkError::Io(std::io::ErrorKind::ConnectionReset), Some(Outcome::Unseen)),

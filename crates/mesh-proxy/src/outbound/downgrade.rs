@@ -1,6 +1,7 @@
-//! Requests for an agent that speaks minor version 0 of the link protocol.
+//! Adapts requests for an agent that speaks minor version 0 of the link protocol.
 //!
-//! Such an agent takes only canonical paths and hosts, knows no upgrade but WebSocket, and drops `Expect`.
+//! Such an agent only accepts canonical paths and hosts, supports no upgrade except WebSocket, and
+//! drops `Expect`.
 
 use std::borrow::Cow;
 
@@ -15,12 +16,13 @@ use mesh_link::{LinkClient, RequestHead};
 use crate::error::Refusal;
 use crate::http::normalize::{Canonical, is_plain};
 
-/// A head within these bounds fits every agent.
+/// Headers within these limits are accepted by every agent.
 const SMALL_HEAD_BYTES: usize = 8 << 10;
 const SMALL_HEAD_FIELDS: usize = 64;
 
-/// The head to send on `link` instead of `head`, if its peer needs another one. The peer of a new link
-/// has not yet said what it takes; only a request to which that matters waits for it.
+/// Returns the request head to send on `link` instead of `head`, if the peer needs a different one.
+/// The peer of a new link has not announced its capabilities yet, and only requests that depend on
+/// them wait for that.
 pub(super) async fn adapt(
     link: &LinkClient, head: &RequestHead, client: &dyn Interim,
 ) -> Result<Option<RequestHead>, Refusal> {
@@ -72,7 +74,7 @@ fn for_older_agent(head: &RequestHead) -> Result<RequestHead, Refusal> {
     Ok(older)
 }
 
-/// `query` with the escapes that agents of that version add themselves.
+/// Adds the escapes to `query` that agents of that version add themselves.
 fn escape_query(query: &str) -> Cow<'_, str> {
     if !query.contains(['"', '<', '>']) {
         return Cow::Borrowed(query);

@@ -1,4 +1,4 @@
-//! One HTTP exchange at the caller's side.
+//! Handles one outbound HTTP request: normalizes, routes and sends it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -42,10 +42,11 @@ use crate::upstream::binding::Bound;
 use crate::upstream::endpoints::balance_of;
 use crate::worker::Worker;
 
-/// Times that the way is found anew because a route leads to a service not known yet.
+/// Maximum number of times that routing is repeated because a route leads to a service that is not
+/// subscribed yet.
 pub(crate) const FIRST_USES: usize = 3;
 
-/// What is asked, as it goes on.
+/// An outbound request after normalization.
 #[derive(Debug)]
 pub(super) struct Asked {
     pub(super) head: RequestHead,
@@ -53,7 +54,7 @@ pub(super) struct Asked {
 }
 
 impl Asked {
-    /// The path and the query as they are forwarded.
+    /// Returns the path and query as they are forwarded.
     pub(super) fn target(&self) -> &str {
         self.head.path.as_deref().unwrap_or_default()
     }
@@ -63,7 +64,7 @@ impl Asked {
         self.canonical.path(self.target())
     }
 
-    /// The query with its `?`, or nothing.
+    /// Returns the query including its `?`, or an empty string.
     pub(super) fn rest(&self) -> &str {
         self.target().get(path_of(self.target()).len()..).unwrap_or_default()
     }
@@ -73,8 +74,8 @@ impl Asked {
         self.canonical.authority().or(self.head.authority.as_deref()).unwrap_or_default()
     }
 
-    /// The headers as routes see them: with the host, and with forwarding headers only from a caller
-    /// that `is_trusted`.
+    /// Returns the headers that routes match on. They include the host, and include forwarding
+    /// headers only if the caller `is_trusted`.
     fn headers(&self, is_trusted: impl Fn() -> bool) -> Vec<(&str, &[u8])> {
         let is_seen =
             |(name, _): &(&str, &[u8])| !is_forwarding_header(name.as_bytes()) || is_trusted();
@@ -90,7 +91,8 @@ impl Asked {
         RouteRequest { caller: &source.id, http, query: self.rest().strip_prefix('?') }
     }
 
-    /// Changes or rejects what could make the application see something other than what `routes` saw.
+    /// Rewrites or rejects anything that could make the application see something other than what
+    /// `routes` matched on.
     fn prepare(
         &mut self, source: &Source, routes: &ServiceRoutes, options: &Options, body: &mut ProxyBody,
     ) -> Result<(), Refusal> {
@@ -137,32 +139,32 @@ impl fmt::Display for Upstream {
     }
 }
 
-/// Where a call goes, and what holds on its way.
+/// The routing decision for a request: its route, backend and timeouts.
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) snapshot: Arc<ProxySnapshot>,
-    /// Of the service that was asked for.
+    /// The routes of the requested service.
     pub(super) routes: Arc<ServiceRoutes>,
-    /// Which of them takes the call.
+    /// The index of the route that matched.
     pub(super) route: Option<usize>,
-    /// The service that it goes to.
+    /// The backend service.
     pub(super) service: ServiceName,
-    /// Whether `routes` are of that one.
+    /// Whether `routes` belong to the backend service.
     pub(super) is_own: bool,
     pub(super) subset: Option<SubsetName>,
     pub(super) timeout: Duration,
-    /// Whether there is less time than policy gives, by the caller or by a fault on purpose: no
-    /// endpoint is to blame for that.
+    /// Whether the caller's deadline or an injected fault shortened the timeout. A timeout then
+    /// does not count against the endpoint.
     pub(super) is_hurried: bool,
     pub(super) connect: Duration,
-    /// What is done to it on the way.
+    /// The actions of the matched route.
     pub(super) steer: Option<Box<Steer>>,
-    /// What it is kept together with others by, if the service that was asked for does that.
+    /// The session affinity state, if the requested service uses it.
     pub(super) session: Option<Box<Session>>,
 }
 
 impl Plan {
-    /// The same, to another place.
+    /// Returns a decision with the same timeouts for another backend.
     pub(super) fn elsewhere(&self, service: ServiceName, subset: Option<SubsetName>) -> Self {
         let (snapshot, routes) = (Arc::clone(&self.snapshot), Arc::clone(&self.routes));
         let Self { timeout, is_hurried, connect, .. } = *self;
@@ -181,27 +183,27 @@ impl Plan {
         }
     }
 
-    /// What is done when it is slow, fails or finds the service busy.
+    /// Returns the resilience policy of the matched route.
     pub(super) fn resilience(&self) -> &Resilience {
         of_route(&self.routes, self.route)
     }
 
-    /// The routes of the service that it goes to.
+    /// Returns the routes of the backend service.
     pub(super) fn called(&self) -> Option<&ServiceRoutes> {
-        // asked several times a call
+        // Fast path, because this is called several times per request.
         if self.is_own {
             return Some(&self.routes);
         }
         called(&self.snapshot, &self.routes, &self.service)
     }
 
-    /// What holds for all calls of the service that it goes to.
+    /// Returns the service-wide resilience policy of the backend service.
     pub(super) fn guarded(&self) -> Option<&Resilience> {
         self.called().map(|routes| &routes.resilience)
     }
 }
 
-/// Serves one request of a local caller. Every failure is an answer that says why.
+/// Serves one request from a local caller. Every failure becomes a response that explains it.
 pub(super) async fn serve(
     local: &Local, request: Request<RecvBody>, interim: &dyn Interim,
 ) -> Response<ProxyBody> {
@@ -220,7 +222,7 @@ pub(super) async fn serve(
             Err(refusal.clone())
         }
     };
-    // whatever was made of it: the request itself was none
+    // A malformed request body overrides any other outcome.
     let malformed = fate.malformed().map(|why| Err(Refusal::Rejected(Reject::bad(why))));
     let outcome = malformed.unwrap_or(outcome);
     drop(fate);
@@ -235,9 +237,10 @@ pub(super) async fn serve(
         response
     });
     if is_unknown || ambiguous || is_shed || proxy.gate.closes() {
-        // who calls is asked once a connection: the next one may fare better; and after a request
-        // with two readings nothing on its connection has one; fewer connections are less load; and
-        // what comes after the end of this process is served by the next one
+        // Close the connection, for one of four reasons. The caller is identified once per
+        // connection, so a new one may succeed. After an ambiguous request, nothing else on the
+        // connection is unambiguous. Closing connections reduces load. During shutdown, the next
+        // process should serve further requests.
         response.fields.set(name::CONNECTION, b"close");
     }
     if let Some(followed) = &mut followed {
@@ -246,7 +249,7 @@ pub(super) async fn serve(
     response.map(|body| body.followed(followed).ending(ending))
 }
 
-/// The answer to what is no request that has one reading.
+/// Records and responds to a request that is malformed or ambiguous.
 pub(super) fn refuse(
     proxy: &Arc<Worker>, source: &Result<Source, Refusal>, reject: &Reject,
 ) -> Response<ProxyBody> {
@@ -265,7 +268,7 @@ async fn exchange(
     let Local { proxy, targets, binding, .. } = local;
     trail.method = Some(request.method.clone());
     if request.method == Method::CONNECT {
-        // boxed, for other calls need not carry its state
+        // Boxed, so that other requests do not carry this future's state.
         let found = (&mut trail.service, &mut trail.marks);
         return Box::pin(tunnel::open(proxy, source, targets, &request, found)).await;
     }
@@ -296,7 +299,8 @@ async fn exchange(
     let is_grpc = grpc::is_call(fields);
     let known = proxy.routes(&service).await?;
     speaks(&service, known.1.protocol.unwrap_or_default(), is_grpc)?;
-    // Only now: a name from the wire must not become a metric's label.
+    // Set this only after the service is known to exist, because a client-supplied name must not
+    // become a metric label.
     *found = Some(service.clone());
     let mut plan = route(proxy, source, &service, known, asked, bound).await?;
     let mut body = ProxyBody::caller(body);
@@ -326,7 +330,7 @@ async fn exchange(
     }
     *steer = plan.steer.take();
     if let Some(steer) = steer {
-        // boxed, for most calls need not carry its state
+        // Boxed, so that most requests do not carry this future's state.
         let steering = steer.before(proxy, source, &mut plan, (asked, marks), body);
         match Box::pin(steering).await? {
             Fate::Goes(on) => body = on,
@@ -344,7 +348,7 @@ async fn exchange(
     })
 }
 
-/// Sends the call by `plan`, or gives what policy has in its place.
+/// Sends the request according to `plan`, or uses the fallback that policy specifies.
 async fn send(
     proxy: &Arc<Worker>, source: &Source, (plan, client): (&Plan, Client<'_>),
     (head, body): (&mut RequestHead, ProxyBody),
@@ -368,7 +372,7 @@ async fn send(
     let mut cargo = Cargo::new(body, plan.resilience());
     match call.send(head, &mut cargo, tries).await {
         Ok(mut response) => {
-            // what chose this service has to choose it again
+            // The session that selected this backend must select it again next time.
             let chose = plan.session.as_ref().filter(|_| !plan.is_own);
             chose.iter().for_each(|chose| chose.mark(&mut response.fields));
             if chose.is_none_or(|chose| !chose.has_cookie_of(session)) {
@@ -377,7 +381,7 @@ async fn send(
             Ok(response)
         }
         Err(refusal) if fallback::is_for(&refusal) => {
-            // boxed, for most calls need not carry its state
+            // Boxed, so that most requests do not carry this future's state.
             let other = fallback::answer(&call, &refusal, head, &mut cargo, (found, tries));
             let Some(response) = Box::pin(other).await else { return Err(refusal) };
             *instead_of = Some((plan.service.clone(), refusal));
@@ -387,7 +391,7 @@ async fn send(
     }
 }
 
-/// The service that `host` names: `NAME` or `NAME.<zone>`.
+/// Returns the service that `host` names, as `NAME` or `NAME.<zone>`.
 pub(super) fn by_host(proxy: &Worker, host: &str) -> Result<ServiceName, Refusal> {
     let zone = &proxy.dns_zone;
     let name = host.strip_suffix(zone).and_then(|rest| rest.strip_suffix('.')).unwrap_or(host);
@@ -397,23 +401,23 @@ pub(super) fn by_host(proxy: &Worker, host: &str) -> Result<ServiceName, Refusal
     name.parse().map_err(|_| Refusal::NoService(host.to_owned(), zone.clone()))
 }
 
-/// Finds where the call goes, all by one snapshot. A route to a service that is not known here
-/// yet waits for it, and then the way is found anew.
+/// Routes the request using a single snapshot. If the backend service is not known here yet, waits
+/// for it and routes again.
 async fn route(
     proxy: &Arc<Worker>, source: &Source, service: &ServiceName,
     (mut snapshot, mut routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>), asked: &Asked,
     bound: Option<&Bound>,
 ) -> Result<Plan, Refusal> {
-    // the calls of one caller are split like any others
+    // Hashing by caller does not affect traffic splits.
     let key = routes.balance.by.key().filter(|key| **key != HashKey::Caller);
     let session = key.map(|_| {
         let caller = (&source.id, &snapshot.host.node);
         Box::new(Session::of(&routes.balance, caller, Some(&asked.head.fields)))
     });
-    // A session stays with its version too, and so does a connection that has logged in.
+    // A session sticks to one backend of a split, and so does a connection that has authenticated.
     let key =
         session.as_ref().and_then(|session| session.key).or(bound.map(|bound| bound.id as u64));
-    // another number than the one that balancers draw from the key
+    // Derive a different number from the key than the load balancers do.
     let draw = key.map_or_else(|| proxy.tally.draw(Draw::Split), |key| split_mix(!key));
     for _ in 0..FIRST_USES {
         let mut plan = plan(proxy, source, service, (snapshot, &routes), asked, draw)?;
@@ -435,7 +439,7 @@ fn plan(
     if !declared.is_http() {
         return Err(mismatch(service, declared, "http"));
     }
-    // without routes nothing looks at them
+    // Skip collecting the headers if there are no routes to match them.
     let headers: Vec<_> = match routes.routes.is_empty() {
         true => Vec::new(),
         false => asked.headers(|| {

@@ -1,4 +1,5 @@
-//! What a caller gets when the service it calls is left alone, busy or gone.
+//! Fallbacks for a service whose circuit is open, that is at its concurrency limit, or that is
+//! unreachable.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +19,8 @@ use crate::error::Refusal;
 use crate::http::grpc;
 use crate::http::normalize::speaks;
 
-/// Whether policy may have another answer than `refusal`: the call was not sent, or nobody saw its
-/// last try.
+/// Returns whether a fallback may replace `refusal`. This requires that the request was never sent,
+/// or that its last attempt never reached the application.
 pub(super) fn is_for(refusal: &Refusal) -> bool {
     matches!(
         refusal,
@@ -30,7 +31,8 @@ pub(super) fn is_for(refusal: &Refusal) -> bool {
     )
 }
 
-/// What policy has instead of `refusal`; `None` if nothing. Nothing stands in for who stands in.
+/// Returns the fallback response for `refusal`, or `None` if policy has none. A fallback service
+/// never falls back itself.
 pub(super) async fn answer(
     call: &Call<'_>, refusal: &Refusal, head: &mut RequestHead, cargo: &mut Cargo,
     (found, tries): (&mut Option<ServiceName>, &mut Tries),
@@ -38,13 +40,13 @@ pub(super) async fn answer(
     let Call { proxy, source, plan, client, .. } = call;
     let is_grpc = grpc::is_call(&head.fields);
     match plan.guarded()?.circuit.as_ref()?.fallback.as_ref()? {
-        // a gRPC client reads no answer but one of gRPC, and nobody else reads that
+        // gRPC clients only understand gRPC responses, and other clients do not understand those.
         Fallback::Answer(answer) if is_grpc != answer.as_grpc().is_some() => None,
         Fallback::Answer(answer) => {
             proxy.guards.metrics.fell_back(&plan.service, refusal.code());
             Some(responded(answer))
         }
-        // it would get half a request
+        // The fallback service would receive a truncated request.
         Fallback::Service(_) if !cargo.is_whole() => None,
         Fallback::Service(other) => {
             proxy.guards.metrics.fell_back(&plan.service, refusal.code());
@@ -53,7 +55,7 @@ pub(super) async fn answer(
                 let known = proxy.routes(other).await?;
                 speaks(other, known.1.protocol.unwrap_or_default(), is_grpc)?;
                 let mut plan = instead(plan, other, known);
-                // what waited, or was tried, used up time of the one that stands in
+                // Queueing or earlier attempts have used up part of the fallback service's time.
                 plan.is_hurried |= !matches!(refusal, Refusal::CircuitOpen(_));
                 let mut instead = Call::new(proxy, source, &plan, None, *client);
                 instead.deadline = call.deadline;
@@ -64,7 +66,7 @@ pub(super) async fn answer(
     }
 }
 
-/// `plan`, for `other` and by what holds for that.
+/// Adapts `plan` to the fallback service `other` and its settings.
 fn instead(
     plan: &Plan, other: &ServiceName, (snapshot, routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>),
 ) -> Plan {

@@ -1,4 +1,4 @@
-//! Failures on purpose: what policy has fail, wait or run slowly.
+//! Fault injection: aborts, delays and bandwidth limits.
 
 use std::io;
 use std::pin::Pin;
@@ -17,11 +17,12 @@ use crate::error::Refusal;
 use crate::telemetry::flags::Marks;
 use crate::worker::Worker;
 
-/// Has `fault` do its worst to a call of `source` that may take `timeout`; says how long is left, and what
-/// the call is held to from then on.
+/// Applies `fault` to a request from `source` with the given `timeout`. Returns the remaining time
+/// and the bandwidth limit for the rest of the request.
 ///
 /// # Errors
-/// [`Refusal::Fault`] if the call is one that fails, [`Refusal::Timeout`] if it waits too long.
+/// Returns a `Fault` error if the request is aborted, or a `Timeout` error if the delay uses up the
+/// timeout.
 pub(super) async fn befall(
     proxy: &Worker, source: &Source, dst: &str, fault: &Fault, timeout: Duration, marks: &mut Marks,
 ) -> Result<(Duration, Option<Bandwidth>), Refusal> {
@@ -56,7 +57,7 @@ pub(super) async fn befall(
     }
 }
 
-/// [`befall`] for a connection whose requests are not seen; what it is held to from then on.
+/// Like `inject_fault`, for an opaque TCP connection. Returns its bandwidth limit.
 pub(super) async fn befall_connection(
     proxy: &Worker, source: &Source, routes: &ServiceRoutes, marks: &mut Marks,
 ) -> Result<Option<Bandwidth>, Refusal> {

@@ -1,4 +1,5 @@
-//! Copies of calls: sent after the call itself, which never waits for them; their answers go nowhere.
+//! Traffic mirroring. A mirrored request is sent after the original, which never waits for it, and
+//! its response is discarded.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -24,25 +25,25 @@ use crate::upstream::endpoints::Choice;
 use crate::worker::Worker;
 use crate::worker::route_state::Place;
 
-/// Bytes of a request that is copied; a longer one is not.
+/// Maximum body size of a mirrored request, in bytes. Larger requests are not mirrored.
 const MIRROR_BODY_BYTES_MAX: usize = 64 << 10;
 
-/// Parts of it that wait to be copied.
+/// Maximum number of body parts queued for a mirror.
 const MIRROR_PARTS_MAX: usize = 64;
 
-/// How long a copy waits for the answer to the call itself to begin.
+/// How long a mirrored request waits for the primary response to start.
 const MIRROR_AFTER: Duration = Duration::from_millis(10);
 
-/// How long it may take to arrive; what lasts longer is not copied.
+/// How long the request body may take to arrive. Slower requests are not mirrored.
 const MIRROR_BODY: Duration = Duration::from_secs(10);
 
-/// How long the answer to a copy is read once it began; then it is cut off.
+/// How long a mirror's response is read after it starts, before it is cut off.
 const MIRROR_ANSWER: Duration = Duration::from_secs(60);
 
-/// Held as long as a call is under way whose copy waits for it.
+/// Held while the original request is in flight. Dropping it releases the mirrored request.
 pub(super) type UnderWay = oneshot::Sender<()>;
 
-/// One copy on its way.
+/// One mirrored request.
 struct Sending {
     answered: oneshot::Receiver<()>,
     proxy: Arc<Worker>,
@@ -52,8 +53,9 @@ struct Sending {
     _place: Place,
 }
 
-/// Sends a copy of the call that `head` and `body` are, by `plan`, to where `mirror` says, once what is
-/// given back with the body is dropped. The body is the call's own.
+/// Prepares a mirrored copy of the request `head` and `body` for the destination in `mirror`.
+/// Returns the body to use for the original request, and a handle that releases the copy when
+/// dropped.
 pub(super) fn copy(
     proxy: &Arc<Worker>, source: &Source, (called, plan): (&ServiceName, &Plan), mirror: &Mirror,
     head: &RequestHead, body: ProxyBody,
@@ -89,10 +91,10 @@ impl Sending {
     async fn run(mut self, copied: Option<mpsc::Receiver<Copied>>) {
         let body = match copied {
             None => Some(ProxyBody::empty()),
-            // one that lasts is no request to copy
+            // Give up on a long-running body, which is a stream and cannot be mirrored.
             Some(copied) => timeout(MIRROR_BODY, whole(copied)).await.ok().flatten(),
         };
-        // what a copy takes of this worker's time would be missing to the call
+        // Wait for the original, because the copy would compete with it for this worker's time.
         drop(timeout(MIRROR_AFTER, &mut self.answered).await);
         let outcome = match body {
             None => "body",
@@ -108,8 +110,8 @@ impl Sending {
         self.proxy.metrics.steering().mirror(&self.source.name, dst, outcome);
     }
 
-    /// Sends it to one endpoint, once, and reads the answer to its end: an application that is cut
-    /// off in the middle of one would take that for a fault.
+    /// Sends the request once to one endpoint, and reads the response to its end, because an
+    /// application would treat an early disconnect as an error.
     async fn send(&mut self, body: ProxyBody) -> Result<(), Refusal> {
         let Self { proxy, source, plan, head, .. } = self;
         let none = || Refusal::NoEndpoint(plan.service.to_string());
@@ -121,18 +123,19 @@ impl Sending {
         let allowed = plan.timeout;
         let limit = Limit::new(Instant::now() + allowed, allowed);
         let call = Call::new(proxy, source, plan, None, Client::NONE);
-        // none is made where the service has no room for one; but it takes none from calls either
+        // Do not mirror to a service that is at its concurrency limit, but do not hold a permit
+        // that real requests need either.
         drop(call.enter_now().map_err(|why| refused(why, &plan.service))?);
         let answer = call.send_to(endpoint, head, body, limit).await;
         let mut body = answer.map_err(|failed| failed.refusal)?.body;
         let reading = async { while let Some(Ok(_)) = poll_fn(|cx| body.poll_part(cx)).await {} };
-        // what came of it does not matter any more
+        // The result no longer matters.
         drop(timeout(MIRROR_ANSWER, reading).await);
         Ok(())
     }
 }
 
-/// All of a body, if it came to its end.
+/// Collects the whole body, or returns `None` if it never ended.
 async fn whole(mut copied: mpsc::Receiver<Copied>) -> Option<ProxyBody> {
     let mut body = Vec::new();
     loop {

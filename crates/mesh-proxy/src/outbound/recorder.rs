@@ -1,4 +1,4 @@
-//! [`Told`]: what is counted and logged of a call at its caller's side, once.
+//! Records the metrics and access log entry of an outbound request, exactly once.
 
 use std::fmt;
 use std::sync::Arc;
@@ -24,14 +24,14 @@ use crate::telemetry::metrics::{Record, Side};
 use crate::telemetry::response_tracker::Followed;
 use crate::worker::Worker;
 
-/// A call until its answer begins. One that is dropped before has lost its caller, and is told all the same:
-/// while a service hangs, nothing else tells of it.
+/// Records an outbound request when its response starts. If it is dropped earlier, it records that
+/// the caller went away, which is the only trace that a hanging service leaves.
 pub(super) struct Told<'a> {
     pub(super) proxy: &'a Arc<Worker>,
     pub(super) source: &'a Result<Source, Refusal>,
     pub(super) targets: &'a Targets,
     pub(super) trail: Trail,
-    /// Bytes of the request, as its head declares.
+    /// The request body size, as declared in the headers.
     pub(super) sent: Option<u64>,
     pub(super) began: Instant,
     pub(super) is_grpc: bool,
@@ -39,7 +39,7 @@ pub(super) struct Told<'a> {
 }
 
 impl Told<'_> {
-    /// Tells what came of it. Gives what watches the rest of its answer.
+    /// Records the outcome of the request. Returns the trackers for the rest of the response.
     pub(super) fn tell(
         &mut self, outcome: &Result<Response<ProxyBody>, Refusal>,
     ) -> (Option<Box<Followed>>, Option<Ending>) {
@@ -100,8 +100,8 @@ impl Drop for Told<'_> {
     }
 }
 
-/// The call among flows, if no agent of a callee has counted it: it was refused here, answered by
-/// policy, or somebody stood in for whom it was for.
+/// Returns the request's flow if no callee's agent has counted it, because it was rejected here,
+/// got a direct response, or used a fallback.
 fn flow_of<'a>(
     src: &'a str, targets: &'a Targets, trail: &'a Trail,
     outcome: &'a Result<Response<ProxyBody>, Refusal>,
@@ -113,7 +113,7 @@ fn flow_of<'a>(
     let service = trail.service.as_ref().or(asked_for);
     let (service, status, refusal) = match (outcome, &trail.instead_of) {
         (_, Some((service, refusal))) => (Some(service), refusal.status(), Some(refusal)),
-        // the callee's agent refused a connection that was asked for by CONNECT
+        // The callee's agent rejected a CONNECT tunnel, and has counted it.
         (Err(Refusal::Denied { .. } | Refusal::Over(_) | Refusal::Limited(_)), None) => {
             return None;
         }

@@ -1,4 +1,4 @@
-//! Tells endpoints that a client connection which had logged in there has closed.
+//! Notifies endpoints that a client connection with connection-bound authentication has closed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +14,12 @@ use crate::upstream::binding::Bound;
 use crate::upstream::pool::LinkKey;
 use crate::worker::Worker;
 
-/// How long one endpoint is tried. One that is not reached closes its connections once they are idle.
+/// The timeout for notifying one endpoint. An endpoint that is not reached closes its connections
+/// once they are idle.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Has every endpoint of `bound`, a connection of `source`, close its application connections.
+/// Tells every endpoint pinned to `bound`, a connection of `source`, to close its dedicated
+/// application connections.
 pub(super) async fn tell(proxy: Arc<Worker>, source: Source, bound: Bound) {
     let (owner, host) = (bound.id, proxy.load().host.clone());
     for (service, endpoint) in bound.into_pinned() {
@@ -36,7 +38,7 @@ pub(super) async fn tell(proxy: Arc<Worker>, source: Source, bound: Bound) {
         let telling = async {
             let (link, _) = proxy.links.link(&key, &source.svid, TIMEOUT).await.ok()?;
             link.greeted().await;
-            // An older agent would take it for a request.
+            // An older agent would treat this as a real request.
             let (_, answer) = link.is_extended().then(|| link.open_http(&head, true))?.ok()?;
             answer.await.ok()
         };

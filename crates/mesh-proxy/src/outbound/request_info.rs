@@ -1,4 +1,4 @@
-//! [`Trail`]: what a call found on its way.
+//! The facts collected about an outbound request while it is processed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,28 +20,28 @@ use crate::telemetry::metrics::Side;
 use crate::telemetry::response_tracker::{Followed, Hop, RoutePlace};
 use crate::worker::Worker;
 
-/// What a call found on its way, for the log.
+/// The facts about an outbound request that logs and traces need.
 #[derive(Debug)]
 pub(super) struct Trail {
-    /// The trace that it belongs to.
+    /// The trace context.
     pub(super) trace: Context,
-    /// Set if this hop is recorded.
+    /// Set if this hop is traced.
     pub(super) span: Option<SpanId>,
-    /// Which route took it.
+    /// The route that matched.
     pub(super) route: Option<RoutePlace>,
     pub(super) service: Option<ServiceName>,
     pub(super) method: Option<Method>,
     pub(super) asked: Option<Asked>,
     pub(super) tries: Tries,
-    /// The refusal that policy has another answer for, and of whom.
+    /// The service and error that a fallback replaced.
     pub(super) instead_of: Option<(ServiceName, Refusal)>,
-    /// What its route does besides sending it.
+    /// The actions of the matched route.
     pub(super) steer: Option<Box<Steer>>,
     pub(super) marks: Marks,
 }
 
 impl Trail {
-    /// Of a call that has gone nowhere yet.
+    /// Creates the record for a request that has just arrived.
     pub(super) fn new(trace: Context) -> Self {
         Self {
             trace,
@@ -57,8 +57,8 @@ impl Trail {
         }
     }
 
-    /// Follows a call of `src` to the end of its answer, if somebody may ask about it. What it found is
-    /// given away.
+    /// Tracks a request from `src` to the end of its response if it is traced or may be slow. Moves
+    /// the collected facts into the tracker.
     pub(super) fn follow(
         &mut self, proxy: &Arc<Worker>, src: &str, (began, head): (Instant, Duration),
         outcome: &Result<Response<ProxyBody>, Refusal>,

@@ -1,4 +1,5 @@
-//! A call at the caller's side: tried at one endpoint after the other, as policy has it.
+//! The retry and hedging loop of an outbound request: tries one endpoint after another, as policy
+//! allows.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,58 +31,58 @@ use crate::upstream::endpoints::Choice;
 use crate::upstream::resilience::{Attempt, Guard, NoPlace, Place};
 use crate::worker::Worker;
 
-/// How much of a request is kept while it is looked for one that can, in bytes.
+/// Maximum bytes of a request that are buffered while searching for a reachable address.
 const KEPT_BYTES_MAX: usize = 64 << 10;
 
-/// Bytes of a request from which on its callers' patience begins with its end.
+/// For a request body larger than this, the caller's timeout starts when the body ends.
 const SHORT_REQUEST_BYTES: u64 = 64 << 10;
 
 /// The first attempt of a gRPC call keeps its client's timeout unless it was delayed this long.
 const NOTABLE_DELAY: Duration = Duration::from_millis(20);
 
-/// What a call needs to know of its client.
+/// What an outbound request needs to know about its client.
 #[derive(Clone, Copy)]
 pub(super) struct Client<'a> {
     pub(super) interim: &'a dyn Interim,
-    /// Set if its connection has logged in.
+    /// Set if the client's connection uses connection-bound authentication.
     pub(super) bound: Option<&'a Bound>,
-    /// When a gRPC client sent the call, and the timeout that it gave.
+    /// When a gRPC client sent the call, and the timeout that it set.
     pub(super) grpc_timeout: Option<(Instant, Duration)>,
 }
 
 impl Client<'_> {
-    /// For a call whose response nobody reads.
+    /// The context for a request whose response goes to no client.
     pub(super) const NONE: Self = Self { interim: &NoInterim, bound: None, grpc_timeout: None };
 }
 
-/// One call on its way to an endpoint.
+/// One outbound request, across all of its attempts.
 pub(super) struct Call<'a> {
     pub(super) proxy: &'a Arc<Worker>,
     pub(super) source: &'a Source,
     pub(super) plan: &'a Plan,
-    /// See [`Session::key`](super::sticky::Session::key).
+    /// The session affinity key, if any.
     key: Option<u64>,
     pub(super) client: Client<'a>,
-    /// What the host knows of the service, if policy wants to know.
+    /// The service's resilience state, if policy needs it.
     guard: Option<Arc<Guard>>,
-    /// When the caller waits no longer.
+    /// The deadline of the whole request.
     pub(super) deadline: Instant,
 }
 
-/// The body of a request, as often as it can be had.
+/// A request body, buffered up to the replay limit so that it can be retried.
 pub(super) struct Cargo {
-    /// As it came, if it was not sent yet.
+    /// The original body, if it has not been sent yet.
     whole: Option<ProxyBody>,
     is_empty: bool,
-    /// Whether it may take long to send: it is large, or nobody knows how large.
+    /// Whether sending may take long, because the body is large or of unknown length.
     is_long: bool,
-    /// Whether some of it has yet to arrive from the client.
+    /// Whether part of the body has yet to arrive from the client.
     is_pending: bool,
     kept: Option<Replay>,
 }
 
 impl Cargo {
-    /// `policy` says how much of `body` is kept.
+    /// Wraps `body`. `policy` determines how much of it is buffered.
     pub(super) fn new(body: ProxyBody, policy: &Resilience) -> Self {
         let is_empty = body.is_end();
         let is_long = !is_empty && body.length().is_none_or(|length| length > SHORT_REQUEST_BYTES);
@@ -98,19 +99,20 @@ impl Cargo {
         }
     }
 
-    /// Whether the body can be sent, once more or at all.
+    /// Returns whether the complete body can still be sent.
     pub(super) fn is_whole(&self) -> bool {
         self.whole.is_some() || self.is_empty || self.kept.as_ref().is_some_and(Replay::is_whole)
     }
 
-    /// Keeps up to `max` bytes of what was not sent yet, unless policy says how much.
+    /// Buffers up to `max` bytes of a body that has not been sent yet, unless policy has already
+    /// set up buffering.
     fn keep(&mut self, max: usize) {
         if let Some(body) = self.whole.take_if(|_| !self.is_empty && self.kept.is_none()) {
             self.kept = Some(Replay::new(body, max));
         }
     }
 
-    /// All of the body, for a request beside the one that has it; `None` while it still comes.
+    /// Returns a copy of the whole body for a hedged attempt, or `None` while it is still arriving.
     fn copy(&self) -> Option<ProxyBody> {
         let kept = || self.kept.as_ref().and_then(Replay::copy);
         self.is_empty.then(ProxyBody::empty).or_else(kept)
@@ -129,7 +131,7 @@ impl Cargo {
     }
 }
 
-/// An endpoint, and what came of the try there.
+/// An endpoint and the result of the attempt on it.
 type Sent<'e> = (&'e Endpoint, Result<Response<ProxyBody>, Failed>);
 
 impl<'a> Call<'a> {
@@ -147,7 +149,8 @@ impl<'a> Call<'a> {
         Self { proxy, source, plan, key, client, guard, deadline }
     }
 
-    /// Sends the call once it has a place among those of the host, and again as policy has it.
+    /// Acquires a concurrency permit if needed, and sends the request with the retries that policy
+    /// allows.
     pub(super) async fn send(
         &self, head: &mut RequestHead, cargo: &mut Cargo, tries: &mut Tries,
     ) -> Result<Response<ProxyBody>, Refusal> {
@@ -188,7 +191,8 @@ impl<'a> Call<'a> {
         sent
     }
 
-    /// A place for one more request of this call, or for its copy; `None` if policy does not count.
+    /// Tries to acquire a permit for a hedged or mirrored request without waiting. Returns `None`
+    /// if policy sets no limit.
     pub(super) fn enter_now(&self) -> Result<Option<Place>, NoPlace> {
         let (Some(guard), Some(policy)) = (&self.guard, self.plan.guarded()) else {
             return Ok(None);
@@ -196,23 +200,23 @@ impl<'a> Call<'a> {
         guard.enter_now(policy, self.plan.called().and_then(|of| of.protocol).unwrap_or_default())
     }
 
-    /// How long it may last once the answer began.
+    /// Returns the idle timeout and maximum duration that apply once the response has started.
     pub(super) fn lasting(&self) -> Lasting {
         Lasting::of(self.plan.resilience(), self.proxy.limits.idle)
     }
 
-    /// Whether the caller left no time for a better outcome.
+    /// Returns whether `outcome` is a timeout caused by the caller's own short deadline.
     pub(super) fn is_own_fault(&self, outcome: Outcome) -> bool {
         self.plan.is_hurried && outcome == Outcome::TooSlow
     }
 
-    /// Has a try at `endpoint` count for whether it is left out.
+    /// Starts an attempt on `endpoint` that counts toward outlier detection, if that is enabled.
     pub(super) fn watched(&self, endpoint: &Endpoint) -> Option<Attempt> {
         let guard = self.guard.as_ref()?;
         Some(guard.begin(endpoint, **self.plan.guarded()?.outlier.as_ref()?))
     }
 
-    /// Sends to one endpoint after the other, until one answers or no more may be tried.
+    /// Sends to one endpoint after another, until one responds or no retry is allowed.
     async fn try_each(
         &self, head: &mut RequestHead, cargo: &mut Cargo, tries: &mut Tries,
     ) -> Result<Response<ProxyBody>, Refusal> {
@@ -221,13 +225,14 @@ impl<'a> Call<'a> {
         let none = || Refusal::NoEndpoint(service.to_string());
         let called = self.plan.called();
         let outside = match called.and_then(|routes| routes.outside.as_deref()) {
-            // boxed, for calls within the mesh need not carry its state
+            // Boxed, so that requests within the mesh do not carry this future's state.
             Some(at) => Some(Box::pin(self.find_outside(at, cargo)).await?),
             None => None,
         };
         let choice = Choice::of(snapshot, (service, called), subset.as_ref(), self.key);
         let choice = &choice.ok_or_else(none)?.or_outside(outside.as_ref());
-        // without a policy what nobody saw is sent again too: where somebody else may take it, with its body
+        // Even without a retry policy, a request that never reached the application is retried.
+        // Buffer its body if another endpoint could take it.
         let has_other = choice.endpoints.endpoints.len() > 1 || self.guard.is_some();
         if policy.retry.is_none() && !cargo.is_long && has_other {
             cargo.keep((Retry::REPLAY_KIB as usize) << 10);
@@ -239,7 +244,7 @@ impl<'a> Call<'a> {
                 tries.marks.add(Marks::EJECTED);
             }
         }
-        // who sends a message at a time wants its answers meanwhile
+        // A streaming gRPC client expects responses while it is still sending.
         let is_grpc = grpc::is_call(&head.fields);
         let from_end = (cargo.is_long || cargo.is_pending) && !is_grpc;
         let moved = (policy.is_bounded() || from_end).then(Moved::default);
@@ -248,7 +253,7 @@ impl<'a> Call<'a> {
         for number in 0.. {
             let Some(endpoint) = self.pick(choice, &mut tried) else { break };
             let Some(mut body) = cargo.take() else { break };
-            // another try is made: the answer of the last one is of no use any more
+            // There is another attempt, so the previous response is no longer needed.
             drop(bad.take());
             if let Some(moved) = &moved {
                 body = body.moving(moved);
@@ -315,7 +320,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Has the `head` of a gRPC call say how much time is left, and that there were `more` attempts.
+    /// Updates the `head` of a gRPC call with the remaining time and `more` previous attempts.
     fn update_grpc(&self, head: &mut RequestHead, more: u64) {
         if more > 0 {
             grpc::add_attempts(&mut head.fields, more);
@@ -327,8 +332,8 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// The addresses of a service `outside` of the mesh. The first may be out of reach: of `cargo`
-    /// enough is kept to try another.
+    /// Resolves the addresses of the external service `outside`. The first may be unreachable, so
+    /// enough of `cargo` is buffered to try another.
     async fn find_outside(
         &self, outside: &Outside, cargo: &mut Cargo,
     ) -> Result<Arc<ServiceEndpoints>, Refusal> {
@@ -341,8 +346,8 @@ impl<'a> Call<'a> {
         })
     }
 
-    /// What is wrong with an answer of the `last` endpoint that policy would have made again. Who asks to
-    /// be left alone for long says nothing of endpoints that were not `tried`.
+    /// Returns the outcome of a response from the `last` endpoint if policy wants it retried. A
+    /// long `Retry-After` only prevents the retry if every endpoint has been `tried`.
     fn fault(
         &self, response: &Response<ProxyBody>, choice: &Choice<'_>,
         (tried, last): (&[&Endpoint], &Endpoint),
@@ -355,7 +360,8 @@ impl<'a> Call<'a> {
         is_wanted.then_some(outcome)
     }
 
-    /// The answer, whose body ends if it lasts too long by what `moved`.
+    /// Applies the idle timeout and maximum duration to the response body, using the activity
+    /// counter `moved`.
     fn bounded(&self, response: Response<ProxyBody>, moved: Option<Moved>) -> Response<ProxyBody> {
         match moved.filter(|_| self.plan.resilience().is_bounded()) {
             Some(moved) => response.map(|body| body.lasting_at_most(moved, self.lasting())),
@@ -363,7 +369,8 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// An endpoint that was not `tried`; if policy retries, one that was is better than none.
+    /// Picks an endpoint that is not in `tried`. With a retry policy, reuses a tried one if no
+    /// other is left.
     fn pick<'e>(&self, choice: &Choice<'e>, tried: &mut Vec<&'e Endpoint>) -> Option<&'e Endpoint> {
         if let Some(pinned) =
             self.client.bound.filter(|_| tried.is_empty()).and_then(|bound| bound.endpoint(choice))
@@ -373,7 +380,7 @@ impl<'a> Call<'a> {
         let pick = |tried: &[&Endpoint]| self.proxy.pick(choice, tried);
         pick(tried).or_else(|| {
             self.plan.resilience().retry.as_ref()?;
-            // not the last one, if there is another
+            // Avoid the most recent endpoint if there is another.
             tried.drain(..tried.len().saturating_sub(1));
             pick(tried).or_else(|| {
                 tried.clear();
@@ -382,7 +389,7 @@ impl<'a> Call<'a> {
         })
     }
 
-    /// How long one try may take that begins now.
+    /// Returns the deadline for an attempt that starts now.
     fn limit(&self) -> Limit {
         let (by, allowed) = (self.deadline, self.plan.timeout);
         let each = self.plan.resilience().per_try_timeout_ms.map(Duration::from_millis);
@@ -392,7 +399,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Whether the request may be made twice though it had an effect.
+    /// Returns whether the request may be repeated even if it has already had an effect.
     fn may_repeat(&self, head: &RequestHead) -> bool {
         let policy = self.plan.resilience().retry.as_ref();
         head.upgrade.is_empty()
@@ -400,8 +407,9 @@ impl<'a> Call<'a> {
                 || policy.is_some_and(|p| p.unsafe_methods))
     }
 
-    /// The pause before another try after try `number`, from 0, which is paid for then; `None` if
-    /// there is none. A gRPC server may have `asked` for a pause.
+    /// Returns the backoff before retrying the zero-based attempt `number`, and charges the retry
+    /// budget. Returns `None` if there is no retry. A gRPC server may have `asked` for a specific
+    /// delay.
     fn again(
         &self, outcome: Outcome, number: u32, (head, cargo): (&RequestHead, &Cargo),
         others: (&Choice<'_>, &[&Endpoint], Duration), asked: Option<Duration>,
@@ -412,10 +420,10 @@ impl<'a> Call<'a> {
         let failed = retry::Failed { number, outcome, is_whole, may_repeat, all_refuse };
         let price = retry::again(policy, failed)?;
         let Some(policy) = policy else {
-            // then none is tried twice
+            // Without a policy, no endpoint is tried twice.
             self.proxy.pick(others.0, others.1)?;
             let budget = &self.proxy.guards.of(&self.plan.service).budget;
-            // calls of a service without a guard earn only where they need it
+            // Requests to a service without a resilience policy only earn budget when they need it.
             if number == 0 && self.guard.is_none() {
                 budget.earn(Retry::BUDGET_PERCENT);
             }
@@ -423,13 +431,14 @@ impl<'a> Call<'a> {
         };
         let left = self.deadline.saturating_duration_since(Instant::now());
         let pause = asked.unwrap_or_else(|| self.pause(policy, outcome, number, others));
-        // after it there would be no time for the try
+        // Do not retry if the backoff would leave no time for the attempt.
         let is_paid = || self.guard.as_ref().is_some_and(|guard| guard.budget.pay(price));
         (pause < left && is_paid()).then_some(pause)
     }
 
-    /// How long to wait before the next try: not at all if that is for another endpoint and nobody
-    /// saw this one; and as long as the last answer asks if there is no other.
+    /// Returns the delay before the next attempt. It is zero if this attempt never reached the
+    /// application and another endpoint is available. If there is no other endpoint, it is at least
+    /// the last response's `Retry-After`.
     fn pause(
         &self, policy: &Retry, outcome: Outcome, number: u32,
         (choice, tried, wait): (&Choice<'_>, &[&Endpoint], Duration),
@@ -444,8 +453,9 @@ impl<'a> Call<'a> {
         if another { pause } else { pause.max(wait) }
     }
 
-    /// Waits for `first`, and sends to others while no answer comes, once the body is there as a whole.
-    /// The first good answer counts, and the other calls are cancelled.
+    /// Awaits `first`, and sends hedged attempts to other endpoints while there is no response,
+    /// once the whole body has arrived. The first successful response wins and the other attempts
+    /// are cancelled.
     async fn hedged<'e>(
         &self, hedge: Hedge, (head, cargo): (&RequestHead, &Cargo),
         first: impl Future<Output = Sent<'e>>, choice: &Choice<'e>, tried: &mut Vec<&'e Endpoint>,
@@ -488,7 +498,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// One try among others of the same call.
+    /// Sends one of several concurrent attempts of the same request.
     async fn send_beside<'e>(
         &self, mut head: RequestHead, endpoint: &'e Endpoint, body: ProxyBody, limit: Limit,
     ) -> Sent<'e> {
@@ -497,7 +507,7 @@ impl<'a> Call<'a> {
     }
 }
 
-/// Why a call got no place, as its caller is told.
+/// Converts a failure to acquire a permit into the error for the caller.
 pub(super) fn refused(why: NoPlace, service: &ServiceName) -> Refusal {
     match why {
         NoPlace::Open => Refusal::CircuitOpen(service.to_string()),
@@ -505,7 +515,7 @@ pub(super) fn refused(why: NoPlace, service: &ServiceName) -> Refusal {
     }
 }
 
-/// What a refusal says of the service; `None` if nothing.
+/// Returns what a proxy error says about the service, or `None` if it says nothing.
 pub(super) fn outcome_of_refusal(refusal: &Refusal) -> Option<Outcome> {
     match refusal {
         Refusal::Connect(_) => Some(Outcome::Unseen),
@@ -529,7 +539,7 @@ pub(super) fn outcome_of_refusal(refusal: &Refusal) -> Option<Outcome> {
         | Refusal::CallerGone
         | Refusal::Protocol { .. }
         | Refusal::NoIdentity(_)
-        // nobody was asked
+        // No endpoint was contacted.
         | Refusal::NoEndpoint(_)
         | Refusal::NotHosted(_) => None,
     }

@@ -1,7 +1,7 @@
-//! What a route does to a call besides choosing where it goes.
+//! The actions that a route applies to a request besides choosing its backend.
 //!
-//! In this order: leave for pages of other origins, faults, an answer of its own, rewriting, changes of
-//! headers, a copy. The callee's agent decides on what comes out.
+//! They run in this order: CORS preflight, fault injection, direct response or redirect, rewrite,
+//! header changes, mirroring. The callee's agent authorizes the resulting request.
 
 use std::sync::Arc;
 
@@ -26,30 +26,31 @@ use crate::error::Refusal;
 use crate::telemetry::flags::Marks;
 use crate::worker::Worker;
 
-/// A route that does more than send, for as long as the call needs it.
+/// The actions of the matched route, with their per-request state.
 #[derive(Debug)]
 pub(super) struct Steer {
     routes: Arc<ServiceRoutes>,
-    /// The route's place among them; `None` is the default.
+    /// The index of the route, or `None` for the default route.
     at: Option<usize>,
-    /// The origin of the page that asks, where an answer speaks of it.
+    /// The request's `Origin` header, if the route has a CORS policy.
     origin: Option<Vec<u8>>,
-    /// What the call is held to on purpose, both ways.
+    /// The injected bandwidth limit, for both directions.
     held: Option<Bandwidth>,
-    /// Set if a copy of the call waits for its end.
+    /// Set if a mirrored request is waiting for this one to finish.
     under_way: Option<UnderWay>,
 }
 
-/// What becomes of a call.
+/// The result of applying the route actions to a request.
 pub(super) enum Fate {
-    /// It is sent, with this body.
+    /// Send the request with this body.
     Goes(ProxyBody),
-    /// This is its answer.
+    /// Return this response without sending the request.
     Answered(Response<ProxyBody>),
 }
 
 impl Steer {
-    /// What `found`, one of `routes`, does to calls of `source`; `None` if it just sends them.
+    /// Returns the actions of `found`, one of `routes`, for requests from `source`, or `None` if
+    /// the route only forwards.
     pub(super) fn of(
         routes: &Arc<ServiceRoutes>, found: &Found<'_>, source: &Source,
     ) -> Option<Box<Self>> {
@@ -73,7 +74,7 @@ impl Steer {
         self.route().and_then(|route| route.steering.cors.as_ref())
     }
 
-    /// Does what comes before the call is sent by `plan`.
+    /// Applies the actions that run before the request is sent according to `plan`.
     pub(super) async fn before(
         &mut self, proxy: &Arc<Worker>, source: &Source, plan: &mut Plan,
         (asked, marks): (&mut Asked, &mut Marks), body: ProxyBody,
@@ -118,7 +119,7 @@ impl Steer {
         Ok(Fate::Goes(body))
     }
 
-    /// The answer to a browser that asks whether a page may ask, if that is what is asked.
+    /// Returns the response to a CORS preflight request, or `None` for any other request.
     fn leave(&self, asked: &Asked) -> Option<Response<ProxyBody>> {
         self.cors()?;
         let headers: Vec<_> = asked.head.fields.pairs().collect();
@@ -129,7 +130,7 @@ impl Steer {
         Some(answer)
     }
 
-    /// Does what is to be done to the call's answer.
+    /// Applies the actions that affect the response.
     pub(super) fn after(&self, mut response: Response<ProxyBody>) -> Response<ProxyBody> {
         if let Some(held) = self.held {
             response = response.map(|body| body.slowed(held));
@@ -143,8 +144,8 @@ impl Steer {
         response
     }
 
-    /// Has a refusal of the proxy's own speak of the origin that asks: a browser would show its
-    /// page a network error instead.
+    /// Adds CORS headers to a proxy error response. Without them, a browser would report a network
+    /// error to the page instead.
     pub(super) fn refused(&self, response: &mut Response<ProxyBody>) {
         self.speak_of_origin(&mut response.fields, false);
     }
@@ -167,7 +168,7 @@ fn bad(why: &dyn std::fmt::Display) -> Refusal {
 fn rewritten(rewrite: &Rewrite, route: &CompiledRoute, asked: &mut Asked) -> Result<(), Refusal> {
     let path = rewrite.path(&route.matches.path, asked.path()).map_err(|why| bad(&why))?;
     if let Some(path) = path.filter(|_| asked.target() != "*") {
-        // The part of the path that stays keeps its spelling, if that does not change the result.
+        // The unchanged part of the path keeps its spelling, if that does not change the result.
         let spliced = rewrite.splice(&route.matches.path, path_of(asked.target()));
         let target =
             spliced.filter(|spliced| visible_path(spliced) == path).unwrap_or(path) + asked.rest();
@@ -190,18 +191,19 @@ fn change(fields: &mut Fields, changes: &FieldChanges) -> Result<(), FieldError>
     added.try_for_each(|field| fields.append(field.name().as_bytes(), field.value().as_bytes()))
 }
 
-/// [`change`]; whether all of it could be done.
+/// Applies `changes` to `fields`, and returns whether all of them succeeded.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz_change(fields: &mut Fields, changes: &FieldChanges) -> bool {
     change(fields, changes).is_ok()
 }
 
-/// The answer that a route gives.
+/// Builds a route's redirect or direct response.
 fn own(answer: &OwnAnswer, asked: &Asked) -> Result<Response<ProxyBody>, Refusal> {
     match answer {
         OwnAnswer::Redirect(redirect) => {
             let mut response = Response::new(status(redirect.status)?, ProxyBody::empty());
-            // The canonical path: a browser would take `//host` or `/\host` for another site.
+            // Use the canonical path, because a browser would treat `//host` or `/\host` as another
+            // site.
             path::canonical_with(path_of(asked.target()), &Escapes::ALL)
                 .map_err(|why| bad(&why))?;
             let location =
@@ -216,7 +218,7 @@ fn own(answer: &OwnAnswer, asked: &Asked) -> Result<Response<ProxyBody>, Refusal
     }
 }
 
-/// The answer that policy writes out.
+/// Builds a direct response from policy.
 pub(super) fn responded(answer: &Respond) -> Result<Response<ProxyBody>, Refusal> {
     let Respond { status: code, body, headers } = answer;
     let mut response = Response::new(status(*code)?, ProxyBody::own(body.clone()));

@@ -1,4 +1,4 @@
-//! One try of a call: over a link to another agent, or within this one.
+//! Sends one attempt of a request, either over a link to another agent or in process.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -27,22 +27,25 @@ use crate::tcp::tunnel::{Carried, Switched};
 use crate::upstream::endpoints::InFlight;
 use crate::upstream::pool::LinkKey;
 
-/// How long an address that cannot be reached is left alone, if there are others.
+/// How long an unreachable address is avoided, if there are others.
 pub(crate) const UNREACHED: Duration = Duration::from_secs(10);
 
-/// So many links may be retired in turn just before a call would use them.
+/// Maximum number of links in a row that may turn out to be retired just before a request uses
+/// them.
 const STALE_LINKS_MAX: usize = 4;
 
-/// How long a try may take.
+/// The deadline of one attempt.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limit {
-    /// When it is given up.
+    /// When the attempt times out.
     pub(super) by: Instant,
-    /// How long that was from its beginning.
+    /// The time that the attempt was given.
     pub(super) allowed: Duration,
-    /// Whether that is less than policy gives each try: no endpoint is to blame for it.
+    /// Whether that is less than policy gives each attempt. A timeout then does not count against
+    /// the endpoint.
     pub(super) is_cut: bool,
-    /// Whether the time counts from the end of the request's body, as long as that moves.
+    /// Whether the timeout starts at the end of the request body, as long as the upload makes
+    /// progress.
     pub(super) from_end: bool,
 }
 
@@ -52,13 +55,14 @@ impl Limit {
     }
 }
 
-/// A try that failed: whether another may be made, and the body if it is still whole.
+/// A failed attempt, with its outcome and the body if it is still unread.
 pub(super) struct Failed {
     pub(super) refusal: Refusal,
     pub(super) body: Option<Box<ProxyBody>>,
-    /// What came of it; `None` if no endpoint could do better.
+    /// The outcome, or `None` if no other endpoint could do better.
     pub(super) outcome: Option<Outcome>,
-    /// The link was retired under the call: the same endpoint may be tried on another.
+    /// Whether the link was retired during the attempt. The same endpoint may then be tried on
+    /// another link.
     stale: bool,
 }
 
@@ -68,9 +72,9 @@ impl Failed {
     }
 }
 
-/// What came of a try that was answered.
+/// Returns the outcome of an attempt that got a response.
 pub(super) fn outcome_of(response: &Response<ProxyBody>) -> Outcome {
-    // the callee's agent speaks for an application that did not
+    // The callee's agent responds on behalf of an application that failed to.
     match response.fields.get(ERROR_HEADER) {
         Some(b"broken") => Outcome::Broken,
         Some(b"timeout") => Outcome::TooSlow,
@@ -83,7 +87,7 @@ pub(super) fn outcome_of(response: &Response<ProxyBody>) -> Outcome {
 }
 
 impl Call<'_> {
-    /// Sends to `endpoint`, which has until then to answer.
+    /// Sends one attempt to `endpoint`, which must respond within `limit`.
     pub(super) async fn send_to(
         &self, endpoint: &Endpoint, head: &RequestHead, body: ProxyBody, limit: Limit,
     ) -> Result<Response<ProxyBody>, Failed> {
@@ -106,7 +110,7 @@ impl Call<'_> {
         let sent = {
             let sending = pin!(async {
                 if local {
-                    // boxed, for calls that leave the host need not carry its state
+                    // Boxed, so that requests to other hosts do not carry this future's state.
                     Box::pin(self.send_here(head, body, interim)).await
                 } else {
                     self.send_over_link(endpoint, (head, interim), body, &flight).await
@@ -128,21 +132,23 @@ impl Call<'_> {
         if let Err(Failed { outcome: Some(Outcome::Unseen), .. }) = &sent
             && self.plan.snapshot.outside(&self.plan.service).is_some()
         {
-            // nobody checks the health of what is outside
+            // External endpoints have no health checks.
             self.proxy.endpoints.later(&flight, UNREACHED);
         }
         let outcome = match &sent {
             Ok(response) if attempt.is_some() => Some(outcome_of(response)),
-            // no endpoint is to blame for what its caller lacks
+            // A missing caller certificate is not the endpoint's fault.
             Ok(_) | Err(Failed { refusal: Refusal::NoIdentity(_), .. }) => None,
             Err(why) => why.outcome,
         };
         let is_cut = |outcome| limit.is_cut && outcome == Outcome::TooSlow;
-        // a try that had all the time of one was slow, however little its caller has
+        // An attempt that had its full per-attempt timeout was slow, however short the caller's
+        // deadline is.
         let is_own = |outcome| limit.by >= self.deadline && self.is_own_fault(outcome);
         let outcome = outcome.filter(|outcome| !is_own(*outcome) && !is_cut(*outcome));
         match &sent {
-            // how soon the mesh refuses this caller says nothing of how others fare
+            // How quickly the mesh rejects this caller says nothing about the endpoint's latency
+            // for others.
             Ok(Response { status, fields, .. })
                 if status.is_client_error() && fields.contains(ERROR_HEADER) =>
             {
@@ -168,8 +174,8 @@ impl Call<'_> {
         })
     }
 
-    /// Whether an answer, however soon it came, is no reason to send more there: it failed, or the service
-    /// has too much to do.
+    /// Returns whether a response should steer traffic away from the endpoint even if it was fast,
+    /// because it failed or the service is overloaded.
     fn is_bad(&self, response: &Response<ProxyBody>) -> bool {
         let protocol = self.plan.routes.protocol.unwrap_or_default();
         let is_over = matches!(protocol, Protocol::Http2 | Protocol::Grpc);
@@ -178,18 +184,20 @@ impl Call<'_> {
             || (is_over && grpc::is_refused(&response.fields))
     }
 
-    /// Same host, or out of the mesh: the callee's stages in process, without TLS. Nothing is
-    /// shown, so that the own certificate is still valid and not revoked is checked here.
+    /// Sends to an instance on this host or to an external service, by running the inbound stages
+    /// in process without TLS. There is no handshake, so this checks that the certificates are
+    /// valid and not revoked.
     async fn send_here(
         &self, head: &RequestHead, body: ProxyBody, interim: &dyn Interim,
     ) -> Result<Response<ProxyBody>, Failed> {
         let end = body.is_end();
-        // what `answer` refuses was surely not seen; without a body it can be made again
+        // A request that `handle_inbound` rejects never reached the application. It can be retried
+        // if it has no body.
         let keep =
             |refusal| Failed::new(refusal, Some(Outcome::Unseen), end.then(ProxyBody::empty));
         let Plan { snapshot, service, .. } = self.plan;
         let peer = self.proxy.valid_here(self.source, service, snapshot).map_err(keep)?;
-        // Cloned, because another try may need the head again.
+        // Cloned, because another attempt may need the head again.
         let path = message::Target::path(head.path.clone().unwrap_or_default());
         let mut request = Request::new(head.method.clone(), path, body);
         request.fields = head.fields.clone();
@@ -224,7 +232,7 @@ impl Call<'_> {
                 Err(Failed { body: Some(body), stale: true, .. }) => body,
                 sent => return sent,
             };
-            // what was lost on the other link says nothing of the endpoint
+            // Time lost on the previous link says nothing about the endpoint.
             flight.link_ready();
             sent = self.send_on_link(&key, head, *body, flight).await;
         }
@@ -259,7 +267,8 @@ impl Call<'_> {
         };
         let mut adapted = None;
         if !link.is_extended() {
-            // Boxed, because it is for the first requests on a link and for older agents.
+            // Boxed, because it is only needed for the first requests on a link and for older
+            // agents.
             let adapting = Box::pin(downgrade::adapt(&link, head, interim));
             adapted =
                 adapting.await.map_err(|refusal| Failed::new(refusal, None, None))?.map(Box::new);
@@ -272,22 +281,23 @@ impl Call<'_> {
         };
         let mut open = None;
         if offers_upgrade {
-            // The body is all here. After it the stream stays open for the new protocol.
+            // The body is fully buffered. After it, the stream stays open for the new protocol.
             while let Some(Ok(Part::Data(data))) = poll_fn(|cx| body.poll_part(cx)).await {
                 if Box::pin(sink.send(data)).await.is_err() {
-                    // The response, or its absence, says why.
+                    // The response, or its absence, reports the error.
                     break;
                 }
             }
             open = Some(sink);
         } else if !end {
-            // ends with the exchange: the answer's end, or its being dropped, ends the stream
+            // This ends with the exchange, because finishing or dropping the response ends the
+            // stream.
             let mut sending = Box::pin(async move {
                 if let Err(error) = sink.send_body(body).await {
                     tracing::debug!(%error, "request was not sent to its end");
                 }
             });
-            // most bodies are here already, and need no task of their own
+            // Most bodies have already arrived and need no task of their own.
             if poll_fn(|cx| Poll::Ready(sending.as_mut().poll(cx))).await.is_pending() {
                 self.proxy.spawn(sending);
             }
@@ -298,13 +308,13 @@ impl Call<'_> {
         };
         match poll_fn(|cx| answer.poll_final(cx, inform)).await {
             Ok((answer, body)) => self.answer_of(&head.method, answer, body, open),
-            // without a body the same request can be made again; with one it is spent
+            // A request without a body can be sent again. A body has been consumed.
             Err(why) => Err(failed(&why, end.then(ProxyBody::empty))),
         }
     }
 
-    /// The other agent's answer, its body held to what its head says. `sink` is left open for what
-    /// may become of the stream.
+    /// Wraps the other agent's response, checking its body against the declared length. `sink` is
+    /// the request side of the stream, left open for a possible upgrade.
     fn answer_of(
         &self, method: &Method, head: ResponseHead, body: LinkBody, sink: Option<BodySink>,
     ) -> Result<Response<ProxyBody>, Failed> {
@@ -314,7 +324,7 @@ impl Call<'_> {
             (StatusCode::SWITCHING_PROTOCOLS, Some(sink)) => {
                 self.switched(Carried::There(LinkStream::new(sink, body)))
             }
-            // nobody asked to
+            // The request offered no upgrade.
             (StatusCode::SWITCHING_PROTOCOLS, None) => {
                 let why = "101 to a request that offered no upgrade";
                 let refusal = Refusal::rejected_response(self.plan.service.as_str(), why);

@@ -1,4 +1,5 @@
-//! Which calls belong together, for balancers that keep those at one endpoint.
+//! Session affinity: computes the hash key for balancers that keep related requests on one
+//! endpoint.
 
 use std::fmt::Write;
 
@@ -8,17 +9,18 @@ use mesh_core::resource::{Balance, HashKey};
 use mesh_http::message::{Fields, name};
 use mesh_traffic::balance::hash;
 
-/// What a call is kept together with others by.
+/// The affinity key of a request or connection.
 #[derive(Debug, Default)]
 pub(super) struct Session {
-    /// The same for calls that belong together; `None` belongs to nobody.
+    /// The hash key shared by related requests, or `None` if the request has no affinity.
     pub(super) key: Option<u64>,
-    /// The cookie that tells its next calls, for a client that has none.
+    /// The `Set-Cookie` value for a client that has no affinity cookie yet.
     cookie: Option<String>,
 }
 
 impl Session {
-    /// Of a call, or of a connection (without `fields`), of `caller` on `node`.
+    /// Computes the affinity of a request from `caller` on `node`, or of a TCP connection if
+    /// `fields` is `None`.
     pub(super) fn of(
         balance: &Balance, (caller, node): (&SpiffeId, &NodeName), fields: Option<&Fields>,
     ) -> Self {
@@ -45,13 +47,13 @@ impl Session {
         }
     }
 
-    /// Whether both give the client a cookie of the same name.
+    /// Returns whether both sessions set a cookie with the same name.
     pub(super) fn has_cookie_of(&self, other: &Self) -> bool {
         let name = |session: &Self| Some(session.cookie.as_ref()?.split_once('=')?.0.to_owned());
         self.cookie.is_some() && name(self) == name(other)
     }
 
-    /// Tells the client what to bring with its next calls.
+    /// Adds the affinity cookie to a response, if the client needs one.
     pub(super) fn mark(&self, answer: &mut Fields) {
         if let Some(cookie) = &self.cookie
             && let Err(error) = answer.append(SET_COOKIE, cookie.as_bytes())
@@ -63,7 +65,7 @@ impl Session {
 
 const SET_COOKIE: &[u8] = b"set-cookie";
 
-/// The value of the cookie `name` (RFC 6265 section 4.2.1), if it has one.
+/// Returns the non-empty value of the cookie `name` (RFC 6265 section 4.2.1).
 fn cookie<'a>(fields: &'a Fields, name: &str) -> Option<&'a [u8]> {
     let pairs = fields.get_all(name::COOKIE).flat_map(|all| all.split(|byte| *byte == b';'));
     let value =
@@ -71,7 +73,8 @@ fn cookie<'a>(fields: &'a Fields, name: &str) -> Option<&'a [u8]> {
     pairs.filter_map(value).find(|value| !value.is_empty())
 }
 
-/// A value that says nothing, neither of endpoints nor of this process; `None` without entropy.
+/// Returns a random cookie value, which reveals nothing about the endpoints or this process.
+/// Returns `None` if no entropy is available.
 fn random() -> Option<String> {
     let mut bytes = [0; 16];
     aws_lc_rs::rand::fill(&mut bytes).ok()?;
@@ -81,7 +84,7 @@ fn random() -> Option<String> {
 fn set_cookie(name: &str, value: &str, ttl_ms: Option<u64>) -> String {
     let mut cookie = format!("{name}={value}; Path=/; HttpOnly; SameSite=Lax");
     if let Some(ms) = ttl_ms {
-        // writing to a string cannot fail
+        // Writing to a `String` never fails.
         let _ = write!(cookie, "; Max-Age={}", ms / 1000);
     }
     cookie
@@ -107,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_without_a_cookie_is_given_one_that_leads_to_the_same_endpoint() {
+    fn generated_cookie_maps_to_same_key() {
         let first = session(sid(Some(3_600_000)), &[("cookie", "asid=1; sid=; other=sid=2")]);
         let mut answer = Fields::new();
         first.mark(&mut answer);
@@ -124,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_what_policy_says() {
+    fn hash_key_follows_policy() {
         let user = HashKey::Header("x-user".to_owned());
         let of = |name, value| session(user.clone(), &[(name, value)]).key;
         assert_eq!(of("x-user", "ann"), of("x-user", "ann"));

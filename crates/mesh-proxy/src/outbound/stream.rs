@@ -1,4 +1,4 @@
-//! One connection of bytes at the caller's side: TCP, or what left HTTP.
+//! Outbound byte streams: TCP connections and upgraded HTTP connections.
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ use crate::upstream::pool::remaining;
 use crate::upstream::resilience::Place;
 use crate::worker::Worker;
 
-/// Carries a connection of `src` that left HTTP, in flight until it ends.
+/// Relays an upgraded connection from `src`. It counts as in flight until it ends.
 pub(super) async fn switched(
     proxy: &Arc<Worker>, caller: impl Transport,
     (switched, _flight): (Box<Switched>, Option<InFlight>), src: String, close: &Close,
@@ -50,7 +50,7 @@ pub(super) async fn switched(
     });
 }
 
-/// Serves one TCP connection to `service`. A refused one is closed.
+/// Serves one TCP connection to `service`, or closes it if it is rejected.
 pub(super) async fn serve(
     proxy: &Arc<Worker>, caller: TcpStream, source: Result<Source, Refusal>,
     mut service: ServiceName, routes: Result<(Arc<ProxySnapshot>, Arc<ServiceRoutes>), Refusal>,
@@ -71,11 +71,11 @@ pub(super) async fn serve(
         let lasting = Lasting::of(way.resilience(), proxy.limits.idle);
         Ok((connect::connect(proxy, &source, &way).await?, bandwidth, lasting))
     };
-    // boxed, as what is over once the connection is carried
+    // Boxed, so that this state is freed once relaying starts.
     let (ended, copied, refusal) = match Box::pin(carried).await {
         Ok((connected, bandwidth, lasting)) => {
             let Connected { carried, endpoint, instead, .. } = connected;
-            // in use until it ends
+            // Held until the connection ends.
             let _held = (connected.flight, connected.place);
             marks.add(connected.marks);
             service = instead.unwrap_or(service);
@@ -92,7 +92,7 @@ pub(super) async fn serve(
         }
         Err(refusal) => ("refused", None, Some(refusal)),
     };
-    // what the callee's rules refuse its agent has counted
+    // The callee's agent has already counted what its rules rejected.
     let own = refusal.as_ref().filter(|refusal: &&Refusal| !refusal.is_told());
     let flow =
         own.map(|refusal| Flow::outbound((&src, service.as_str()), None, None, Some(refusal)));
@@ -109,13 +109,13 @@ pub(super) async fn serve(
 fn carry<T: Transport>(
     proxy: &Arc<Worker>, caller: T, carried: Carried, (lasting, close): (Lasting, &Close),
 ) -> impl Future<Output = (&'static str, Option<Copied>)> {
-    // no `async fn`, which holds its arguments twice
+    // This is not an `async fn`, because that would store its arguments twice.
     let (mut caller, moved) = tcp::counted(caller);
     async move {
         let (copied, ended) = match carried {
-            // the callee's side counts the bytes
+            // The inbound side counts the bytes.
             Carried::Here(taken) => tokio::select! {
-                // boxed, for connections that leave the host need not carry its state
+                // Boxed, so that connections to other hosts do not carry this future's state.
                 ended = Box::pin(proxy.carry(*taken, &mut caller)) => (None, ended),
                 () = close.closed() => (None, Ended::Closed),
                 ended = moved.outlasted(lasting) => (None, ended),
@@ -133,7 +133,8 @@ fn carry<T: Transport>(
 }
 
 impl Worker {
-    /// Whether the caller's certificate is valid now and not denied, and still that of its service.
+    /// Checks that the caller's certificate has not expired, is not revoked, and is still the one
+    /// of its service.
     pub(super) fn valid(&self, source: &Source) -> Result<(), Refusal> {
         self.held(source)?;
         let svid = source.svid.current();
@@ -144,8 +145,9 @@ impl Worker {
         Ok(())
     }
 
-    /// [`Self::valid`] for a call that this host decides, where no handshake looks at the
-    /// certificate of `service` either. One outside of the mesh has none.
+    /// Like `check_caller_certificate`, for a request that is authorized on this host. There is no
+    /// handshake, so this also checks the certificate of `service`, unless it is external and has
+    /// none.
     pub(super) fn valid_here(
         &self, source: &Source, service: &ServiceName, snapshot: &ProxySnapshot,
     ) -> Result<Peer, Refusal> {
@@ -158,7 +160,8 @@ impl Worker {
         }
     }
 
-    /// A connection knows whom it acts as from its begin; this host may have lost that identity since.
+    /// Checks that this host still holds the caller's identity, which was resolved when the
+    /// connection opened.
     fn held(&self, source: &Source) -> Result<(), Refusal> {
         if self.identities.holds(&source.id, &source.svid) {
             return Ok(());
@@ -200,9 +203,10 @@ mod tests {
     }
 
     #[test]
-    fn b_limits_what_left_http_is_small_at_rest() {
+    fn upgraded_connection_state_stays_small() {
         type Caller = Raw<tcp::Counted<TcpStream>>;
-        // what each hop holds besides a connection at rest: no buffer, and no place for a call
+        // This is what each hop holds for an idle connection. It must include no buffer and no
+        // per-request state.
         type Far = (Box<Switched>, Option<InFlight>);
         let there = size_of_five::<&Arc<Worker>, Caller, Far, String, &Close, _>(switched);
         let here = size::<&Arc<Worker>, Taken, &mut LinkStream, _>(Worker::carry);

@@ -1,8 +1,8 @@
-//! CONNECT (RFC 9110 §9.3.6): a way to a TCP service for who has no port of its own for it, by the
-//! listener that routes by Host.
+//! CONNECT tunnels (RFC 9110 §9.3.6) on the Host-routed listener, for clients that have no explicit
+//! port for a TCP service.
 //!
-//! It leads to services of the mesh alone: what is asked for is a name, never an address. Whether the
-//! caller may is decided by the callee, as for any TCP connection.
+//! Tunnels only lead to mesh services: the target is a name, never an address. The callee's agent
+//! authorizes them like any other TCP connection.
 
 use std::sync::Arc;
 
@@ -24,7 +24,8 @@ use crate::tcp::tunnel::Switched;
 use crate::telemetry::flags::Marks;
 use crate::worker::Worker;
 
-/// Connects to the service that `request` names, which is left in `found` once it is known.
+/// Connects to the service that `request` names, and stores that service in `found` once it is
+/// known.
 pub(super) async fn open(
     proxy: &Arc<Worker>, source: &Source, targets: &Targets, request: &Request<RecvBody>,
     (found, marks): (&mut Option<ServiceName>, &mut Marks),

@@ -1,4 +1,4 @@
-//! Timeouts of a request whose body takes its time: a slow client does not make the endpoint late.
+//! Timeouts for requests with slow bodies. A slow client must not make the endpoint look slow.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -20,23 +20,23 @@ pub(super) const PAUSED_TOO_LONG: Reject = Reject {
     why: "the request body paused for longer than idle_timeout",
 };
 
-/// Who let the time run out.
+/// The side that caused a timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Late {
     Endpoint,
     Client,
 }
 
-/// The body of a request, as it is being sent.
+/// The progress of a request body that is being sent.
 pub(super) struct Upload {
     pub(super) moved: Moved,
-    /// How long its client may pause.
+    /// How long the client may pause.
     pub(super) idle: Duration,
-    /// Whether its client may be waiting for `100 Continue` before it starts.
+    /// Whether the client may be waiting for `100 Continue` before it starts.
     pub(super) expects_continue: bool,
 }
 
-/// Passes interim responses to the `client`. `100 Continue` counts as the start of its upload.
+/// Forwards interim responses to the `client`. `100 Continue` counts as the start of its upload.
 pub(super) struct Continuing<'a> {
     pub(super) client: &'a dyn Interim,
     pub(super) moved: Option<Moved>,
@@ -51,8 +51,9 @@ impl Interim for Continuing<'_> {
     }
 }
 
-/// What comes of `sending` within `limit`. With an `upload` the limit counts from the end of the body,
-/// or from when the endpoint last took some of it. `sending` is borrowed so that it is not held twice.
+/// Awaits `sending` within `limit`. With an `upload`, the timeout starts at the end of the body, or
+/// when the endpoint last accepted part of it. `sending` is borrowed so that it is not stored
+/// twice.
 pub(super) async fn in_time<T>(
     mut sending: Pin<&mut impl Future<Output = T>>, limit: Limit, upload: Option<Upload>,
 ) -> Result<T, Late> {
@@ -81,7 +82,7 @@ pub(super) async fn in_time<T>(
     }
 }
 
-/// All of the short body of a request that offers an upgrade, from a client that may pause for `idle`.
+/// Reads the whole, short body of an upgrade request. The client may pause for up to `idle`.
 pub(super) async fn read_whole(mut body: ProxyBody, idle: Duration) -> Result<ProxyBody, Refusal> {
     let mut whole = Vec::new();
     loop {
@@ -101,8 +102,9 @@ mod tests {
 
     use super::*;
 
-    /// After how many seconds a call ends whose body moves for `upload` seconds, a part each, and is
-    /// answered `answer` seconds after its end; and whether in time.
+    /// Simulates a request that uploads one part per second for `upload` seconds, and gets its
+    /// response `answer` seconds after the body ends. Returns the elapsed seconds and whether it
+    /// finished in time.
     async fn call(upload: u64, ends: bool, answer: u64) -> (u64, bool) {
         let (began, allowed) = (Instant::now(), Duration::from_secs(10));
         let limit = Limit::new(began + allowed, allowed);
@@ -149,7 +151,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_time_for_an_answer_begins_when_the_request_was_sent() {
+    async fn response_timeout_starts_after_upload() {
         assert_eq!(call(3, true, 5).await, (8, true), "within its time at all");
         assert_eq!(call(60, true, 5).await, (65, true), "while it moves");
         assert_eq!(call(60, true, 11).await, (70, false), "but not for ever after");

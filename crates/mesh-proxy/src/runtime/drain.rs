@@ -1,4 +1,5 @@
-//! How a proxy ends: what is under way is done first, for as long as it may take.
+//! Graceful shutdown of the proxy. Requests in flight are allowed to finish, up to the drain
+//! timeout.
 
 use std::time::Duration;
 
@@ -9,16 +10,16 @@ use crate::connection::close_signal::PARTING;
 use crate::runtime::ProxyHandle;
 use crate::worker::thread;
 
-/// How long an agent that returns has its port closed at the end of its drain. Shorter than who
-/// calls it from elsewhere waits for a connection.
+/// How long a restarting agent keeps its port closed at the end of its drain. It is shorter than a
+/// remote caller's connect timeout.
 pub const CLOSING: Duration = Duration::from_millis(800);
 
-/// How often it is looked whether nothing is under way any more.
+/// How often a draining agent checks whether any requests are still in flight.
 const ENDING_LOOK: Duration = Duration::from_millis(50);
 
 impl ProxyHandle {
-    /// Waits until the shutdown token is cancelled, what is in flight is done, or the drain's time
-    /// is over; then ends what is left.
+    /// Waits for the shutdown token, then drains until all requests in flight have finished or the
+    /// drain timeout expires, and closes whatever remains.
     pub async fn stopped(self) {
         let drain = self.workers[0].limits.drain;
         let parting = self.workers[0].parting.clone();
@@ -31,16 +32,17 @@ impl ProxyHandle {
         self.drained(over).await;
     }
 
-    /// Waits until no TCP connection is open, nor any that left HTTP, such as a WebSocket: nobody
-    /// can tell how long they last. Cancel safe.
+    /// Waits until no TCP stream or upgraded connection (such as a WebSocket) is open. There is no
+    /// way to tell how long these will last. Cancel safe.
     pub async fn rests(&self) {
         while self.workers[0].metrics.lasting() > 0 {
             sleep(ENDING_LOOK).await;
         }
     }
 
-    /// [`Self::stopped`], if what lasts has had its time already: once only that is left, it ends
-    /// after [`CLOSING`], for new connections wait for the next process.
+    /// Like `stopped`, for when long-lived connections have already had their grace period. Once
+    /// only those remain, they are closed after `CLOSING`, because new connections are waiting for
+    /// the next process.
     pub async fn closed(self) {
         let (workers, drain) = (self.workers.clone(), self.workers[0].limits.drain);
         let over = async move {
@@ -54,14 +56,14 @@ impl ProxyHandle {
                     sleep(ENDING_LOOK).await;
                 }
             };
-            // cut off at the end of the drain
+            // Give up at the drain timeout.
             let _late = timeout(drain - rest, calls_end).await;
         };
         self.drained(over).await;
     }
 
-    /// [`Self::stopped`], with as much time for the drain as `over` takes. Clients that are connected
-    /// and have nothing under way get another answer, which tells them to come back.
+    /// Like `stopped`, but drains until `over` completes. Idle clients get one more response, which
+    /// tells them to reconnect.
     pub async fn drained(self, over: impl Future<Output = ()>) {
         let Self { workers, threads, fixed, .. } = self;
         let first = &workers[0];
@@ -70,7 +72,8 @@ impl ProxyHandle {
         first.accepting.close();
         drop(fixed);
         let draining = async {
-            // in this order: what was accepted is registered, and local callers need links
+            // The order matters: accepted connections must be registered first, and local callers
+            // still need the links.
             first.accepting.wait().await;
             join_all(workers.iter().map(|worker| worker.connections.callers_gone())).await;
             workers.iter().for_each(|worker| worker.links.close_gracefully());

@@ -1,5 +1,6 @@
-//! Keeps the process alive under more load than it bears: it takes no more before the kernel ends
-//! it for its memory, or has no descriptor left. When the load is over, it gives memory back.
+//! Load shedding. The proxy stops accepting work before the kernel would kill it for its memory
+//! use, or before it runs out of file descriptors. When the load subsides, it returns memory to the
+//! system.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,15 +16,15 @@ use tokio::time::{Instant, sleep};
 
 use crate::worker::Worker;
 
-/// How often, at most, it is looked how much memory and how many descriptors the process uses.
+/// The minimum interval between measurements of the process's memory and file descriptor use.
 const SHED_LOOK: Duration = Duration::from_millis(100);
 
-/// Looks how much the process uses, until the worker ends.
+/// Monitors the process's resource usage until the worker stops.
 pub(crate) async fn watch(workers: Arc<[Arc<Worker>]>) {
     let gate = &workers[0].gate;
     let limits = memory_limits(Path::new(CGROUPS));
     let mut shed = Shed::default().step(uses(&limits), 0);
-    // since the last look, and how many were open at it
+    // The steps since the last measurement, and the number of connections that were open then.
     let (mut steps, mut were_open) = (0, 0);
     let (began, mut rest) = (Instant::now(), Rest::default());
     loop {
@@ -51,7 +52,7 @@ fn clocks(began: Instant) -> Clocks {
     Clocks { wall: began.elapsed(), cpu: process::cpu_time() }
 }
 
-/// What this process uses of what is limited.
+/// Returns this process's usage of each limited resource.
 fn uses(memory_limits: &[PathBuf]) -> Vec<Use> {
     let mut uses = Vec::with_capacity(3);
     let limit = |resource| getrlimit(resource).current.unwrap_or(u64::MAX);
@@ -60,24 +61,24 @@ fn uses(memory_limits: &[PathBuf]) -> Vec<Use> {
     uses.extend(bytes(&status, "VmSize:").map(|now| Use { now, max: limit(Resource::As) }));
     let number = |path: &PathBuf| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok();
     let max = memory_limits.iter().filter_map(number).min().unwrap_or(u64::MAX);
-    // what is mapped from files can be given back
+    // Only anonymous memory counts, because file-backed pages can be reclaimed.
     uses.extend(bytes(&status, "RssAnon:").map(|now| Use { now, max }));
     uses
 }
 
-/// The value of `key` in the kernel's account of a process, such as `VmSize:   10 kB`.
+/// Parses the value of `key` in `/proc/self/status`, such as `VmSize:   10 kB`, into bytes.
 fn bytes(status: &str, key: &str) -> Option<u64> {
     let rest = status.lines().find_map(|line| line.strip_prefix(key))?;
     Some(rest.trim().strip_suffix(" kB")?.parse::<u64>().ok()? << 10)
 }
 
 fn open_files() -> Option<u64> {
-    // since Linux 6.2 the size is their number
+    // Since Linux 6.2, the directory's size is the number of open files.
     let size = fs::metadata(FILES).ok()?.len();
     if size > 0 { Some(size) } else { Some(fs::read_dir(FILES).ok()?.count() as u64) }
 }
 
-/// The files that say how much memory this process' control group may use, and those above it.
+/// Returns the `memory.max` files of this process's cgroup and its ancestors.
 fn memory_limits(root: &Path) -> Vec<PathBuf> {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let Some(own) = groups.lines().find_map(|line| line.strip_prefix("0::/")) else {
@@ -96,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_used_is_read_from_the_kernel() {
+    fn usage_is_read_from_the_kernel() {
         let files = open_files().unwrap();
         let _more: Vec<_> = (0..10).map(|_| fs::File::open("/dev/null").unwrap()).collect();
         assert!(open_files().unwrap() >= files + 5, "other tests may close some");
@@ -107,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_of_the_groups_above_hold_too() {
+    fn ancestor_cgroup_limits_apply() {
         let found = memory_limits(Path::new(CGROUPS));
         let is_limit = |path: &PathBuf| path.ends_with("memory.max") && path.starts_with(CGROUPS);
         assert!(found.iter().all(is_limit), "{found:?}");

@@ -8,13 +8,14 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use crate::worker::Worker;
 
-/// How often idle connections to applications are looked through.
+/// How often idle connections to applications are pruned.
 const APP_PRUNE_EVERY: Duration = Duration::from_secs(4);
 
-/// After this without a call to a service, what was made to choose among its endpoints goes.
+/// A service's load balancer state is dropped after this long without a request.
 const GROUP_IDLE: Duration = Duration::from_secs(600);
 
-/// Checks what is open at every change of the snapshot, until the proxy ends; prunes what is idle.
+/// Re-checks open connections on every snapshot change and periodically prunes idle state, until
+/// the proxy stops.
 pub(crate) async fn recheck(workers: Arc<[Arc<Worker>]>, changed: watch::Receiver<u64>) {
     let prune = || {
         let snapshot = workers[0].load();
@@ -31,7 +32,8 @@ pub(crate) async fn recheck(workers: Arc<[Arc<Worker>]>, changed: watch::Receive
     follow(changed, || check(&workers), prune).await;
 }
 
-/// Checks at every change and prunes now and then, however often it changes.
+/// Calls `check` on every change, and `prune` at a fixed interval no matter how frequent the
+/// changes are.
 async fn follow(mut changed: watch::Receiver<u64>, check: impl Fn(), prune: impl Fn()) {
     let mut prunings = interval_at(Instant::now() + APP_PRUNE_EVERY, APP_PRUNE_EVERY);
     prunings.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -46,7 +48,7 @@ async fn follow(mut changed: watch::Receiver<u64>, check: impl Fn(), prune: impl
     }
 }
 
-/// Closes what the snapshot in force denies, at all workers.
+/// Closes the connections that the active snapshot denies, on all workers.
 fn check(workers: &[Arc<Worker>]) {
     let in_force = workers[0].live.in_force();
     let snapshot = &in_force.snapshot;
@@ -70,7 +72,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_idle_is_pruned_however_often_the_snapshot_changes() {
+    async fn pruning_runs_despite_frequent_snapshot_changes() {
         let (sender, changed) = watch::channel(0);
         let (checks, prunings) = (Cell::new(0), Cell::new(0));
         let count = |of: &Cell<u32>| of.set(of.get() + 1);
@@ -81,7 +83,7 @@ mod tests {
             }
         };
         tokio::join!(changing, follow(changed, || count(&checks), || count(&prunings)));
-        // the last change may come with the end
+        // The last change may coincide with the channel closing.
         assert!((29..=30).contains(&checks.get()), "{} checks", checks.get());
         assert_eq!(prunings.get(), 7, "in 30 s, every 4 s");
     }

@@ -1,7 +1,7 @@
-//! [`Live`]: the config in force, the agent's one mutable cell.
+//! Holds the agent's active config in `ConfigStore`.
 //!
-//! One owner task (`control`) publishes; readers never wait. Whoever must act on a change
-//! (listeners, the registry of connections) watches [`Live::changed`].
+//! A single task (`control`) publishes updates, and readers never block. Components that must react
+//! to a change, such as the listeners and the connection registry, watch `ConfigStore::changed`.
 
 mod options;
 
@@ -17,57 +17,58 @@ use mesh_core::snapshot::{HostedInstance, ProxySnapshot};
 pub use options::Options;
 use tokio::sync::watch;
 
-/// How many services may be asked for by first use.
+/// Maximum number of services subscribed on first use.
 pub(crate) const WANTED_MAX: usize = 1024;
 
-/// The instances of this host, as the proxy sees them.
+/// The instances on this host, as the proxy sees them.
 pub type Hosted = BTreeMap<InstanceId, Arc<HostedInstance>>;
 
-/// What servers sent at one revision.
+/// The updates that the servers sent for one revision.
 #[derive(Clone, Debug)]
 pub struct MeshBatch {
-    /// The state it brings the agent to.
+    /// The revision that the agent has after applying the batch.
     pub revision: Revision,
-    /// Whether it replaces all that servers sent before.
+    /// Whether the batch replaces everything that the servers sent before.
     pub full: bool,
-    /// What changed.
+    /// The resources that changed.
     pub resources: Vec<Resource>,
-    /// What changed of endpoints that are held.
+    /// Incremental changes to endpoints that the agent already has.
     pub deltas: Vec<EndpointsDelta>,
 }
 
-/// Why a batch is not put in force.
+/// The reason why a batch was not applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// The sender lags, or repeats.
+    /// The batch is older than the active config, because the sender lags or resent it.
     #[error("batch is of revision {found}, expected {held} or later")]
     Older {
-        /// The batch's revision.
+        /// The revision of the batch.
         found: Revision,
-        /// What is in force.
+        /// The active revision.
         held: Revision,
     },
-    /// What is held may not exist in the new epoch.
+    /// The batch starts a new epoch but is not full. Existing resources may not exist in the new
+    /// epoch.
     #[error("batch of revision {found} is not full, expected a full one after epoch {held}")]
     EpochNotFull {
-        /// The batch's revision.
+        /// The revision of the batch.
         found: Revision,
-        /// The epoch in force.
+        /// The active epoch.
         held: u64,
     },
-    /// It tells what changed of something else than is held.
+    /// A delta is based on a different revision than the agent has.
     #[error("changes of {service} are to its endpoints of revision {found}, expected {held}")]
     OtherBase {
-        /// Whose endpoints.
+        /// The service that the endpoints belong to.
         service: ServiceName,
-        /// What the changes are made for.
+        /// The base revision of the delta.
         found: Revision,
-        /// What is held; [`Revision::ZERO`] for nothing.
+        /// The revision that the agent has, or `Revision::ZERO` if it has none.
         held: Revision,
     },
 }
 
-/// A snapshot with the options of its services. They are replaced together.
+/// A snapshot and the options of its services, which are replaced atomically.
 #[derive(Debug)]
 pub(crate) struct InForce {
     pub(crate) snapshot: Arc<ProxySnapshot>,
@@ -75,29 +76,30 @@ pub(crate) struct InForce {
 }
 
 impl InForce {
-    /// What the agent of `service` knows of its policy.
+    /// Returns an inspector for the policy of `service`, as this agent knows it.
     pub(crate) fn inspector(&self, service: &ServiceName) -> Inspector<'_> {
         let routes = self.snapshot.routes.get(service).map(|routes| &**routes);
         Inspector::new(self.snapshot.rules(service), routes, self.options.of(service))
     }
 }
 
-/// The config in force. Cheap to share.
+/// Holds the active config. It is cheap to share.
 #[derive(Debug)]
 pub struct Live {
     in_force: ArcSwap<InForce>,
     generation: watch::Sender<u64>,
-    /// Services that a local caller asked for and that nobody declared.
+    /// Undeclared services that a local caller has requested.
     wanted: Mutex<BTreeSet<ServiceName>>,
     wanted_changed: watch::Sender<u64>,
-    /// Endpoints that are taken for better than they were, until a server says how they are.
+    /// The original state of endpoints that are optimistically treated as usable until a server is
+    /// reached.
     hoped: Mutex<Vec<Arc<ServiceEndpoints>>>,
 }
 
 impl Live {
-    /// A cell that holds what was in force when it was kept on disk. Where none of a service's endpoints
-    /// could be called then, all are tried: who was leaving, or gone, may be back, and perhaps no server
-    /// is there to say so.
+    /// Creates a store from a snapshot cached on disk. If none of a service's endpoints was usable
+    /// when the snapshot was saved, all of them are tried, because draining or gone instances may
+    /// have returned and no server may be reachable to report it.
     pub fn kept(mut snapshot: ProxySnapshot) -> Arc<Self> {
         let mut hoped = Vec::new();
         for of in snapshot.endpoints.values_mut() {
@@ -113,7 +115,7 @@ impl Live {
         live
     }
 
-    /// A server is there: from now on endpoints are as it says.
+    /// Restores the reported endpoint states. Call it once a server is reachable.
     pub fn confirm(&self) {
         let before = std::mem::take(&mut *self.lock_hoped());
         if before.is_empty() {
@@ -127,7 +129,7 @@ impl Live {
         });
     }
 
-    /// Whether some of it is better than what was kept.
+    /// Returns whether any endpoints are optimistically treated as usable.
     pub fn hopes(&self) -> bool {
         !self.lock_hoped().is_empty()
     }
@@ -136,7 +138,7 @@ impl Live {
         self.hoped.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A cell that holds `first`.
+    /// Creates a store that holds `first`.
     pub fn new(first: ProxySnapshot) -> Arc<Self> {
         Arc::new(Self {
             in_force: ArcSwap::from_pointee(InForce {
@@ -150,12 +152,13 @@ impl Live {
         })
     }
 
-    /// The config in force. Load once per request, so that a request sees one revision.
+    /// Returns the active config. Load it once per request, so that the request sees a single
+    /// revision.
     pub fn load(&self) -> Arc<ProxySnapshot> {
         Arc::clone(&self.in_force.load().snapshot)
     }
 
-    /// [`Self::load`], with the options of the same revision.
+    /// Returns the active snapshot together with the options of the same revision.
     pub fn in_force(&self) -> Arc<InForce> {
         self.in_force.load_full()
     }
@@ -165,13 +168,14 @@ impl Live {
         read(&self.in_force.load().options)
     }
 
-    /// Replaces the options, for example by those that were kept on disk with the snapshot.
+    /// Replaces the options, for example with those cached on disk alongside the snapshot.
     pub fn set_options(&self, options: &Arc<Options>) {
         self.replace(|now| InForce { snapshot: now.snapshot.clone(), options: options.clone() });
     }
 
-    /// Puts `next` in force unless its revision is older; says whether it did. The same revision
-    /// with other local parts is newer by being published later. Called by one task only.
+    /// Activates `next` unless its revision is older, and returns whether it did. At the same
+    /// revision, the snapshot published later wins, because its local parts may differ. Only one
+    /// task may call this.
     pub fn publish(&self, next: ProxySnapshot) -> bool {
         if next.revision < self.load().revision {
             return false;
@@ -181,17 +185,19 @@ impl Live {
         true
     }
 
-    /// Puts a batch in force, without what `wanted` no longer holds; the host's own part stays.
+    /// Applies a batch and drops resources that are no longer in `wanted`. The host's local config
+    /// is preserved.
     ///
     /// # Errors
-    /// [`Refused`]; what was in force stays.
+    /// Returns `BatchRejected` and leaves the active config unchanged.
     pub fn publish_mesh(
         &self, batch: &MeshBatch, wanted: &BTreeSet<ResourceKey>,
     ) -> Result<(), Refused> {
         self.accepts(batch, wanted)?;
         self.replace(|InForce { snapshot: now, options }| {
             let next = now.with_batch(batch.revision, batch.full, whole(batch, now));
-            // Revisions rise only here, in one task: a batch that was new enough still is.
+            // Only this task advances the revision, so a batch that passed the check is still new
+            // enough.
             let mut next = next.unwrap_or_else(|| ProxySnapshot::clone(now));
             next.retain(|key| wanted.contains(key));
             let changed = Some(options.after(batch, &next)).filter(|after| after != &**options);
@@ -201,18 +207,18 @@ impl Live {
         Ok(())
     }
 
-    /// Whether [`Self::publish_mesh`] would put `batch` in force.
+    /// Checks whether `Self::publish_mesh` would apply `batch`.
     ///
     /// # Errors
-    /// [`Refused`], why not.
+    /// Returns the reason why the batch would be rejected.
     pub fn accepts(
         &self, batch: &MeshBatch, wanted: &BTreeSet<ResourceKey>,
     ) -> Result<(), Refused> {
         check(batch, &self.load(), wanted)
     }
 
-    /// Puts the host's own instances in force, and keeps what servers sent; says whether that
-    /// changed anything.
+    /// Publishes the host's own instances, preserving the config from the servers. Returns whether
+    /// anything changed.
     pub fn publish_local(&self, hosted: &Hosted) -> bool {
         if self.load().hosted == *hosted {
             return false;
@@ -233,20 +239,20 @@ impl Live {
         self.generation.send_modify(|generation| *generation += 1);
     }
 
-    /// Counts what was published; changes with each.
+    /// Returns a receiver for a counter that increments on every publish.
     pub fn changed(&self) -> watch::Receiver<u64> {
         self.generation.subscribe()
     }
 
-    /// Asks for `service`, which a local caller wants to call and nobody declared. Says whether
-    /// it is, or already was, taken note of: there is a bound.
+    /// Requests the config of `service`, an undeclared service that a local caller wants to reach.
+    /// Returns `false` if the limit on such services has been reached.
     pub fn want(&self, service: &ServiceName) -> bool {
         let mut wanted = self.wanted.lock().unwrap_or_else(PoisonError::into_inner);
         if wanted.contains(service) {
             return true;
         }
         if wanted.len() >= WANTED_MAX {
-            // names that turned out to be nobody's make room
+            // Make room by evicting names that resolved to nothing.
             let held = self.load();
             let instances =
                 |name: &ServiceName| held.endpoints.get(name).map_or(0, |of| of.endpoints.len());
@@ -261,12 +267,12 @@ impl Live {
         true
     }
 
-    /// The services asked for by first use.
+    /// Returns the services requested on first use.
     pub fn wanted(&self) -> BTreeSet<ServiceName> {
         self.wanted.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Changes whenever [`Self::wanted`] does.
+    /// Returns a receiver that is notified whenever `Self::wanted` changes.
     pub fn wanted_changed(&self) -> watch::Receiver<u64> {
         self.wanted_changed.subscribe()
     }
@@ -284,7 +290,7 @@ fn check(
     }
     for delta in &batch.deltas {
         let held = now.endpoints.get(&delta.service).map(|held| held.revision);
-        // Sent before the server knew that nobody wants it any more: it changes nothing.
+        // The server sent this delta before it learned of the unsubscription, so it has no effect.
         if held.is_none() && !wanted.contains(&ResourceKey::Endpoints(delta.service.clone())) {
             continue;
         }
@@ -297,7 +303,7 @@ fn check(
     Ok(())
 }
 
-/// All that `batch` brings to whoever holds `now`, whole.
+/// Returns the complete resources of `batch`, with its deltas applied to the endpoints in `now`.
 fn whole(batch: &MeshBatch, now: &ProxySnapshot) -> Vec<Resource> {
     let changed = batch.deltas.iter().filter_map(|delta| {
         let held = now.endpoints.get(&delta.service)?;
@@ -344,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_are_nobodys_do_not_use_up_first_use() {
+    fn unknown_names_do_not_exhaust_first_use_limit() {
         let live = Live::new(empty());
         for number in 0..WANTED_MAX + 10 {
             assert!(live.want(&format!("nobody-{number}").parse().unwrap()), "{number}");
@@ -353,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn mesh_and_local_parts_keep_each_other() {
+    fn mesh_and_local_updates_preserve_each_other() {
         let live = Live::new(empty());
         let changed = live.changed();
         assert!(live.publish_local(&hosted()));
@@ -366,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_gone_when_the_config_was_kept_is_tried_until_a_server_speaks() {
+    fn cached_unusable_endpoints_are_tried_until_server_confirms() {
         let mut snapshot = empty();
         let of = |name: &str, states: &[EndpointState]| {
             let endpoint = |state: &EndpointState| Endpoint {
@@ -402,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn older_and_partial_epochs_are_refused() {
+    fn older_batch_and_partial_new_epoch_are_rejected() {
         let live = Live::new(empty());
         let wanted = all(&["a", "b"]);
         live.publish_mesh(&batch(1, 5, true, &["a"]), &wanted).unwrap();
@@ -416,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_put_in_force_on_exactly_what_they_are_for() {
+    fn delta_applies_only_to_its_base_revision() {
         let live = Live::new(empty());
         let wanted = all(&["a"]);
         let endpoint = |name: &str| Endpoint {
@@ -449,7 +455,7 @@ mod tests {
         let other = live.publish_mesh(&with(9, delta(at(6), 9, "i-3")), &wanted);
         assert!(matches!(other, Err(Refused::OtherBase { .. })), "{other:?}");
         assert_eq!(*live.load(), *before, "nothing of it is in force");
-        // A host file dropped it, and the server did not know yet.
+        // A host file dropped the service, and the server does not know that yet.
         let none = BTreeSet::new();
         live.publish_mesh(&with(9, delta(at(8), 9, "i-3")), &none).unwrap();
         assert!(live.load().endpoints.is_empty());
@@ -459,7 +465,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn revisions_never_fall(
+        fn revision_never_decreases(
             batches in prop::collection::vec((0..3u64, 0..9u64, any::<bool>()), 0..40)
         ) {
             let live = Live::new(empty());

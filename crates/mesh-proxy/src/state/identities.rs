@@ -12,57 +12,57 @@ use mesh_net::telemetry::Chain;
 use mesh_net::tls::{Svid, SvidSource, TlsError, TrustStore};
 use serde::{Deserialize, Serialize};
 
-/// When a certificate is good.
+/// The validity period of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Life {
-    /// From when on.
+    /// The start of the period.
     pub begins: UnixMillis,
-    /// Until when.
+    /// The expiry time.
     pub ends: UnixMillis,
 }
 
-/// The identities of this host, each in a cell that renewal swaps.
+/// This host's identities, each in a cell that renewal swaps.
 ///
-/// Shared by all workers; readers never wait. One task (the keeper) writes.
+/// All workers share it, and readers never block. The certificate manager is the only writer.
 #[derive(Debug)]
 pub struct Identities {
     node: Arc<SvidSource>,
     services: ArcSwap<BTreeMap<ServiceName, Arc<SvidSource>>>,
-    /// The cells of services that have no identity any more. Connections may still have them, and go on
-    /// once there is one again.
+    /// The cells of services whose identity was removed. Connections may still hold them, and
+    /// resume if the service gets an identity again.
     left: Mutex<BTreeMap<ServiceName, Weak<SvidSource>>>,
     trust: Arc<TrustStore>,
 }
 
 impl Identities {
-    /// The identities of a node that has no services yet.
+    /// Creates the identities of a node that has no services yet.
     pub fn new(node: Arc<SvidSource>, trust: Arc<TrustStore>) -> Self {
         Self { node, services: ArcSwap::default(), left: Mutex::default(), trust }
     }
 
-    /// The node's own identity.
+    /// Returns the node's identity.
     pub fn node(&self) -> Arc<SvidSource> {
         self.node.clone()
     }
 
-    /// The identity of a service of this host, once it has a certificate.
+    /// Returns the identity of a local service, if it has a certificate.
     pub fn service(&self, service: &ServiceName) -> Option<Arc<SvidSource>> {
         self.services.load().get(service).cloned()
     }
 
-    /// Whether who acts as `id` by `source` may still do so: the identity of a service may be taken
-    /// back while its connections last.
+    /// Returns whether `source` is still valid for `id`. A service's identity can be removed while
+    /// its connections are open.
     pub fn holds(&self, id: &SpiffeId, source: &Arc<SvidSource>) -> bool {
         let Some((_, service)) = id.as_service() else { return true };
         self.services.load().get(service).is_some_and(|held| Arc::ptr_eq(held, source))
     }
 
-    /// Whom to believe.
+    /// Returns the trust store.
     pub fn trust(&self) -> Arc<TrustStore> {
         self.trust.clone()
     }
 
-    /// Every certificate held, by identity.
+    /// Returns the validity period of every certificate, by identity.
     pub fn leaves(&self) -> BTreeMap<String, Life> {
         let services = self.services.load();
         std::iter::once(&self.node)
@@ -74,7 +74,7 @@ impl Identities {
             .collect()
     }
 
-    /// Gives `service` an identity, or renews the one it has.
+    /// Sets or renews the identity of `service`.
     pub fn put(&self, service: &ServiceName, svid: Svid) {
         match self.service(service) {
             Some(source) => source.swap(svid),
@@ -97,13 +97,13 @@ impl Identities {
         }
     }
 
-    /// Gives services their first identities, in one step.
+    /// Sets the initial identities of all services at once.
     pub fn begin_with(&self, all: impl Iterator<Item = (ServiceName, Svid)>) {
         let all = all.map(|(service, svid)| (service, SvidSource::new(svid)));
         self.services.store(Arc::new(all.collect()));
     }
 
-    /// Forgets the identity of `service`.
+    /// Removes the identity of `service`.
     pub fn remove(&self, service: &ServiceName) {
         if let Some(source) = self.service(service) {
             let mut left = self.left.lock().unwrap_or_else(PoisonError::into_inner);
@@ -116,7 +116,7 @@ impl Identities {
         });
     }
 
-    /// The services that have one.
+    /// Returns the services that have an identity.
     pub fn services(&self) -> Vec<ServiceName> {
         self.services.load().keys().cloned().collect()
     }

@@ -6,10 +6,10 @@ use std::time::Duration;
 use mesh_traffic::overload::Takes;
 use tokio::time::sleep;
 
-/// After accept failed for want of descriptors or memory.
+/// The delay after accept failed for lack of file descriptors or memory.
 pub(crate) const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// What the host's proxy takes now, for all workers.
+/// What the proxy currently accepts. Shared by all workers.
 #[derive(Debug, Default)]
 pub(crate) struct Gate {
     takes: AtomicU8,
@@ -17,7 +17,7 @@ pub(crate) struct Gate {
 }
 
 impl Gate {
-    /// Whether new calls are served.
+    /// Returns whether new requests are served.
     pub(crate) fn takes_calls(&self) -> bool {
         self.takes.load(Ordering::Relaxed) <= Takes::Calls as u8
     }
@@ -29,17 +29,17 @@ impl Gate {
         }
     }
 
-    /// Whether each answer is to be the last one on its connection.
+    /// Returns whether each response should be the last on its connection.
     pub(crate) fn closes(&self) -> bool {
         self.closing.load(Ordering::Relaxed)
     }
 
-    /// From now on clients come back by a new connection.
+    /// Makes every later response tell its client to reconnect.
     pub(crate) fn close(&self) {
         self.closing.store(true, Ordering::Relaxed);
     }
 
-    /// Puts `takes` in force; says whether that is new.
+    /// Sets the admission level, and returns whether it changed.
     pub(crate) fn put(&self, takes: Takes) -> bool {
         self.takes.swap(takes as u8, Ordering::Relaxed) != takes as u8
     }

@@ -1,10 +1,9 @@
-//! [`Limiter`]: how often the services of this host were called, for their limits. All workers
-//! count together.
+//! The host-wide rate limiter for this host's services. All workers share its counters.
 //!
-//! State kind: *ephemeral*. Limits that hold over the mesh are counted by the share that servers
-//! gave this host; [`Limiter::report`] and [`Limiter::answered`] are the agent's side of
-//! [`mesh_core::share`]. Until there is a share, the host takes an equal part by itself: all
-//! together may let through more for a moment, but nobody is refused because a limit is new.
+//! State kind: *ephemeral*. A global limit is enforced with the quota that the servers lease to
+//! this host, and `report` and `apply_quotas` are the agent's side of that protocol. Until it has a
+//! quota, the host assumes an equal share. The hosts together may briefly exceed the limit, but no
+//! request is rejected because a limit is new.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -20,10 +19,10 @@ use mesh_core::snapshot::ProxySnapshot;
 use mesh_core::stream::{Demands1, Shares1};
 use mesh_traffic::token_bucket::{Buckets, Empty, Pace};
 
-/// After this a report that is not answered is made anew, in nanoseconds.
+/// How long to wait for the response to a report before sending another, in nanoseconds.
 const REPORT_WAIT_NS: u64 = 2_000_000_000;
 
-/// What is counted, by limit.
+/// The counters of all rate limits on this host.
 #[derive(Debug)]
 pub struct Limiter {
     began: Instant,
@@ -35,14 +34,14 @@ pub struct Limiter {
 #[derive(Debug)]
 struct Counted {
     buckets: Buckets,
-    /// Since the last report.
+    /// The number of requests since the last report.
     calls: u32,
     share: Option<Share>,
-    /// From then on servers count as lost, unless one answers.
+    /// The time after which the servers count as unreachable, unless one responds.
     lost_ns: u64,
 }
 
-/// A part of a limit over the mesh, and when its lease ends.
+/// This host's quota of a global limit, and when its lease expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Share {
     part: u32,
@@ -53,11 +52,11 @@ struct Share {
 struct LastReport {
     number: u64,
     sent_ns: u64,
-    /// It is not answered yet.
+    /// Whether the report is still waiting for a response.
     open: bool,
 }
 
-/// What holds of a limit on this host.
+/// The fraction of a limit that applies on this host.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Part {
     Of(f64),
@@ -65,23 +64,23 @@ enum Part {
     Nothing,
 }
 
-/// A call that was counted.
+/// The result of counting an allowed request.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Counts {
-    /// As [`Limiter::key`] gave it.
+    /// The bucket key, from `Limiter::key`.
     pub(crate) key: u64,
-    /// How many more may come at once.
+    /// The remaining burst capacity.
     pub(crate) left: f64,
-    /// What the limit is here.
+    /// The effective rate and burst on this host.
     pub(crate) pace: Pace,
 }
 
 impl Limiter {
-    /// Nothing was counted yet. Reports are numbered from `generation` on, which rises with each
-    /// process of the agent.
+    /// Creates an empty limiter. Report numbers are derived from `generation`, which increases with
+    /// each agent process.
     pub fn new(generation: u64) -> Arc<Self> {
-        // generations go by the clock in milliseconds: no process makes as many reports before the
-        // next one, and the highest number is centuries away
+        // Generations follow the clock in milliseconds. No process sends 2^20 reports per
+        // millisecond of its lifetime, and overflow is centuries away.
         let last = LastReport { number: generation << 20, ..LastReport::default() };
         Arc::new(Self {
             began: Instant::now(),
@@ -91,15 +90,16 @@ impl Limiter {
         })
     }
 
-    /// The key of calls that have all `parts` in common. Nobody outside can find two that meet.
+    /// Returns the bucket key for requests with the same `parts`. The hash is keyed, so clients
+    /// cannot construct collisions.
     pub fn key(&self, parts: impl std::hash::Hash) -> u64 {
         self.hasher.hash_one(parts)
     }
 
-    /// Counts a call with `key`; `hosts` says how many hosts run the service.
+    /// Counts a request with `key`. `hosts` returns the number of hosts that run the service.
     ///
     /// # Errors
-    /// [`Empty`]: the call is over the limit.
+    /// Fails if the request exceeds the limit.
     pub fn take(
         &self, limit: &CompiledLimit, key: u64, hosts: impl Fn() -> usize,
     ) -> Result<Counts, Empty> {
@@ -117,7 +117,8 @@ impl Limiter {
         Ok(Counts { key, left, pace })
     }
 
-    /// Takes a call back that went no further: another limit refused it, or nobody was there.
+    /// Refunds a request that was not forwarded, because another limit rejected it or no instance
+    /// was available.
     pub(crate) fn give_back(&self, limit: &CompiledLimit, key: u64) {
         let counted = self.counted(&limit.id);
         let mut counted = lock(&counted);
@@ -125,7 +126,7 @@ impl Limiter {
         counted.buckets.give_back(key);
     }
 
-    /// How `limit` stands, for people.
+    /// Returns the status of `limit` for display.
     pub fn held(&self, limit: &CompiledLimit) -> HeldLimit {
         let counted = self.counted(&limit.id);
         let counted = lock(&counted);
@@ -140,7 +141,7 @@ impl Limiter {
         }
     }
 
-    /// Forgets limits that `snapshot` does not have, and knows from now on those that it has.
+    /// Removes the limits that `snapshot` no longer has, and starts tracking its global limits.
     pub fn reconcile(&self, snapshot: &ProxySnapshot) {
         let has = |id: &LimitId| {
             let access = snapshot.rules(&id.service);
@@ -149,19 +150,20 @@ impl Limiter {
         let mut counted = self.counted.write().unwrap_or_else(PoisonError::into_inner);
         counted.retain(|id, _| has(id));
         drop(counted);
-        // servers have been silent since then, not since the first call
+        // Create the state now, so that the servers' silence is measured from here and not from the
+        // first request.
         for limit in over_the_mesh(snapshot) {
             self.counted(&limit.id);
         }
     }
 
-    /// A new stream: what was sent on the last one will not be answered.
+    /// Resets for a new stream, because a report sent on the previous one will get no response.
     pub fn start(&self) {
         lock(&self.last).open = false;
     }
 
-    /// What to tell a server of limits over the mesh; `None` if there are none here, or the last
-    /// report is still under way.
+    /// Returns the demand report for global limits, or `None` if there are none or the last report
+    /// is still in flight.
     pub fn report(&self, snapshot: &ProxySnapshot) -> Option<Demands1> {
         let now = self.now_ns();
         let mut last = lock(&self.last);
@@ -187,8 +189,8 @@ impl Limiter {
         Demand { share, calls: std::mem::take(&mut counted.calls) }
     }
 
-    /// Puts the shares in force that answer the last report. Others are void: the servers count on
-    /// that (see [`mesh_core::share`]).
+    /// Applies the quotas in the response to the last report. Responses to earlier reports are
+    /// ignored, which the servers' quota allocation relies on.
     pub fn answered(&self, answer: &Shares1) {
         let mut last = lock(&self.last);
         if !last.open || answer.number != last.number {
@@ -201,8 +203,8 @@ impl Limiter {
         for (id, counted) in counted.iter() {
             let mut counted = lock(counted);
             counted.lost_ns = counted.lost_ns.max(until_ns);
-            // 0 is no share yet: others have to give theirs back first. They may have got what this
-            // host had until its lease ended
+            // 0 means no quota yet, because other hosts must release theirs first. Once this host's
+            // lease has expired, its old quota may have gone to them.
             counted.share = match answer.shares.get(id).copied().filter(|part| *part > 0) {
                 Some(part) => Some(Share { part, until_ns }),
                 None => counted.share.filter(|share| now < share.until_ns),
@@ -227,19 +229,20 @@ impl Limiter {
     }
 }
 
-/// The limits of `snapshot` that servers divide.
+/// Returns the limits in `snapshot` that servers divide among hosts.
 fn over_the_mesh(snapshot: &ProxySnapshot) -> impl Iterator<Item = &CompiledLimit> {
     let all = snapshot.all_rules().flat_map(|access| &access.limits);
     all.filter(|limit| matches!(limit.scope, LimitScope::Mesh(_)))
 }
 
-/// What part of a limit holds here; servers are lost from `lost_ns` on. Pure.
+/// Returns the fraction of a limit that applies here. The servers count as unreachable from
+/// `lost_ns`. Pure.
 fn part(
     scope: LimitScope, share: Option<Share>, (now_ns, lost_ns): (u64, u64),
     hosts: impl Fn() -> usize,
 ) -> Part {
     let LimitScope::Mesh(on_loss) = scope else { return Part::Of(1.0) };
-    // who only waits for a share has lost nobody
+    // Merely waiting for a quota does not count as losing the servers.
     let on_loss = if now_ns < lost_ns { OnLoss::Share } else { on_loss };
     let of = |share: Share| Part::Of(f64::from(share.part) / f64::from(WHOLE));
     match (share, on_loss) {
@@ -247,7 +250,7 @@ fn part(
         (_, OnLoss::Open) => Part::Unlimited,
         (_, OnLoss::Closed) => Part::Nothing,
         (Some(share), OnLoss::Share) => of(share),
-        // it never had one: no more than each would have if calls came evenly
+        // Without any quota so far, assume that requests are spread evenly over the hosts.
         (None, OnLoss::Share) => Part::Of(1.0 / hosts().max(1) as f64),
     }
 }
@@ -295,13 +298,13 @@ mod tests {
         snapshot
     }
 
-    /// How many calls with `key` pass at once, on one of four hosts.
+    /// Returns how many requests with `key` pass in a burst, on one of four hosts.
     fn passing(limiter: &Limiter, limit: &CompiledLimit, key: u64) -> usize {
         (0..50).take_while(|_| limiter.take(limit, key, || 4).is_ok()).count()
     }
 
     #[test]
-    fn the_part_that_holds_follows_the_lease() {
+    fn local_quota_follows_lease() {
         use OnLoss::{Closed, Open, Share as Last};
         let share = Some(Share { part: 250_000, until_ns: 100 });
         let ended = Some(Share { part: 250_000, until_ns: 50 });
@@ -329,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_answer_to_the_last_report_counts() {
+    fn only_response_to_last_report_is_applied() {
         let shared = limit("api", LimitScope::Mesh(OnLoss::Closed));
         let limiter = Limiter::new(3);
         let snapshot = snapshot(vec![shared.clone(), limit("own", LimitScope::Host)]);
@@ -359,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_whose_lease_ended_is_void_once_servers_give_none() {
+    fn expired_quota_is_dropped_when_servers_grant_none() {
         let shared = limit("api", LimitScope::Mesh(OnLoss::Closed));
         let snapshot = snapshot(vec![shared.clone()]);
         let none = BTreeMap::new();
@@ -380,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_no_limit_over_the_mesh_reports_nothing() {
+    fn no_report_without_global_limits() {
         let limiter = Limiter::new(1);
         assert_eq!(limiter.report(&empty()), None);
         let own = limit("own", LimitScope::Host);

@@ -1,4 +1,4 @@
-//! One direction of a connection that is copied.
+//! One direction of a relayed connection.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -15,22 +15,23 @@ use tokio_util::io::poll_read_buf;
 
 use super::{Counted, Counter};
 
-/// One end of a connection. That of a link gives and takes bytes where they lie.
+/// One end of a relay. A link stream passes buffers in and out without copying.
 pub(crate) trait End: AsyncRead + AsyncWrite + Unpin {
-    /// Puts what came into `parts`, which are empty; how many bytes, and none at the end. `None` from
-    /// an end that has to be read.
+    /// Moves the received data into the empty `parts`, and returns the number of bytes, which is 0
+    /// at the end of the stream. Returns `None` for an end that must be read through `AsyncRead`.
     fn poll_parts(
         &mut self, _cx: &mut Context<'_>, _parts: &mut Slices,
     ) -> Option<Poll<io::Result<usize>>> {
         None
     }
 
-    /// How many bytes are worth reading for it at once: what it does not take is held meanwhile.
+    /// Returns how many bytes are worth reading at once for this end. Whatever it does not accept
+    /// must be buffered meanwhile.
     fn appetite(&self) -> usize {
         4 * FRAME
     }
 
-    /// Takes some of `parts`, which are not empty; how many bytes.
+    /// Writes some of the non-empty `parts`, and returns the number of bytes written.
     fn poll_take(&mut self, cx: &mut Context<'_>, parts: &mut Slices) -> Poll<io::Result<usize>> {
         let (slices, count) = parts.first();
         let slices = slices.get(..count).unwrap_or_default();
@@ -78,13 +79,14 @@ impl<T: End> End for &mut T {
     }
 }
 
-/// One direction. At rest it holds no buffer: what is read lies on the stack, until much comes or it
-/// cannot be written at once.
+/// One direction of a relay. It holds no buffer while idle. Data is read onto the stack, unless a
+/// lot arrives or it cannot be written immediately.
 #[derive(Debug)]
 pub(super) struct Way {
-    /// Read, and not yet written.
+    /// Data that has been read but not yet written.
     rest: Slices,
-    /// Full frames that the last read brought. After any the next one is not copied from the stack.
+    /// The number of full frames in the last read. If there were any, the next read goes to the
+    /// heap instead of the stack.
     frames: u8,
     stage: Stage,
 }
@@ -92,7 +94,7 @@ pub(super) struct Way {
 #[derive(Clone, Copy, Debug)]
 enum Stage {
     Copying,
-    /// The reader's side has ended, the writer's was not told yet.
+    /// The source has ended, and the destination has not been shut down yet.
     Ending,
     Done,
 }
@@ -102,7 +104,7 @@ impl Way {
         Self { rest: Slices::default(), frames: 0, stage: Stage::Copying }
     }
 
-    /// Copies what can be copied; ready once the end was.
+    /// Copies as much as possible. Returns `Ready` once the end of the stream has been forwarded.
     pub(super) fn poll<R: End, W: End>(
         &mut self, cx: &mut Context<'_>, from: &mut R, to: &mut W, bytes: &Counter,
     ) -> Poll<io::Result<()>> {
@@ -133,8 +135,8 @@ impl Way {
         }
     }
 
-    /// Copies what is there already, of a connection that broke off; ready once that was written, or
-    /// cannot be. The writer is not told of an end.
+    /// Forwards the data that has already arrived on a failed connection. Returns `Ready` once it
+    /// has been written or cannot be. The destination is not shut down.
     pub(super) fn poll_left<R: End, W: End>(
         &mut self, cx: &mut Context<'_>, from: &mut R, to: &mut W, bytes: &Counter,
     ) -> Poll<()> {
@@ -155,11 +157,11 @@ impl Way {
         }
     }
 
-    /// Reads what stays where it is until it is written.
+    /// Reads into a heap buffer, which is written without another copy.
     fn poll_much<R: End>(
         &mut self, cx: &mut Context<'_>, from: &mut R, wanted: usize,
     ) -> Poll<io::Result<usize>> {
-        // in steps, for all of it is held however little comes
+        // Grow gradually, because the whole buffer is held however little arrives.
         let frames = (4 * usize::from(self.frames)).min(wanted / FRAME).clamp(1, READ_FRAMES);
         let mut space = BytesMut::with_capacity(frames * FRAME);
         let read = poll_read_buf(Pin::new(from), cx, &mut space);
@@ -170,7 +172,7 @@ impl Way {
         read
     }
 
-    /// Reads to the stack, and writes at once what can be.
+    /// Reads onto the stack, and immediately writes as much as possible.
     fn poll_some<R: End, W: End>(
         &mut self, cx: &mut Context<'_>, from: &mut R, to: &mut W, bytes: &Counter,
     ) -> Poll<io::Result<usize>> {
@@ -206,12 +208,14 @@ impl Way {
     }
 }
 
-/// So many bytes were written, and not none.
+/// Turns a write of zero bytes into an error.
 fn wrote(len: usize) -> io::Result<usize> {
     if len == 0 { Err(io::ErrorKind::WriteZero.into()) } else { Ok(len) }
 }
 
-/// Bytes of a full frame of a link. No more lie on the stack, each page of which a read touches.
+/// The payload size of a full link frame. The stack buffer is no larger, because a read touches
+/// each of its pages.
 const FRAME: usize = 16_376;
-/// Frames of the largest read: with their headers and records they leave in four full segments.
+/// The number of frames in the largest read. With their headers and TLS records, they fill four
+/// full segments.
 const READ_FRAMES: usize = 15;

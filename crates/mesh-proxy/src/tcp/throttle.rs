@@ -12,10 +12,11 @@ use mesh_traffic::low_discrepancy::Draw;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
-/// Bytes of one read at most.
+/// The maximum size of one read.
 const STEP_SIZE: usize = 16 << 10;
 
-/// Lets so many bytes pass a second: after each pass it is closed for as long as that takes.
+/// Limits the bytes per second. After each chunk, it blocks for as long as that chunk takes at the
+/// configured rate.
 #[derive(Debug)]
 pub(crate) struct Gate {
     bandwidth: Bandwidth,
@@ -27,29 +28,29 @@ impl Gate {
         Self { bandwidth, opens: Box::pin(sleep_until(Instant::now())) }
     }
 
-    /// Ready while it is open.
+    /// Returns `Ready` while more bytes may pass.
     pub(crate) fn poll_open(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.opens.as_mut().poll(cx)
     }
 
-    /// Closes it for `bytes` that pass.
+    /// Accounts for `bytes` by blocking for the time that they take.
     pub(crate) fn pass(&mut self, bytes: usize) {
         let seconds = bytes as f64 / self.bandwidth.bytes_per_second() as f64;
         let from = self.opens.deadline().max(Instant::now());
-        // a wait that no clock can tell is one for ever
+        // Cap the wait, because a very long one would overflow the clock.
         let for_long = Duration::from_secs(365 * 24 * 3600);
         let wait = Duration::try_from_secs_f64(seconds).unwrap_or(for_long).min(for_long);
         self.opens.as_mut().reset(from + wait);
     }
 
-    /// Bytes that pass at once, so that a connection flows rather than bursts.
+    /// Returns the chunk size, chosen so that data flows smoothly instead of in bursts.
     fn step(&self) -> usize {
         let step = self.bandwidth.bytes_per_second() / 20;
         usize::try_from(step).unwrap_or(usize::MAX).max(1)
     }
 }
 
-/// A connection that is held to a bandwidth, each way by itself.
+/// A connection whose bandwidth is limited in each direction independently.
 #[derive(Debug)]
 pub(crate) struct Slowed<T> {
     io: T,
@@ -113,7 +114,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_is_held_to_its_bandwidth_each_way() {
+    async fn throttle_limits_each_direction() {
         let (mut far, near) = tokio::io::duplex(1 << 20);
         let mut near = Slowed::new(near, "10KiB/s".parse().unwrap());
         let began = Instant::now();

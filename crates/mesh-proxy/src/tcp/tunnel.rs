@@ -17,7 +17,7 @@ use crate::telemetry::metrics::OpenGuard;
 use crate::upstream::external::Wire;
 use crate::upstream::resilience::Place;
 
-/// A connection of bytes that was allowed, with the application at its other end.
+/// An authorized byte stream that is connected to the application.
 #[derive(Debug)]
 pub(crate) struct Taken {
     pub(crate) app: Raw<Wire>,
@@ -26,33 +26,33 @@ pub(crate) struct Taken {
     pub(crate) rule: String,
     pub(crate) peer: Peer,
     pub(crate) dst: ServiceName,
-    /// Counts its bytes.
+    /// Counts the stream's bytes.
     pub(crate) weight: Option<Arc<Weight>>,
-    /// What its flow says, unless the request that it began with told that.
+    /// The flow's verdict and transport, unless the upgrade request already reported them.
     pub(crate) passage: Option<(Verdict, flow::Wire)>,
     pub(crate) _open: OpenGuard,
 }
 
-/// The other end of a connection.
+/// The upstream end of a byte stream.
 #[derive(Debug)]
 pub(crate) enum Carried {
-    /// An instance of this host.
+    /// An instance on this host.
     Here(Box<Taken>),
-    /// An instance of another, through its agent.
+    /// An instance on another host, reached through its agent.
     There(LinkStream),
 }
 
-/// What a caller's connection is for once it left HTTP.
+/// The upstream side of a connection that has been upgraded from HTTP.
 #[derive(Debug)]
 pub(crate) struct Switched {
-    /// Its other end.
+    /// The upstream end.
     pub(crate) carried: Carried,
-    /// The service there.
+    /// The destination service.
     pub(crate) service: ServiceName,
-    /// How long it may last.
+    /// The idle timeout and maximum duration.
     pub(crate) lasting: Lasting,
-    /// What policy holds it to.
+    /// The injected bandwidth limit.
     pub(crate) bandwidth: Option<Bandwidth>,
-    /// Its place among the connections that policy counts.
+    /// The concurrency permit.
     pub(crate) place: Option<Place>,
 }

@@ -1,4 +1,4 @@
-//! [`Held`]: what logs and taps are to be told of a gRPC call, until its status is known.
+//! Defers the access log and tap record of a gRPC call until its status is known.
 
 use std::fmt::{Display, Write as _};
 use std::ops::Range;
@@ -15,11 +15,12 @@ use super::flow::Flow;
 use super::metrics::{Record, Templated};
 use crate::error::Refusal;
 
-/// See the module. It takes two allocations: itself, and its texts.
+/// The record of a gRPC call that is waiting for its status. It needs two allocations: one for
+/// itself and one for its strings.
 #[derive(Debug)]
 pub(crate) struct Held {
     recorder: Arc<Recorder>,
-    /// One after the other: the ranges below are of this.
+    /// All strings, concatenated. The ranges below index into this.
     texts: String,
     method: Range<usize>,
     path: Range<usize>,
@@ -36,7 +37,7 @@ pub(crate) struct Held {
 }
 
 impl Held {
-    /// Keeps `record`, unless there is nobody to tell.
+    /// Copies `record`, unless neither an access log nor a tap is active.
     pub(crate) fn new(
         recorder: &Arc<Recorder>, record: &Record<'_>, marks: Marks,
     ) -> Option<Box<Self>> {
@@ -63,7 +64,7 @@ impl Held {
         }))
     }
 
-    /// The call of `src` to `dst` ended with the status that is called `grpc`.
+    /// Writes the record of the call from `src` to `dst`, which ended with the status named `grpc`.
     pub(crate) fn tell(&self, side: &'static str, (src, dst): (&str, &str), grpc: &'static str) {
         let (recorder, path) = (&*self.recorder, self.text(&self.path));
         let some = [&self.route, &self.why, &self.rule, &self.upstream];
@@ -74,7 +75,7 @@ impl Held {
             side,
             src,
             dst,
-            // an answer of gRPC has no other
+            // A gRPC response always has HTTP status 200.
             code: "200",
             flags: self.flags,
             common: None,
@@ -107,12 +108,12 @@ fn keep_shown(texts: &mut String, shown: &dyn Display) -> Range<usize> {
     })
 }
 
-/// Has `put` add to `texts`, and says where that is.
+/// Lets `put` append to `texts`, and returns the range that it wrote.
 fn keep(texts: &mut String, put: impl FnOnce(&mut String)) -> Range<usize> {
     let from = texts.len();
     put(texts);
     from..texts.len()
 }
 
-/// Room for all texts of a usual call but its path.
+/// Enough capacity for all strings of a typical call except its path.
 const NAMES_BYTES: usize = 192;

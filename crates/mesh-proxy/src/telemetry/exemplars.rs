@@ -1,7 +1,8 @@
-//! [`Exemplars`]: for numbers that calls went into, the trace of one such call (OpenMetrics 1.0, exemplars).
+//! OpenMetrics 1.0 exemplars, which link a metric series to the trace of one request that
+//! contributed to it.
 //!
-//! Beside the counters, which know nothing of them: only calls whose trace is recorded come here, and of
-//! these a few a second, so that others pay nothing. State kind: *ephemeral*.
+//! Exemplars are stored separately from the counters. Only traced requests are considered, and only
+//! a few per second, so other requests pay nothing. The state is ephemeral.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
@@ -14,39 +15,40 @@ use mesh_telemetry::trace::text;
 use prometheus_client::encoding::prometheus_protobuf::prometheus_data_model as messages;
 use prost::Message as _;
 
-/// Lines of the page of metrics that name a trace.
+/// Maximum number of exemplars in the metrics exposition.
 const EXEMPLARS_MAX: usize = 4_096;
 
-/// Time between two for calls of one kind.
+/// The minimum interval between two exemplars for the same kind of request.
 const EXEMPLARS_PAUSE_MS: u64 = 100;
 
-/// See the module.
+/// The most recent exemplar of each request counter and latency bucket.
 #[derive(Debug, Default)]
 pub struct Exemplars {
-    /// What stands behind a line, by the text of the line before its value.
+    /// The exemplars, keyed by the text of the series line up to its value.
     lines: Mutex<Lines>,
-    /// When the last one came, for each bucket of latency and, at the end, for errors.
+    /// When the last exemplar was stored, for each latency bucket and, in the last slot, for
+    /// errors.
     last: [AtomicU64; BUCKETS.len() + 2],
 }
 
 type Lines = BTreeMap<String, Exemplar>;
 
-/// A call that went into a number.
+/// One request that contributed to a series.
 #[derive(Clone, Debug)]
 struct Exemplar {
     trace: String,
-    /// What it added.
+    /// The value that the request contributed.
     value: f64,
     at: UnixMillis,
 }
 
-/// Upper bounds of latency, in seconds.
+/// The upper bounds of the latency buckets, in seconds.
 pub(crate) const BUCKETS: [f64; 13] =
     [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
 
 impl Exemplars {
-    /// A call of `trace` that took so long, with the labels of its latency; and if it failed, those of
-    /// its count.
+    /// Records a request of `trace` that lasted `took`. `pair` holds the labels of its latency
+    /// series, and `failed` those of its request counter if it failed.
     pub(crate) fn put<L: fmt::Display>(
         &self, trace: &dyn fmt::Display, (took, now): (Duration, UnixMillis), pair: L,
         failed: Option<L>,
@@ -67,7 +69,7 @@ impl Exemplars {
         let Some(last) = self.last.get(kind) else { return false };
         let before = last.load(Ordering::Relaxed);
         let due = now.0.abs_diff(before) >= EXEMPLARS_PAUSE_MS;
-        // of two at once one is enough
+        // If two threads race, one exemplar is enough.
         due && last.compare_exchange(before, now.0, Ordering::Relaxed, Ordering::Relaxed).is_ok()
     }
 
@@ -79,7 +81,7 @@ impl Exemplars {
         lines.insert(line, exemplar);
     }
 
-    /// `page`, which is OpenMetrics text, with them.
+    /// Returns the OpenMetrics text `page` with the exemplars added.
     pub(crate) fn add_to(&self, page: &str) -> String {
         let lines = self.lines();
         let mut text = String::with_capacity(page.len() + 128 * lines.len());
@@ -94,14 +96,14 @@ impl Exemplars {
         text
     }
 
-    /// `page`, which is of Protocol Buffers, with them. Those of buckets are of the native histogram
-    /// beside them as well.
+    /// Returns the protobuf exposition `page` with the exemplars added. Bucket exemplars also serve
+    /// the accompanying native histogram.
     pub(crate) fn add_to_messages(&self, page: &[u8]) -> Vec<u8> {
         let (lines, mut rest) = (self.lines(), page);
         let mut with = Vec::with_capacity(page.len() + 128 * lines.len());
         while !rest.is_empty() {
             let Ok(mut family) = messages::MetricFamily::decode_length_delimited(&mut rest) else {
-                // better a page without them than none
+                // Metrics without exemplars are better than no metrics.
                 return page.to_vec();
             };
             if [REQUESTS, LATENCY].contains(&family.name.as_str()) {
@@ -112,7 +114,7 @@ impl Exemplars {
         with
     }
 
-    /// A copy: calls that have something to put do not wait for a long page.
+    /// Returns a copy, so that requests do not wait while a large response is rendered.
     fn lines(&self) -> Lines {
         self.lines.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -150,7 +152,7 @@ impl Exemplar {
     }
 }
 
-/// As it stands behind a line of text.
+/// Formats the exemplar as the suffix of an OpenMetrics text line.
 impl fmt::Display for Exemplar {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { trace, value, at } = self;
@@ -172,13 +174,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_line_of_a_call_names_its_trace() {
+    fn text_exposition_includes_exemplars() {
         let exemplars = Exemplars::default();
         let pair = "side=\"inbound\",src=\"web\",dst=\"orders\"";
         let call = format!("{pair},code=\"503\",flags=\"connect\"");
         let at = UnixMillis(1_700_000_000_250);
         exemplars.put(&"ab12", (Duration::from_millis(3), at), pair, Some(&call));
-        // too soon after it, and then one beyond all bounds
+        // The first of these is too soon after the previous one, and the second exceeds all bucket
+        // bounds.
         exemplars.put(&"cd34", (Duration::from_millis(4), at), pair, None);
         exemplars.put(&"ef56", (Duration::from_secs(60), at), pair, None);
         let bucket = |bound: &str| {
@@ -204,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_name_the_same_traces() {
+    fn protobuf_exposition_includes_exemplars() {
         type Labels = Vec<(&'static str, &'static str)>;
         let (mut registry, labels) = (Registry::default(), vec![("src", "web"), ("dst", "orders")]);
         for name in ["mesh_requests", "mesh_connections"] {

@@ -15,21 +15,21 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio_rustls::server::TlsStream;
 
-/// Pages of metrics that are made at once for readers from other hosts.
+/// Maximum concurrent metrics scrapes from other hosts.
 pub(crate) const PAGES_AT_ONCE: usize = 2;
 
-/// Makes the agent's page of metrics, in the form that a reader accepts.
+/// Renders the agent's metrics in a format that the client accepts.
 #[derive(Clone)]
 pub struct MakePage {
     pub(crate) make: Arc<Make>,
-    /// Pages that are made at once: one by one they are small, many of them would be the host's memory.
+    /// Limits concurrent renders. Each is small, but many at once could exhaust the host's memory.
     pub(crate) turns: Arc<Semaphore>,
 }
 
 pub(crate) type Make = dyn Fn(&str) -> Result<Page, PageError> + Send + Sync;
 
 impl MakePage {
-    /// `make` is given what `Accept` says.
+    /// Creates a renderer. `make` receives the value of the `Accept` header.
     pub fn new(make: impl Fn(&str) -> Result<Page, PageError> + Send + Sync + 'static) -> Self {
         Self { make: Arc::new(make), turns: Arc::new(Semaphore::new(PAGES_AT_ONCE)) }
     }

@@ -1,4 +1,5 @@
-//! What policy did to calls besides sending them: marks in the access log, and counters.
+//! Flags and counters for what policy did to a request besides forwarding it. The flags appear in
+//! the access log.
 
 use std::fmt;
 
@@ -8,33 +9,34 @@ use prometheus_client::registry::Registry;
 
 use super::metrics::{Bounded, Labels, OTHER};
 
-/// What was done to one call.
+/// The set of policy actions applied to one request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Marks(u16);
 
 impl Marks {
-    /// It failed on purpose.
+    /// Fault injection aborted the request.
     pub(crate) const ABORT: Self = Self(1);
-    /// It waited on purpose.
+    /// Fault injection delayed the request.
     pub(crate) const DELAY: Self = Self(1 << 1);
-    /// It was slow on purpose.
+    /// Fault injection throttled the request.
     pub(crate) const BANDWIDTH: Self = Self(1 << 2);
-    /// The caller's agent answered it: a redirect, an answer of policy, or leave for a page.
+    /// The caller's agent responded itself, with a redirect, a direct response or a CORS preflight
+    /// response.
     pub(crate) const ANSWERED: Self = Self(1 << 3);
-    /// Its path or host was rewritten.
+    /// The path or host was rewritten.
     pub(crate) const REWRITTEN: Self = Self(1 << 4);
-    /// A copy of it was made.
+    /// The request was mirrored.
     pub(crate) const MIRRORED: Self = Self(1 << 5);
-    /// It is such a copy.
+    /// The request is the mirrored copy of another.
     pub(crate) const COPY: Self = Self(1 << 6);
 
-    /// It was sent again.
+    /// The request was retried.
     pub(crate) const RETRIED: Self = Self(1 << 7);
-    /// It was sent to another endpoint beside a slow one.
+    /// A hedged attempt was sent to another endpoint.
     pub(crate) const HEDGED: Self = Self(1 << 8);
-    /// Endpoints of its service were left out when one was picked.
+    /// Some endpoints of the service were ejected when one was picked.
     pub(crate) const EJECTED: Self = Self(1 << 9);
-    /// Policy had another answer than a refusal.
+    /// A fallback response replaced a proxy error.
     pub(crate) const FALLBACK: Self = Self(1 << 10);
 
     const NAMES: [(Self, &str); 11] = [
@@ -51,23 +53,23 @@ impl Marks {
         (Self::FALLBACK, "fallback"),
     ];
 
-    /// Marks it with what `other` has too.
+    /// Adds the flags in `other`.
     pub(crate) fn add(&mut self, other: Self) {
         self.0 |= other.0;
     }
 
-    /// Whether it has a mark of `other`.
+    /// Returns whether any flag in `other` is set.
     pub(crate) fn has(self, other: Self) -> bool {
         self.0 & other.0 != 0
     }
 
-    /// Itself, if there is any mark.
+    /// Returns `self` if any flag is set.
     pub(crate) fn some(self) -> Option<Self> {
         (self.0 != 0).then_some(self)
     }
 }
 
-/// Their names with commas between.
+/// Formats the flags as a comma-separated list of names.
 impl fmt::Display for Marks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names = Self::NAMES.iter().filter(|(mark, _)| self.0 & mark.0 != 0);
@@ -83,7 +85,7 @@ impl fmt::Display for Marks {
 struct Fault {
     src: String,
     dst: String,
-    /// The mark's name.
+    /// The name of the flag.
     fault: &'static str,
 }
 
@@ -106,7 +108,7 @@ impl Labels for Copy {
     }
 }
 
-/// The counters. Clones share them.
+/// Counters for fault injection and mirroring. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SteeringMetrics {
     faults: Bounded<Fault, Counter>,
@@ -122,14 +124,14 @@ impl SteeringMetrics {
         metrics
     }
 
-    /// Counts a fault of a call from `src` to `dst`; `fault` is one mark.
+    /// Counts a fault injected into a request from `src` to `dst`. `fault` must be a single flag.
     pub(crate) fn fault(&self, src: &str, dst: &str, fault: Marks) {
         let name = Marks::NAMES.iter().find(|(mark, _)| *mark == fault);
         let fault = name.map_or("", |(_, name)| name);
         self.faults.get(Fault { src: src.to_owned(), dst: dst.to_owned(), fault }).inc();
     }
 
-    /// Counts a copy of a call of `src` that went to `dst`, or should have.
+    /// Counts a mirrored request from `src` that was sent, or was meant to be sent, to `dst`.
     pub(crate) fn mirror(&self, src: &str, dst: &str, outcome: &'static str) {
         self.mirrors.get(Copy { src: src.to_owned(), dst: dst.to_owned(), outcome }).inc();
     }
@@ -140,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_add_up_and_have_names() {
+    fn flags_combine_and_format_as_names() {
         let mut marks = Marks::default();
         assert_eq!(marks.some(), None);
         marks.add(Marks::MIRRORED);

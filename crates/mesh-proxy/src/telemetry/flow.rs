@@ -1,7 +1,8 @@
-//! Calls as flows have them, and what counts their bytes as they pass.
+//! Converts requests and connections into flow records, and counts their body bytes.
 //!
-//! Each call is counted on one side. The callee's agent knows which rule decided, so it counts what
-//! it answered; the caller's agent counts what came to no callee.
+//! Each request is counted on exactly one side. The callee's agent knows which rule decided, so it
+//! counts the requests that it responded to. The caller's agent counts those that reached no
+//! callee.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -21,27 +22,27 @@ use crate::connection::tracker::Asked;
 use crate::error::{BodyError, Refusal};
 use crate::http::grpc;
 
-/// A call that this side counts.
+/// A request or connection that this side counts.
 pub(crate) struct Flow<'a> {
     call: Call<'a>,
-    /// The routes by which paths are named are here.
+    /// Provides the routes that paths are templated by.
     snapshot: Option<&'a ProxySnapshot>,
 }
 
-/// What came of a call that reached the callee's agent.
+/// The outcome of a request that reached the callee's agent.
 pub(crate) struct Answered<'a> {
-    /// The status; `None` for a connection.
+    /// The response status, or `None` for a TCP connection.
     pub(crate) status: Option<StatusCode>,
-    /// Why the mesh answered and not the application.
+    /// The error, if the mesh responded instead of the application.
     pub(crate) refusal: Option<&'a Refusal>,
-    /// By what it was decided.
+    /// The reason for the access decision.
     pub(crate) reason: Option<&'a Reason>,
-    /// Whether it left the mesh.
+    /// Whether the request went to an external service.
     pub(crate) is_outside: bool,
 }
 
 impl<'a> Flow<'a> {
-    /// A call of `peer` to `dst`, at the callee's agent.
+    /// Creates the flow for a request from `peer` to `dst`, at the callee's agent.
     pub(crate) fn inbound(
         peer: &'a Verified, dst: &'a str, request: Option<(&'a str, &'a str)>,
         answered: &Answered<'a>, snapshot: &'a ProxySnapshot,
@@ -55,8 +56,8 @@ impl<'a> Flow<'a> {
         Self { call, snapshot: Some(snapshot) }
     }
 
-    /// A call of `src` to `dst` that came to no callee, at the caller's agent: it was refused there,
-    /// or answered with `status` by policy.
+    /// Creates the flow for a request from `src` to `dst` that reached no callee, because the
+    /// caller's agent rejected it or policy responded directly with `status`.
     pub(crate) fn outbound(
         (src, dst): (&'a str, &'a str), request: Option<(&'a str, &'a str)>,
         status: Option<StatusCode>, refusal: Option<&'a Refusal>,
@@ -68,12 +69,12 @@ impl<'a> Flow<'a> {
         Self { call, snapshot: None }
     }
 
-    /// Whether it might pass, and how it came.
+    /// Returns the access verdict and the transport.
     pub(crate) fn passage(&self) -> (Verdict, Wire) {
         (self.call.verdict, self.call.wire)
     }
 
-    /// Counts it in `table`; gives what counts its bytes.
+    /// Counts the flow in `table` and returns its byte counters.
     pub(crate) fn count(&self, table: &mut Table, took: Duration) -> Arc<Weight> {
         table.count(&self.call, took, |path, out| {
             let routes = self.snapshot.and_then(|all| all.routes.get(self.call.dst));
@@ -82,7 +83,7 @@ impl<'a> Flow<'a> {
     }
 }
 
-/// Whether a call might pass, and the id of what decided that.
+/// Returns the access verdict and the id of the rule or limit that decided it.
 fn decided<'a>(
     refusal: Option<&'a Refusal>, reason: Option<&'a Reason>,
 ) -> (Verdict, Option<&'a dyn Display>) {
@@ -103,17 +104,17 @@ fn decided<'a>(
     (if is_allowed { Verdict::Allowed } else { Verdict::Audited }, Some(reason))
 }
 
-/// Counts what passes of a body.
+/// Counts the bytes of a body for its flow.
 #[derive(Debug)]
 pub(crate) enum Weighed {
-    /// Of a request: for its flow, which is known once it is answered.
+    /// Counts a request body. The flow is not known until there is a response.
     Request(Arc<Asked>),
-    /// Of its answer; when that ends, the request has passed too.
+    /// Counts a response body, and adds the request's bytes when it ends.
     Answer(Arc<Weight>, Arc<Asked>),
 }
 
 impl Weighed {
-    /// Counts a part that passes, or that none does.
+    /// Counts a body part, or records a failure.
     pub(crate) fn see(&self, part: &Result<Part, BodyError>) {
         match (self, part) {
             (Self::Request(asked), Ok(Part::Data(data))) => {

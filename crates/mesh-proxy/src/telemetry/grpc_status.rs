@@ -1,4 +1,5 @@
-//! [`Ending`]: a gRPC call until its status, which comes after its answer, and counts by it.
+//! Counts gRPC calls by their final status, which arrives in the trailers after the response has
+//! started.
 
 use std::hash::BuildHasher;
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
@@ -20,7 +21,7 @@ struct Call {
     side: &'static str,
     src: String,
     dst: String,
-    /// The status by its name.
+    /// The status name.
     grpc: &'static str,
 }
 
@@ -30,42 +31,42 @@ impl Labels for Call {
     }
 }
 
-/// Counts answers of gRPC. Clones share the counters.
+/// Counts gRPC responses. Clones share the counters.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct GrpcMetrics {
     calls: Bounded<Call, Counter>,
-    /// Who calls whom, found without making labels anew.
+    /// The counters by source and destination, cached to avoid rebuilding the labels.
     known: Arc<RwLock<HashTable<Arc<Pair>>>>,
     hasher: DefaultHashBuilder,
 }
 
-/// The calls of one service to another, at one side.
+/// The counters for calls from one service to another, on one side.
 #[derive(Debug)]
 struct Pair {
     side: &'static str,
     src: String,
     dst: String,
     calls: Bounded<Call, Counter>,
-    /// By status; the last one is of those that gRPC does not know.
+    /// One counter per status. The last one counts statuses that gRPC does not define.
     counts: [OnceLock<Counter>; STATUSES + 1],
 }
 
-/// How many statuses gRPC knows, from 0.
+/// The number of statuses that gRPC defines, starting at 0.
 const STATUSES: usize = 17;
 
-/// The answer to one call, which is counted once it is dropped.
+/// Tracks the status of one gRPC response and counts it when dropped.
 #[derive(Debug)]
 pub(crate) struct Ending {
     of: Arc<Pair>,
     status: u16,
-    /// For logs and taps, if there are any.
+    /// The deferred record for access logs and taps, if any are active.
     held: Option<Box<Held>>,
-    /// The same call on its callee's side, where that is on this host too.
+    /// The callee side's tracker for the same call, if the callee is on this host too.
     within: Option<Box<Self>>,
 }
 
 impl GrpcMetrics {
-    /// Counters, entered in `registry`.
+    /// Creates the counters and registers them in `registry`.
     pub(crate) fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         let calls = metrics.calls.clone();
@@ -73,14 +74,14 @@ impl GrpcMetrics {
         metrics
     }
 
-    /// Has `answer` counted once it ends, if it is one of gRPC.
+    /// Returns a tracker that counts `answer` when it ends, or `None` if it is not a gRPC response.
     pub(crate) fn watch(
         &self, side: Side, (src, dst): (&str, &str), answer: &Response<impl Body>,
     ) -> Option<Ending> {
         if !is_answer(answer) {
             return None;
         }
-        // who leaves before the end cancels the call
+        // A client that leaves before the end has cancelled the call.
         let usual = if answer.body.is_end() { UNKNOWN } else { CANCELLED };
         let status = status_in(&answer.fields).unwrap_or(usual);
         Some(Ending { of: self.pair(side.as_str(), src, dst), status, held: None, within: None })
@@ -101,7 +102,8 @@ impl GrpcMetrics {
             known.clear();
         }
         let again = |pair: &Arc<Pair>| self.hasher.hash_one((pair.side, &*pair.src, &*pair.dst));
-        // another worker may have made one too: both count to the same counters
+        // Another worker may have inserted the same pair. That is harmless, because both use the
+        // same counters.
         known.insert_unique(hash, Arc::clone(&pair), again);
         pair
     }
@@ -121,19 +123,19 @@ impl Pair {
 }
 
 impl Ending {
-    /// Has `held` told with its status.
+    /// Attaches a deferred record, which is written with the final status.
     pub(crate) fn telling(mut self, held: Option<Box<Held>>) -> Self {
         self.held = held;
         self
     }
 
-    /// Goes with `other` as well, which ends with this one.
+    /// Attaches `other`, which then ends together with this tracker.
     pub(crate) fn with(mut self, other: Option<Self>) -> Self {
         self.within = other.map(Box::new);
         self
     }
 
-    /// A part of the answer passes.
+    /// Observes a part of the response body.
     pub(crate) fn see(&mut self, part: &Result<Part, BodyError>) {
         if let Some(within) = &mut self.within {
             within.see(part);

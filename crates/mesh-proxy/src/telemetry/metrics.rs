@@ -1,4 +1,5 @@
-//! What is counted and logged of each call, at both ends. Labels come from names we own.
+//! Metrics and access logging for each request and connection, on both sides. Label values only
+//! come from names that the mesh controls.
 
 mod cache;
 mod series;
@@ -33,7 +34,7 @@ use crate::telemetry::grpc_status::GrpcMetrics;
 use crate::upstream::pool::LinkMetrics;
 use crate::upstream::resilience::GuardMetrics;
 
-/// Which end of a call counts it.
+/// The side that records a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Side {
     /// The caller's agent.
@@ -51,7 +52,7 @@ impl Side {
     }
 }
 
-/// One call or connection.
+/// The labels of a request or connection.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct Call {
     side: &'static str,
@@ -59,7 +60,7 @@ struct Call {
     dst: String,
     /// A status such as `200`, or how a connection ended.
     code: String,
-    /// The refusal's code, or empty.
+    /// The proxy error code, or empty.
     flags: &'static str,
 }
 
@@ -82,13 +83,13 @@ struct Why {
     reason: &'static str,
 }
 
-/// The proxy's counters. Clones share them.
+/// The proxy's metrics. Clones share them.
 #[derive(Clone, Debug)]
 pub struct ProxyMetrics {
     requests: Bounded<Call, Counter>,
     connections: Bounded<Call, Counter>,
     open: Bounded<Pair, Gauge>,
-    /// All of them together.
+    /// The total number of open TCP and upgraded connections.
     lasting: Gauge,
     latency: Bounded<Pair, Histogram>,
     denied: Bounded<Denial, Counter>,
@@ -108,7 +109,7 @@ fn latency_buckets() -> Histogram {
 }
 
 impl ProxyMetrics {
-    /// Counters, entered in `registry`.
+    /// Creates the metrics and registers them in `registry`.
     pub fn register(registry: &mut Registry) -> Self {
         let metrics = Self {
             requests: Bounded::default(),
@@ -156,12 +157,12 @@ impl ProxyMetrics {
         metrics
     }
 
-    /// Traces of calls that were counted.
+    /// Returns the trace exemplars of the request metrics.
     pub(crate) fn exemplars(&self) -> Arc<Exemplars> {
         Arc::clone(&self.exemplars)
     }
 
-    /// Local connections refused so far because `reason`.
+    /// Counts a local connection that was rejected for `reason`.
     pub(crate) fn caller_refused(&self, reason: &'static str) {
         self.callers_refused.get_or_create(&Why { reason }).inc();
     }
@@ -186,12 +187,12 @@ impl ProxyMetrics {
         self.handshakes_refused.get_or_create(&Why { reason }).inc();
     }
 
-    /// How many of those that [`Proxy::open`](super::Proxy::open) counts there are.
+    /// Returns the number of open TCP and upgraded connections.
     pub(crate) fn lasting(&self) -> usize {
         usize::try_from(self.lasting.get()).unwrap_or_default()
     }
 
-    /// Counts a call over the limit `rule`.
+    /// Counts a request that exceeded the rate limit `rule`.
     pub(crate) fn limited(&self, src: &str, dst: &str, rule: &str) {
         let (src, dst, rule) = (src.to_owned(), dst.to_owned(), rule.to_owned());
         self.limited.get(Denial { src, dst, rule }).inc();
@@ -214,7 +215,7 @@ impl ProxyMetrics {
     }
 }
 
-/// See [`Proxy::open`](super::Proxy::open).
+/// Counts a connection as open until dropped.
 #[derive(Debug)]
 pub(crate) struct OpenGuard(Gauge, Gauge);
 
@@ -225,40 +226,41 @@ impl Drop for OpenGuard {
     }
 }
 
-/// What is known of a call when it ends.
+/// Everything known about a request or connection when it ends.
 pub(crate) struct Record<'a> {
     pub(crate) side: Side,
     pub(crate) src: &'a str,
     pub(crate) dst: &'a str,
-    /// Method and canonical path; `None` for a connection.
+    /// The method and canonical path, or `None` for a TCP connection.
     pub(crate) request: Option<(&'a str, &'a str)>,
-    /// Status, or how a connection ended.
+    /// The status code, or how a connection ended.
     pub(crate) code: &'a str,
     /// The other agent, or the application.
     pub(crate) upstream: Option<&'a dyn Tell>,
-    /// What decided, where it was decided.
+    /// The rule that decided access, if the decision was made on this side.
     pub(crate) rule: Option<&'a dyn Tell>,
     pub(crate) refusal: Option<&'a Refusal>,
     pub(crate) took: Duration,
-    /// When it ended, if the time was asked for that.
+    /// When the request ended, if the clock has already been read for it.
     pub(crate) at: Option<Instant>,
     pub(crate) bytes: Sizes,
-    /// The call among flows, if this side counts it there: each is counted at one.
+    /// The flow, if this side counts it. Each request is counted on one side only.
     pub(crate) flow: Option<Flow<'a>>,
-    /// The trace that it belongs to; `None` for what carries none, as connections do.
+    /// The trace id, or `None` if there is none, as for TCP connections.
     pub(crate) trace: Option<TraceId>,
-    /// The route that took it, where it was made.
+    /// The route that matched, on the caller's side.
     pub(crate) route: Option<&'a dyn fmt::Display>,
-    /// What its flow says, if that was counted when it began.
+    /// The flow's verdict and transport, if the flow was counted when it started.
     pub(crate) passage: Option<(Verdict, Wire)>,
-    /// The status of gRPC that it was refused with.
+    /// The gRPC status that the call was rejected with.
     pub(crate) grpc: Option<u16>,
-    /// It is only counted now: logs and taps are told by [`Held`].
+    /// Whether only metrics are recorded now. Logs and taps are then written later by a
+    /// `DeferredRecord`.
     pub(crate) is_held: bool,
 }
 
 impl<'a> Record<'a> {
-    /// A call between `src` and `dst` that came to `code`, of which nothing else is known.
+    /// Creates a record with only the side, source, destination and `code` set.
     pub(crate) fn new(side: Side, (src, dst): (&'a str, &'a str), code: &'a str) -> Self {
         Self {
             side,
@@ -282,18 +284,18 @@ impl<'a> Record<'a> {
     }
 }
 
-/// The status `code` as metrics have it. An application may answer with any, so those that IANA has not
-/// registered (RFC 9110 §16.2.1) are counted together, by their class.
+/// Returns the metric label for the status `code`. An application can respond with any code, so
+/// those that IANA has not registered (RFC 9110 §16.2.1) are grouped by class.
 fn label_of(code: &str) -> &str {
     match code.parse::<u16>() {
         Ok(100..=104 | 200..=208 | 226 | 300..=308 | 400..=418 | 421..=426 | 428 | 429) => code,
-        // 499 is of no registry: the caller left
+        // 499 is not registered. It means that the caller went away.
         Ok(431 | 451 | 499 | 500..=508 | 510 | 511) | Err(_) => code,
         Ok(other) => Class::of(other).as_str(),
     }
 }
 
-/// The template of a path, made when somebody asks for it.
+/// A path template that is only computed when it is formatted.
 pub(crate) struct Templated<'a> {
     pub(crate) recorder: &'a Recorder,
     pub(crate) dst: &'a str,
@@ -309,7 +311,7 @@ impl fmt::Display for Templated<'_> {
 }
 
 impl Recorder {
-    /// Counts an open TCP connection until dropped.
+    /// Counts a TCP connection as open until the returned guard is dropped.
     pub(crate) fn open(&self, side: Side, src: &str, dst: &str) -> OpenGuard {
         let gauge = self.known.open(&self.metrics, side, src, dst);
         gauge.inc();
@@ -317,13 +319,13 @@ impl Recorder {
         OpenGuard(gauge, self.metrics.lasting.clone())
     }
 
-    /// Counts and logs a call that ended.
+    /// Counts and logs a finished request or connection.
     pub(crate) fn observe(&self, record: &Record<'_>) {
         self.observe_marked(record, Marks::default());
     }
 
-    /// [`Self::observe`] of a call that policy did something to. Gives what counts the bytes that are
-    /// still to pass, if this side is to.
+    /// Like `observe`, with the flags of the policy actions that were applied. Returns the counters
+    /// for the remaining bytes, if this side counts the flow.
     pub(crate) fn observe_marked(&self, record: &Record<'_>, marks: Marks) -> Option<Arc<Weight>> {
         let (marks, flags) = (marks.some(), record.refusal.map(Refusal::code));
         let templated = |(_, path)| Templated { recorder: self, dst: record.dst, path };
@@ -368,7 +370,7 @@ impl Recorder {
         weight
     }
 
-    /// Keeps the trace of a request that was counted beside the counts, if somebody records it.
+    /// Stores the request's trace as an exemplar, if the trace is sampled.
     pub(crate) fn exemplify(&self, record: &Record<'_>, context: Context) {
         if !context.is_sampled() {
             return;

@@ -1,6 +1,7 @@
-//! [`Followed`]: a call until the end of its answer, for a trace and for who asks what was slow.
+//! Tracks a request to the end of its response, to record a trace span or an entry in the
+//! slow-request list.
 //!
-//! Most calls are neither recorded nor slow, and nothing is made of them.
+//! Most requests are neither traced nor slow, and nothing is allocated for them.
 
 use std::fmt;
 use std::sync::Arc;
@@ -24,41 +25,43 @@ use super::tap::cut;
 use crate::error::{BodyError, Refusal};
 use crate::http::grpc;
 
-/// The rest of an answer that takes longer is no slow one: it is a stream.
+/// A response body that takes longer than this counts as a stream, not as a slow request.
 const LONG_ANSWER: Duration = Duration::from_secs(60);
 
-/// A call whose answer begins, as its side knows it. Texts are made of it only if somebody is told.
+/// What one side knows about a request when its response starts. Strings are only formatted if the
+/// request is recorded.
 #[derive(Debug)]
 pub(crate) struct Hop {
     pub(crate) side: Side,
     pub(crate) src: SmolStr,
     pub(crate) dst: ServiceName,
     pub(crate) method: Method,
-    /// Canonical, without its query.
+    /// The canonical path, without the query.
     pub(crate) path: SmolStr,
     pub(crate) status: StatusCode,
     pub(crate) refusal: Option<Refusal>,
-    /// What decided, where it was decided.
+    /// The rule that decided access, if the decision was made on this side.
     pub(crate) rule: Option<SmolStr>,
     pub(crate) began: Instant,
-    /// Until its answer began.
+    /// The time until the response headers.
     pub(crate) head: Duration,
-    /// Where the time went until then.
+    /// The breakdown of that time by stage.
     pub(crate) stages: Stages,
-    /// As it came.
+    /// The trace context, as received.
     pub(crate) context: Context,
-    /// Set if it is recorded.
+    /// Set if the request is traced.
     pub(crate) span: Option<SpanId>,
-    /// The host and the instance that it went to.
+    /// The node and instance that the request was sent to.
     pub(crate) endpoint: Option<(NodeName, SmolStr)>,
-    /// The route that took it.
+    /// The route that matched.
     pub(crate) route: Option<RoutePlace>,
     pub(crate) retries: Vec<Retried>,
     pub(crate) marks: Marks,
     pub(crate) is_grpc: bool,
 }
 
-/// A route, by its service and its place among the routes there: as matches of policy are told.
+/// Identifies a route by its service and its index among that service's routes, in the notation
+/// used for policy matches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RoutePlace(pub(crate) ServiceName, pub(crate) usize);
 
@@ -68,46 +71,48 @@ impl fmt::Display for RoutePlace {
     }
 }
 
-/// See the module.
+/// Tracks a response to its end. When dropped, it records the span and the slow-request entry.
 #[derive(Debug)]
 pub(crate) struct Followed {
     recorder: Arc<Recorder>,
     hop: Hop,
-    /// Whether it may be among the slowest: each call is counted on one side.
+    /// Whether this side may add the request to the slow-request list. Each request is counted on
+    /// one side only.
     is_told: bool,
-    /// The status of gRPC.
+    /// The gRPC status.
     grpc: Option<u16>,
     broke_off: bool,
-    /// The same call on its callee's side, where that is on this host too.
+    /// The callee side's tracker for the same request, if the callee is on this host too.
     within: Option<Box<Self>>,
 }
 
 impl Recorder {
-    /// Whether a call of `src` to `dst` is slow that `began` then and `took` so long until its answer began.
+    /// Returns whether a request between the source and destination in `of` counts as slow, given
+    /// when it `began` and how long the response headers `took`.
     pub(crate) fn is_slow(&self, of: (&str, &str), (began, took): (Instant, Duration)) -> bool {
         self.slow.wants(of, took, began + took)
     }
 }
 
 impl Followed {
-    /// Follows `hop` to the end of its answer.
+    /// Starts tracking `hop` to the end of its response.
     pub(crate) fn new(recorder: &Arc<Recorder>, hop: Hop, is_told: bool) -> Box<Self> {
         let recorder = Arc::clone(recorder);
         Box::new(Self { recorder, hop, is_told, grpc: None, broke_off: false, within: None })
     }
 
-    /// Goes with `other` as well, which ends with this one.
+    /// Attaches `other`, which then ends together with this tracker.
     pub(crate) fn with(mut self: Box<Self>, other: Option<Box<Self>>) -> Box<Self> {
         self.within = other;
         self
     }
 
-    /// The answer begins with `fields`.
+    /// Observes the response headers.
     pub(crate) fn answered(&mut self, fields: &Fields) {
         self.grpc = grpc::status_in(fields).filter(|_| self.hop.is_grpc);
     }
 
-    /// A part of the answer passes.
+    /// Observes a part of the response body.
     pub(crate) fn see(&mut self, part: &Result<Part, BodyError>) {
         if let Some(within) = &mut self.within {
             within.see(part);
@@ -121,10 +126,10 @@ impl Followed {
         }
     }
 
-    /// What calls of its kind have in common.
+    /// Returns the path template that groups similar requests.
     fn kind(&self) -> String {
         let (hop, mut kind) = (&self.hop, text::room());
-        // by whatever snapshot: it is a name for people, and decides nothing
+        // Any snapshot will do, because the template is only a label and decides nothing.
         let snapshot = self.recorder.live.load();
         template(&hop.path, snapshot.routes.get(&hop.dst).map(|routes| &**routes), &mut kind);
         kind
@@ -160,8 +165,8 @@ impl Followed {
         span
     }
 
-    /// What went wrong, in a word and in many. The callee's side is not to blame for its caller's
-    /// faults.
+    /// Returns the error type and message, if the request failed. The callee's side does not treat
+    /// client errors as failures.
     fn error(&self) -> Option<(String, String)> {
         let hop = &self.hop;
         if self.broke_off {
@@ -180,10 +185,10 @@ impl Followed {
         (hop.status.as_u16() >= least).then(|| (what(), why()))
     }
 
-    /// Keeps it if it is among the slowest.
+    /// Stores the request if it is among the slowest.
     fn keep(&self, took: Duration, body_us: u64) {
         let hop = &self.hop;
-        // what lasts on is a stream, and not slow
+        // A long-running response body is a stream, not a slow request.
         let is_stream = body_us >= micros(LONG_ANSWER);
         let (took, body_us) = if is_stream { (hop.head, 0) } else { (took, body_us) };
         let now = Instant::now();
@@ -231,10 +236,10 @@ impl Hop {
         span.text("rpc.method", method);
     }
 
-    /// The same of another one, of this `kind`.
+    /// Names the span of an HTTP request with the path template `kind`, and adds its attributes.
     fn http(&self, kind: &str, span: &mut Span) {
         let method = known(self.method.as_str());
-        // what is none of HTTP's is no name either
+        // A non-standard method is not used in the span name.
         span.name(&[if method == OTHER { "HTTP" } else { method }, " ", kind]);
         span.text("http.request.method", method);
         span.text("url.path", cut(&self.path));
@@ -252,7 +257,7 @@ impl Hop {
         span.number("http.response.status_code", self.status.as_u16().into());
     }
 
-    /// Adds what the mesh knows of it.
+    /// Adds the mesh-specific attributes.
     fn describe(&self, span: &mut Span) {
         let endpoint = self.endpoint.as_ref().map(|(node, id)| (node.as_str(), id.as_str()));
         let (node, instance) = endpoint.unzip();
@@ -277,7 +282,8 @@ fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// `method`, if it is one of HTTP: a client can make up any number of others.
+/// Returns `method` if it is a standard HTTP method and `_OTHER` otherwise, because clients can
+/// invent any number of methods.
 fn known(method: &str) -> &str {
     let all =
         ["GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "OPTIONS", "QUERY", "TRACE", "CONNECT"];
@@ -286,7 +292,7 @@ fn known(method: &str) -> &str {
 
 const OTHER: &str = "_OTHER";
 
-/// In the order of [`Stages::all`].
+/// The span attribute names, in the order of `Stages::all`.
 const STAGES: [&str; 6] = [
     "mesh.place_us",
     "mesh.tries_us",

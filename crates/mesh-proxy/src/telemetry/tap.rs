@@ -1,4 +1,5 @@
-//! [`Taps`]: calls as they end, for somebody who looks. Nobody pays for it while nobody does.
+//! Taps, which stream finished requests to `mesh tap` clients. They cost nothing while none is
+//! open.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,10 +12,10 @@ use mesh_telemetry::access_log::Ended;
 
 use super::metrics::Side;
 
-/// Everybody who looks at calls of this host. State kind: *ephemeral*, shared by all workers.
+/// All open taps on this host. The state is ephemeral and shared by all workers.
 #[derive(Debug, Default)]
 pub(crate) struct Taps {
-    /// Whether anybody does: all that a call asks while nobody does.
+    /// Whether any tap is open. While none is, this is all that a request checks.
     open: AtomicBool,
     all: RwLock<Vec<Arc<Tap>>>,
 }
@@ -25,7 +26,7 @@ struct Tap {
     caught: Mutex<TappedCalls>,
 }
 
-/// One who looks, until dropped.
+/// One open tap, which closes when dropped.
 #[derive(Debug)]
 pub(crate) struct Looking {
     taps: Arc<Taps>,
@@ -33,7 +34,7 @@ pub(crate) struct Looking {
 }
 
 impl Taps {
-    /// Catches calls that `filter` wants from now on.
+    /// Starts capturing the requests that match `filter`.
     pub(crate) fn open(self: &Arc<Self>, filter: TapFilter) -> Looking {
         let tap = Arc::new(Tap { filter, caught: Mutex::default() });
         let mut all = self.all.write().unwrap_or_else(PoisonError::into_inner);
@@ -42,12 +43,12 @@ impl Taps {
         Looking { taps: Arc::clone(self), tap }
     }
 
-    /// Whether anybody looks.
+    /// Returns whether any tap is open.
     pub(crate) fn is_open(&self) -> bool {
         self.open.load(Ordering::Relaxed)
     }
 
-    /// A call ended.
+    /// Offers a finished request to all taps.
     pub(crate) fn see(&self, ended: &Ended<'_>) {
         if self.is_open() {
             self.show(ended);
@@ -61,7 +62,7 @@ impl Taps {
         let call = SeenCall { inbound, src, dst, request, code };
         let all = self.all.read().unwrap_or_else(PoisonError::into_inner);
         for tap in all.iter().filter(|tap| tap.filter.matches(&call)) {
-            // before it is counted: of many calls only few may be those
+            // Filter before counting, because only a few of many requests may match.
             if tap.filter.when.as_ref().is_some_and(|when| !when.matches(ended)) {
                 continue;
             }
@@ -76,7 +77,8 @@ impl Taps {
 }
 
 impl Looking {
-    /// What was caught since the last time: so many at most, however many came.
+    /// Returns the requests captured since the last call, up to `TAPPED_CALLS_MAX`, and how many
+    /// more were dropped.
     pub(crate) fn take(&self) -> TappedCalls {
         std::mem::take(&mut *self.tap.caught.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -119,7 +121,7 @@ fn shown(text: &dyn fmt::Display) -> String {
     cut(&text.to_string()).to_owned()
 }
 
-/// `text` within the bound of what is told.
+/// Truncates `text` to the size limit for tapped strings.
 pub(crate) fn cut(text: &str) -> &str {
     let mut ends = (0..=text.len().min(TAPPED_PATH_BYTES_MAX)).rev();
     ends.find_map(|end| text.get(..end)).unwrap_or_default()
@@ -138,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn who_looks_sees_so_many_at_a_time_and_how_many_there_were() {
+    fn tap_captures_up_to_limit_and_counts_dropped_requests() {
         let taps = Arc::<Taps>::default();
         let service = "orders".parse().unwrap();
         let filter = TapFilter::of(service);

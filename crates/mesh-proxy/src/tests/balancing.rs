@@ -1,4 +1,4 @@
-//! Choices among several instances, through two agents.
+//! Load balancing across several instances, through two agents.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,8 +11,8 @@ use tokio::task::JoinSet;
 
 use super::world::*;
 
-/// Makes `name` on n2 a service of several instances. Each says its number, `said` by the way that
-/// its protocol has, after `wait`.
+/// Gives service `name` on n2 one instance for each entry of `all`. After the entry's delay, each
+/// responds with the entry's prefix and its own number.
 async fn copies(world: &World, name: &str, all: &[(Duration, &'static str)]) -> JoinSet<()> {
     let (mut apps, mut addresses) = (JoinSet::new(), Vec::new());
     for (number, (wait, head)) in all.iter().copied().enumerate() {
@@ -47,7 +47,7 @@ async fn copies(world: &World, name: &str, all: &[(Duration, &'static str)]) -> 
     apps
 }
 
-/// Says `text` after each thing it hears; what is no HTTP at once.
+/// Sends `text` after every read, or immediately if it is not HTTP.
 async fn say(mut stream: TcpStream, wait: Duration, text: String) {
     let mut buffer = [0; 4096];
     while !text.starts_with("HTTP") || matches!(stream.read(&mut buffer).await, Ok(1..)) {
@@ -76,7 +76,7 @@ fn balance(world: &World, name: &str, by: Balancer) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_instance_gets_under_a_tenth_of_its_share() {
+async fn slow_instance_gets_under_a_tenth_of_its_share() {
     let world = World::new().await;
     let (fast, slow) = (Duration::from_millis(1), Duration::from_millis(800));
     let _apps = copies(&world, "orders", &[(fast, OK), (fast, OK), (slow, OK)]).await;
@@ -84,7 +84,7 @@ async fn a_slow_instance_gets_under_a_tenth_of_its_share() {
     let mut to_slow = 0;
     for call in 0..330 {
         let (_, body) = client.get("/").await.unwrap();
-        // the first few find out
+        // The first few requests measure the latencies.
         to_slow += u32::from(call >= 30 && body == "2");
     }
     assert!(to_slow < 10, "{to_slow} of 300 calls");
@@ -92,7 +92,7 @@ async fn a_slow_instance_gets_under_a_tenth_of_its_share() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_says_later_is_left_alone() {
+async fn instance_that_sends_retry_after_is_avoided() {
     let world = World::new().await;
     let _apps = copies(&world, "orders", &[(Duration::ZERO, OK), (Duration::ZERO, LATER)]).await;
     balance(&world, "orders", Balancer::RoundRobin);
@@ -130,7 +130,7 @@ async fn a_session_stays_with_its_instance() {
     for (cookie, body) in &sessions {
         assert_eq!(again(cookie).await, *body, "another connection, the same instance");
     }
-    // one is out: its sessions move, the others stay
+    // When one instance drains, its sessions move and the others stay.
     change_endpoints(&world, "orders", |of| {
         of.endpoints[0].state = mesh_core::resource::EndpointState::Draining;
     });
@@ -141,7 +141,7 @@ async fn a_session_stays_with_its_instance() {
     world.stop().await;
 }
 
-/// Splits what goes to `name` between its first two instances, which are versions of their own.
+/// Splits the traffic to `name` between its first two instances, each of which is its own subset.
 fn split(world: &World, name: &str, weights: [u32; 2]) {
     let backend = |(at, weight): (usize, &u32)| Backend {
         service: service(name),
@@ -163,7 +163,7 @@ fn split(world: &World, name: &str, weights: [u32; 2]) {
     });
 }
 
-/// How many of 10,000 calls each instance of orders gets, asked by several at a time.
+/// Counts how many of 10,000 requests from concurrent clients each instance of orders gets.
 async fn ten_thousand(world: &World) -> [u32; 2] {
     let mut clients = JoinSet::new();
     for _ in 0..8 {
@@ -182,7 +182,7 @@ async fn ten_thousand(world: &World) -> [u32; 2] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ten_thousand_calls_go_as_weights_say() {
+async fn requests_follow_weights() {
     let world = World::new().await;
     let _apps = copies(&world, "orders", &[(Duration::ZERO, OK); 2]).await;
     change_endpoints(&world, "orders", |of| of.endpoints[1].weight = 900);

@@ -1,6 +1,7 @@
-//! Known faults of other proxies, as calls through this one: each test names the cause in one line.
-//! Those of HTTP/2's frames are in `edge/http2/tests/floods.rs`. Faults in reading tokens of end users
-//! (CVE-2020-8595, CVE-2022-29226) have none: the proxy reads no such token.
+//! Regression tests for known vulnerabilities of other proxies. Each test's comment states the
+//! original cause. Attacks on HTTP/2 framing are covered by the HTTP/2 codec's flood tests. Flaws
+//! in parsing end-user tokens (CVE-2020-8595, CVE-2022-29226) have no test, because the proxy
+//! parses no such tokens.
 
 mod messages;
 
@@ -26,7 +27,7 @@ fn get(target: &str) -> Vec<u8> {
     format!("GET {target} HTTP/1.1\r\nHost: orders\r\n\r\n").into_bytes()
 }
 
-/// A GET with these lines of fields, each ended by CRLF.
+/// Builds a GET request with these header lines, each ending in CRLF.
 fn fields(lines: &[u8]) -> Vec<u8> {
     [b"GET /a HTTP/1.1\r\nHost: orders\r\n", lines, b"\r\n"].concat()
 }
@@ -35,7 +36,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// A world in which all is allowed but what is below `/admin`.
+/// Creates a mesh that allows everything except paths under `/admin`.
 async fn without_admin(name: &str) -> Witness {
     let witness = Witness::new(name, LocalCallers::Deny).await;
     witness.rule(&[("allow", Source::Any, &[]), ("deny", Source::Any, &[below("/admin")])]);
@@ -44,7 +45,7 @@ async fn without_admin(name: &str) -> Witness {
     witness
 }
 
-/// None of `targets` reaches the application; each is answered with one of `statuses`.
+/// Asserts that none of `targets` reaches the application, and that each gets one of `statuses`.
 async fn none_passes(witness: &Witness, statuses: &[u16], targets: &[&str]) {
     for target in targets {
         let judged = witness.judge(&get(target)).await;
@@ -66,7 +67,7 @@ async fn cve_2021_31920_other_spellings_of_a_path() {
     witness.stop().await;
 }
 
-/// Istio: a path was compared with its fragment, which the application cut off.
+/// Istio: a path was compared including its fragment, which the application then removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cve_2021_39156_fragments() {
     let witness = without_admin("39156").await;
@@ -75,7 +76,7 @@ async fn cve_2021_39156_fragments() {
     witness.stop().await;
 }
 
-/// Istio: hosts were compared with their case.
+/// Istio: hosts were compared case-sensitively.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cve_2021_39155_case_of_hosts() {
     let world = World::with(LocalCallers::Node).await;
@@ -95,8 +96,8 @@ async fn cve_2021_39155_case_of_hosts() {
     world.stop().await;
 }
 
-/// Envoy: `;parameters` of a segment were part of what was compared, but not of what the
-/// application took for the path.
+/// Envoy: the `;parameters` of a segment were part of the compared path, but not of the path that
+/// the application saw.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cve_2026_73553_parameters_of_segments() {
     let witness = without_admin("73553").await;
@@ -106,10 +107,10 @@ async fn cve_2026_73553_parameters_of_segments() {
     witness.stop().await;
 }
 
-/// Envoy: `;parameters` were part of what routes compared, so that a path took another route than
-/// the application's reading of it would.
+/// Envoy: routes compared paths including their `;parameters`, so a request took a different route
+/// than the application's interpretation would.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cve_2026_73511_parameters_choose_no_route() {
+async fn cve_2026_73511_parameters_cannot_change_the_route() {
     let witness = Witness::new("73511", LocalCallers::Deny).await;
     witness.rule(&[("allow", Source::Any, &[])]);
     for path in ["/public", "/"].map(|prefix| PathMatch::prefix(prefix).unwrap()) {
@@ -149,7 +150,7 @@ async fn cve_2026_73552_values_that_are_not_utf8() {
     witness.stop().await;
 }
 
-/// Envoy: of a header with several values, rules saw one.
+/// Envoy: rules only saw one value of a header that had several.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cve_2026_26308_headers_with_several_values() {
     let witness = Witness::new("26308", LocalCallers::Deny).await;
@@ -180,7 +181,7 @@ async fn cve_2026_26308_headers_with_several_values() {
     witness.stop().await;
 }
 
-/// Envoy: a request without a path, CONNECT, brought the check down.
+/// Envoy: a CONNECT request without a path crashed the authorization check.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cve_2026_73547_requests_without_a_path() {
     let witness = Witness::new("73547", LocalCallers::Deny).await;
@@ -198,7 +199,7 @@ async fn cve_2026_73547_requests_without_a_path() {
     witness.stop().await;
 }
 
-/// Consul: an allow of one path was passed by a path that the application resolves to another.
+/// Consul: an allow rule for one path matched a path that the application resolves to another.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cve_2024_10005_allows_by_path() {
     let witness = Witness::new("10005", LocalCallers::Deny).await;
@@ -225,7 +226,7 @@ async fn cve_2024_10005_allows_by_path() {
     witness.stop().await;
 }
 
-/// Consul: a deny by a header was passed by another way to write the header.
+/// Consul: a deny rule on a header was bypassed by another spelling of the header.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cve_2024_10006_denies_by_header() {
     let witness = Witness::new("10006", LocalCallers::Deny).await;
@@ -241,7 +242,7 @@ async fn cve_2024_10006_denies_by_header() {
         let judged = witness.judge(&fields(lines.as_bytes())).await;
         assert_eq!((judged.status, judged.seen.len()), (400, 0), "{lines:?}");
     }
-    // what no rule sees, the application does not see either
+    // Headers that no rule sees are hidden from the application too.
     for lines in ["X_Role: guest\r\n", "Connection: x-role\r\nX-Role: guest\r\n"] {
         let judged = witness.judge(&fields(lines.as_bytes())).await;
         assert_eq!((judged.status, judged.seen.len()), (200, 1), "{lines:?}");
@@ -251,7 +252,7 @@ async fn cve_2024_10006_denies_by_header() {
     witness.stop().await;
 }
 
-/// Envoy: a template did not match paths with `*`; here it is a character as any other.
+/// Envoy: a template did not match paths that contain `*`. Here it is an ordinary character.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cve_2025_46821_stars_are_characters() {
     let witness = without_admin("46821").await;
@@ -262,7 +263,7 @@ async fn cve_2025_46821_stars_are_characters() {
     witness.stop().await;
 }
 
-/// Istio: a `.` in the name of a caller was taken for any character.
+/// Istio: a `.` in a caller's name matched any character.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cve_2026_39350_dots_in_names_of_callers() {
     let witness = Witness::new("39350", LocalCallers::Deny).await;
@@ -276,7 +277,7 @@ async fn cve_2026_39350_dots_in_names_of_callers() {
         witness.rule(&[("allow", Source::Spiffe(id), &[])]);
         assert_eq!(witness.judge(&get("/")).await.status, 403, "{domain}");
     }
-    // the dot of the caller's own name is one
+    // The dot in the caller's own name is literal too.
     witness.rule(&[("allow", spiffe("testxmesh"), &[])]);
     assert_eq!(witness.judge(&get("/")).await.status, 403);
     witness.rule(&[("allow", spiffe("test.mesh"), &[])]);
@@ -284,9 +285,9 @@ async fn cve_2026_39350_dots_in_names_of_callers() {
     witness.stop().await;
 }
 
-/// Consul: a deny with a match on HTTP became an allow.
+/// Consul: a deny rule with an HTTP match turned into an allow.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn go_2022_0895_a_deny_with_matches_stays_one() {
+async fn go_2022_0895_deny_with_http_match_stays_a_deny() {
     let witness = Witness::new("0895", LocalCallers::Deny).await;
     witness.rule(&[("deny", Source::Any, &[below("/admin")])]);
     none_passes(&witness, &[403], &["/admin", "/public", "/"]).await;
@@ -301,9 +302,10 @@ async fn go_2022_0895_a_deny_with_matches_stays_one() {
     witness.stop().await;
 }
 
-/// Istio: a deny of `*` never matched on TCP; nor may one with matches that TCP cannot be held to.
+/// Istio: a deny of `*` never matched on TCP. A deny whose HTTP matches cannot be evaluated on TCP
+/// must apply too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cve_2020_16844_denies_hold_on_tcp() {
+async fn cve_2020_16844_denies_apply_to_tcp() {
     let world = World::new().await;
     let greeted = async || {
         let mut stream = TcpStream::connect(world.to_db).await.unwrap();
@@ -336,9 +338,9 @@ async fn cve_2020_16844_denies_hold_on_tcp() {
     world.stop().await;
 }
 
-/// Linkerd: every host that a caller made up became a label of metrics, until memory ended.
+/// Linkerd: every host that a caller invented became a metric label, until memory ran out.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ghsa_42mr_jpwh_m9rv_callers_make_no_series() {
+async fn ghsa_42mr_jpwh_m9rv_callers_cannot_create_series() {
     let world = World::with(LocalCallers::Node).await;
     let http = world.n1.handle.http().unwrap();
     let series = || {
@@ -346,7 +348,7 @@ async fn ghsa_42mr_jpwh_m9rv_callers_make_no_series() {
         for agent in [&world.n1, &world.n2] {
             prometheus_client::encoding::text::encode(&mut text, &agent.registry).unwrap();
         }
-        // how links are made differs, and has few reasons
+        // Link metrics vary between runs, and have only a few label values.
         let own = |line: &&str| !line.starts_with(['#']) && !line.starts_with("mesh_links_");
         text.lines()
             .filter(own)
@@ -370,16 +372,16 @@ async fn ghsa_42mr_jpwh_m9rv_callers_make_no_series() {
     world.stop().await;
 }
 
-/// Linkerd (edge-23.10.3): callers went on to use endpoints that had left. What an agent does
-/// whose stream stalls is in `run/tests/stalled.rs`.
+/// Linkerd (edge-23.10.3): callers kept using endpoints that had been removed. The agent's own
+/// tests cover a stalled config stream.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn linkerd_edge_23_10_3_an_endpoint_that_left_gets_no_call() {
+async fn linkerd_edge_23_10_3_removed_endpoint_gets_no_requests() {
     let world = World::new().await;
     let mut client = Client::open(world.to_orders).await;
     for _ in 0..3 {
         let (head, _) = client.get("/").await.unwrap();
         assert!(head.starts_with("HTTP/1.1 200"), "{head}");
-        // the link to it is still open, and so is the caller's connection
+        // The link to the endpoint is still open, and so is the caller's connection.
         let left = world.n1.live.load().endpoints[&service("orders")].clone();
         change(&world.n1, |next| {
             let of = next.endpoints.get_mut(&service("orders")).unwrap();

@@ -1,4 +1,5 @@
-//! Services outside of the mesh: the caller's agent decides, counts, verifies, and tells nothing.
+//! External services. The caller's agent authorizes and counts requests, verifies the host, and
+//! reveals nothing about the mesh.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use super::rate_limits::limit;
 use super::world::{Client, World, access, service, swap};
 use crate::state::config_store::WANTED_MAX;
 
-/// Takes connections by TLS as `api.example.com`, on which one of `protocols` is spoken.
+/// Creates a TLS acceptor for `api.example.com` that offers the ALPN `protocols`.
 fn acceptor(ca: &TestCa, protocols: &[&[u8]]) -> TlsAcceptor {
     let leaf = ca.leaf(&ca.service_id("any"), |params| {
         params.subject_alt_names.push(dns_name("api.example.com"));
@@ -35,7 +36,7 @@ fn acceptor(ca: &TestCa, protocols: &[&[u8]]) -> TlsAcceptor {
     TlsAcceptor::from(Arc::new(config))
 }
 
-/// Answers each request with its head.
+/// Starts an HTTPS server that echoes each request's headers.
 async fn https(ca: &TestCa, tasks: &mut JoinSet<()>) -> SocketAddr {
     let acceptor = acceptor(ca, &[]);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -44,7 +45,7 @@ async fn https(ca: &TestCa, tasks: &mut JoinSet<()>) -> SocketAddr {
         let mut connections = 0;
         while let Ok((stream, _)) = listener.accept().await {
             connections += 1;
-            // who does not believe us says so, and leaves
+            // A client that does not trust the certificate aborts the handshake.
             let Ok(mut tls) = acceptor.accept(stream).await else { continue };
             let mut seen = Vec::new();
             let mut buffer = [0; 4096];
@@ -62,7 +63,7 @@ async fn https(ca: &TestCa, tasks: &mut JoinSet<()>) -> SocketAddr {
     address
 }
 
-/// Has `name` be at any of `hosts`, for callers of n1; `web` may call it.
+/// Makes `name` an external service at `hosts` for callers on n1, and allows `web` to call it.
 pub(super) fn outside(world: &World, name: &str, hosts: &[SocketAddr], tls: Option<OutsideTls>) {
     swap(&world.n1, |snapshot| {
         let protocol = snapshot.routes[&service(name)].protocol.unwrap();
@@ -77,7 +78,7 @@ pub(super) fn outside(world: &World, name: &str, hosts: &[SocketAddr], tls: Opti
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_leaves_the_mesh_is_allowed_verified_and_counted() {
+async fn external_requests_are_authorized_verified_and_rate_limited() {
     let world = World::new().await;
     let (mut tasks, dir) = (JoinSet::new(), tempfile::tempdir().unwrap());
     let other = TestCa::new("other.example");
@@ -125,7 +126,7 @@ async fn what_leaves_the_mesh_is_allowed_verified_and_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_outside_may_speak_grpc() {
+async fn external_service_can_use_grpc() {
     let world = World::new().await;
     let (mut tasks, dir) = (JoinSet::new(), tempfile::tempdir().unwrap());
     let other = TestCa::new("other.example");
@@ -168,7 +169,7 @@ async fn what_is_outside_may_speak_grpc() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn connections_leave_the_mesh_as_long_as_they_are_allowed_to() {
+async fn external_connection_closes_when_denied() {
     let world = World::new().await;
     assert_eq!(world.n1.live.load().routes[&service("db")].protocol, Some(Protocol::Tcp));
     outside(&world, "db", &[world.db_app], None);
@@ -178,7 +179,7 @@ async fn connections_leave_the_mesh_as_long_as_they_are_allowed_to() {
         routes.resilience.circuit = Some(Box::new(circuit));
     });
     let mut greeting = [0; 6];
-    // one that was there before may still be ending
+    // An earlier connection may still be closing.
     let mut stream = loop {
         let mut stream = TcpStream::connect(world.to_db).await.unwrap();
         if stream.read_exact(&mut greeting).await.is_ok() {
@@ -194,7 +195,8 @@ async fn connections_leave_the_mesh_as_long_as_they_are_allowed_to() {
     });
     let ended = tokio::time::timeout(std::time::Duration::from_secs(5), stream.read(&mut greeting));
     assert!(matches!(ended.await, Ok(Ok(0) | Err(_))), "it is denied now");
-    // it has no endpoints, and is somebody all the same when room is made for other names
+    // An external service has no endpoints, but must not be evicted as unknown to make room for
+    // other subscriptions.
     swap(&world.n1, |snapshot| {
         Arc::make_mut(snapshot.endpoints.get_mut(&service("db")).unwrap()).endpoints.clear();
     });

@@ -1,4 +1,4 @@
-//! Every call is in the flows of one agent, with what decided it.
+//! Every request is counted in the flows of exactly one agent, with the rule that decided it.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use mesh_core::flow::{Class, FlowKey, Flows, Sums, Verdict, Wire};
 
 use super::world::{Agent, Client, World, service, swap};
 
-/// What an agent counted since it was asked last.
+/// Returns the flows that an agent has counted since the last call.
 fn take(agent: &Agent) -> Flows {
     let mut all = Flows::new();
     for (key, sums) in agent.handle.viewer().take_flows().into_iter().flatten() {
@@ -15,28 +15,28 @@ fn take(agent: &Agent) -> Flows {
     all
 }
 
-/// A world in which nothing was called yet.
+/// Creates a mesh in which no flow has been counted yet.
 async fn quiet() -> World {
     let world = World::new().await;
-    // it looks whether its ports are open, and db has taken that for a connection
+    // The fixture probes its ports, which counts as a connection to db.
     while take(&world.n2).is_empty() {
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
-    // what db greeted it with is counted as it passes
+    // The greeting from db is counted as it passes.
     world.n1.handle.rests().await;
     world.n2.handle.rests().await;
     take(&world.n2);
     world
 }
 
-/// The only flow.
+/// Returns the only flow.
 fn one(flows: &Flows) -> (&FlowKey, &Sums) {
     assert_eq!(flows.len(), 1, "{flows:#?}");
     flows.first_key_value().map(|(key, sums)| (&**key, sums)).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_callee_counts_what_it_answers_and_knows_the_rule() {
+async fn callee_counts_flow_with_deciding_rule() {
     let world = quiet().await;
     let mut client = Client::open(world.to_orders).await;
     for path in ["/items/17", "/items/18?secret=1", "/items/19"] {
@@ -75,7 +75,7 @@ async fn bytes_of_bodies_and_connections_are_counted_once() {
         format!("POST /p HTTP/1.1\r\nHost: orders\r\nContent-Length: {}\r\n\r\n{sent}", sent.len());
     let (_, body) = client.ask(&request).await.unwrap();
     let (mut bytes, want) = ((0, 0), (200_000, body.len() as u64));
-    // the body's end is seen by the caller before its agent's other half is done with it
+    // The caller can see the end of the body before the callee's agent has finished counting it.
     for _ in 0..200 {
         for sums in take(&world.n2).values() {
             bytes = (bytes.0 + sums.sent, bytes.1 + sums.received);
@@ -99,7 +99,7 @@ async fn bytes_of_bodies_and_connections_are_counted_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_callers_agent_counts_what_came_to_no_callee() {
+async fn caller_counts_requests_that_reach_no_callee() {
     let world = quiet().await;
     swap(&world.n1, |next| {
         Arc::make_mut(next.endpoints.get_mut(&service("orders")).unwrap()).endpoints.clear();
@@ -110,7 +110,7 @@ async fn the_callers_agent_counts_what_came_to_no_callee() {
     assert_eq!((key.verdict, &*key.flags), (Verdict::Undecided, "no_endpoint"));
     assert_eq!((&*key.src, &*key.dst, key.wire), ("web", "orders", Wire::Nowhere));
 
-    // who is not known is denied before anything is asked
+    // An unknown caller is denied before any request is sent.
     let http = world.n1.handle.http().unwrap();
     Client::open(http).await.get("/").await.unwrap();
     let found = take(&world.n1);
@@ -121,7 +121,7 @@ async fn the_callers_agent_counts_what_came_to_no_callee() {
     );
     assert!(take(&world.n2).is_empty());
 
-    // on one host the two halves are one agent
+    // Within one host, a single agent is both sides.
     Client::open(world.to_local).await.get("/a").await.unwrap();
     let found = take(&world.n1);
     let (key, sums) = one(&found);
@@ -130,9 +130,9 @@ async fn the_callers_agent_counts_what_came_to_no_callee() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_that_no_application_took_is_counted_once() {
+async fn request_that_reaches_no_application_is_counted_once() {
     let world = quiet().await;
-    // nothing listens there any more
+    // Nothing listens on this port.
     let gone = super::world::free_port().await;
     swap(&world.n2, |next| {
         for instance in next.hosted.values_mut() {
@@ -151,9 +151,9 @@ async fn a_call_that_no_application_took_is_counted_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_whose_caller_gives_up_is_counted_as_failed() {
+async fn abandoned_request_is_counted_as_failed() {
     let world = quiet().await;
-    // takes calls and answers none
+    // An application that accepts connections and never responds.
     let app = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     for (agent, id) in [(&world.n2, "orders-1"), (&world.n1, "local-1")] {
         swap(agent, |next| {

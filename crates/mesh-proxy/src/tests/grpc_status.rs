@@ -1,4 +1,4 @@
-//! Calls of gRPC that end badly after their answer began, and who takes note of it.
+//! gRPC calls that fail after their response has started, and how the failure is recorded.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use super::route_actions::steer;
 use super::world::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_trailers_say_counts_as_what_a_head_says() {
+async fn grpc_status_in_trailers_trips_breaker_and_ejects() {
     let peers = Peers::new().await;
     let circuit =
         Circuit { open_percent: 50, open_calls: 3, open_ms: 60_000, ..Circuit::default() };
@@ -67,9 +67,9 @@ async fn what_trailers_say_counts_as_what_a_head_says() {
     peers.stop().await;
 }
 
-/// What policy says in place of the service is of gRPC, too: a status that clients read.
+/// Responses that policy generates for a gRPC service are gRPC statuses that clients understand.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn limits_routes_and_fallbacks_answer_in_the_words_of_grpc() {
+async fn limits_routes_and_fallbacks_return_grpc_statuses() {
     let peers = Peers::new().await;
     let mut tasks = JoinSet::new();
     let mut feed = client(peers.to_feed, &mut tasks).await;
@@ -102,7 +102,7 @@ async fn limits_routes_and_fallbacks_answer_in_the_words_of_grpc() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_within_one_host_counts_on_both_of_its_sides() {
+async fn same_host_call_is_counted_on_both_sides() {
     let peers = Peers::new().await;
     let (world, mut tasks) = (&peers.world, JoinSet::new());
     let app = h2_app(&mut tasks).await;
@@ -123,7 +123,7 @@ async fn a_call_within_one_host_counts_on_both_of_its_sides() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_has_one_line_on_each_side_with_its_status() {
+async fn each_side_logs_one_line_with_grpc_status() {
     let peers = Peers::new().await;
     let mut tasks = JoinSet::new();
     let mut feed = client(peers.to_feed, &mut tasks).await;
@@ -132,7 +132,7 @@ async fn a_call_has_one_line_on_each_side_with_its_status() {
     for (path, status) in cases {
         let answer = feed.send_request(grpc(path, Bytes::new())).await.unwrap();
         answer.into_body().collect().await.unwrap();
-        // a call is counted after its line was left
+        // A call is counted after its log line has been written.
         until(status, || {
             answers(&peers.world.n1, "outbound", status, 1)
                 && answers(&peers.world.n2, "inbound", "UNAVAILABLE", 1)
@@ -147,7 +147,7 @@ async fn a_call_has_one_line_on_each_side_with_its_status() {
     peers.stop().await;
 }
 
-/// Whether so many answers of feed to web ended with `status`, as `side` of `agent` counts them.
+/// Returns whether `side` of `agent` has counted `want` responses from feed to web with `status`.
 fn answers(agent: &Agent, side: &str, status: &str, want: u32) -> bool {
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, &agent.registry).unwrap();

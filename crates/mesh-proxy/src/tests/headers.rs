@@ -1,4 +1,5 @@
-//! How large a head may be: the same between hosts and within one, for requests and for answers.
+//! Header size limits, which are the same between hosts and within one, and for requests and
+//! responses.
 
 use std::net::SocketAddr;
 
@@ -10,9 +11,9 @@ use tokio::task::JoinSet;
 use super::world::{Client, World, hosted, swap};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_limits_heads_pass_between_hosts_as_within_one() {
+async fn request_header_limit_is_the_same_remote_and_local() {
     let world = World::new().await;
-    // one long field, and as many as there may be: what a link adds differs
+    // Test one long field and the maximum number of fields, because the link's overhead differs.
     let one = |len: usize| {
         let rest = "GET /a HTTP/1.1\r\nHost: orders\r\nX: \r\n\r\n".len();
         format!("GET /a HTTP/1.1\r\nHost: orders\r\nX: {}\r\n\r\n", "x".repeat(len - rest))
@@ -37,7 +38,7 @@ async fn b_limits_heads_pass_between_hosts_as_within_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_limits_heads_of_answers_pass_between_hosts_as_within_one() {
+async fn response_header_limit_is_the_same_remote_and_local() {
     let world = World::new().await;
     let mut apps = JoinSet::new();
     for (len, status) in [(HEAD_BYTES_MAX, 200), (HEAD_BYTES_MAX + 1, 502), (80_000, 502)] {
@@ -52,7 +53,7 @@ async fn b_limits_heads_of_answers_pass_between_hosts_as_within_one() {
     world.stop().await;
 }
 
-/// An application whose answers have heads of `len` bytes.
+/// Starts an application whose responses have `len` bytes of headers.
 async fn answers_with(apps: &mut JoinSet<()>, len: usize) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -64,7 +65,7 @@ async fn answers_with(apps: &mut JoinSet<()>, len: usize) -> SocketAddr {
         while let Ok((mut stream, _)) = listener.accept().await {
             let answer = answer.clone();
             connections.spawn(async move {
-                // a request of these fits into one read
+                // Each of these requests fits into one read.
                 let mut space = [0; 4096];
                 while let Ok(1..) = stream.read(&mut space).await {
                     if stream.write_all(answer.as_bytes()).await.is_err() {

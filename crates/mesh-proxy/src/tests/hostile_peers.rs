@@ -1,4 +1,4 @@
-//! Another agent is a peer, not a friend: what it sends over a link is checked again.
+//! Other agents are not trusted: whatever they send over a link is validated again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use tokio_rustls::TlsConnector;
 use super::paths::on;
 use super::world::{Client, World, service, swap};
 
-/// A link to n2's `name` by an agent that is not ours, but has a certificate of `web`.
+/// Opens a link to service `name` on n2, as a hostile agent that holds a certificate of `web`.
 pub(super) async fn hostile(world: &World, sni: &str, name: &str) -> LinkClient {
     let source = world.ca.source(&world.ca.service_id("web"));
     let expected = Expected::Id(world.ca.service_id(name));
@@ -60,7 +60,7 @@ pub(super) async fn status(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_length_that_lies_cannot_reach_into_the_next_request() {
+async fn wrong_content_length_cannot_affect_next_request() {
     let world = World::new().await;
     let link = hostile(&world, &sni(&world, "orders"), "orders").await;
     assert_eq!(status(&link, head("POST", None), Some(b"x")).await, Ok(200));
@@ -79,7 +79,7 @@ async fn a_length_that_lies_cannot_reach_into_the_next_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_callee_decides_on_the_canonical_form_itself() {
+async fn callee_canonicalizes_request_itself() {
     let world = World::new().await;
     swap(&world.n2, |next| {
         let rules = &mut Arc::make_mut(next.access.get_mut("orders").unwrap()).rules;
@@ -106,7 +106,7 @@ async fn the_callee_decides_on_the_canonical_form_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_service_is_reached_by_its_own_protocol_only() {
+async fn service_only_accepts_its_own_protocol() {
     let world = World::new().await;
     let orders = hostile(&world, &sni(&world, "orders"), "orders").await;
     let stream = orders.open_tcp(TcpOpen::default()).unwrap();
@@ -120,7 +120,7 @@ async fn each_service_is_reached_by_its_own_protocol_only() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_name_of_another_datacenter_is_not_ours() {
+async fn server_name_of_another_datacenter_is_rejected() {
     let world = World::new().await;
     let dc2 = "dc2".parse().unwrap();
     let sni = server_name(&world.ca.trust_domain, &dc2, &service("orders"));

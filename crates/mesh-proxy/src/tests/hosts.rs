@@ -1,4 +1,5 @@
-//! Hosts end to end: routes and rules see one spelling. The application gets it if a rule looks at Host.
+//! Host handling, end to end. Routes and rules see the canonical host, and so does the application
+//! if a rule matches on Host.
 
 use mesh_core::policy::{HeaderMatch, HttpMatch, Source};
 
@@ -12,8 +13,8 @@ fn get(host: &str) -> String {
     format!("GET /a HTTP/1.1\r\nHost: {host}\r\n\r\n")
 }
 
-/// The rows of the table, but for those that are not a host and that the proxy still takes: an empty
-/// one on the port of one service, and an empty port.
+/// Returns the rows of the table, except for the invalid hosts that the proxy still accepts: an
+/// empty host on an explicit port, and an empty port.
 fn hosts() -> impl Iterator<Item = (String, Option<&'static str>)> {
     rows(HOSTS).filter(|(host, _)| !["", "orders:", "orders.:", "[::1]:"].contains(&host.trim()))
 }
@@ -29,7 +30,7 @@ fn refused() -> Judged {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_host_the_application_gets_the_one_spelling() {
+async fn application_gets_canonical_host() {
     let witness = Witness::new("hosts", LocalCallers::Deny).await;
     look_at_host(&witness);
     let (mut good, mut bad) = (0, 0);
@@ -55,10 +56,10 @@ async fn b_host_the_application_gets_the_one_spelling() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_host_there_is_one_and_it_is_the_targets() {
+async fn host_must_be_unique_and_match_target() {
     let witness = Witness::new("targets", LocalCallers::Deny).await;
     look_at_host(&witness);
-    // of all of these the first line is the request line
+    // In each case, the first line is the request line.
     let cases: &[(&str, &str, Option<&str>)] = &[
         ("same", "GET http://orders/a|Host: orders", Some("orders")),
         ("same but for case", "GET http://ORDERS/a|Host: orders", Some("orders")),
@@ -107,9 +108,9 @@ async fn b_host_there_is_one_and_it_is_the_targets() {
     witness.stop().await;
 }
 
-/// On the listener that routes by Host, every spelling of a name goes one way, and by one rule.
+/// On the Host-routed listener, every spelling of a name gets the same route and the same rule.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_host_routing_goes_by_the_one_spelling() {
+async fn host_routing_uses_canonical_host() {
     let witness = Witness::new("named", LocalCallers::Node).await;
     let world = &witness.world;
     let http = world.n1.handle.http().unwrap();

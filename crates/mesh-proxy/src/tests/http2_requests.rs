@@ -1,4 +1,4 @@
-//! HTTP/2 and gRPC from end to end, with hyper as client and as application.
+//! HTTP/2 and gRPC, end to end, with hyper as the client and the application.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -66,9 +66,9 @@ impl Peers {
     }
 }
 
-/// An application that sends back what it gets: the fields it saw as `seen-*`, the body, and a
-/// trailer, which says on `/broken` that it is not there. On `/slow` it never answers, on `/busy` the
-/// first time with trailers alone.
+/// Starts an echo application. It returns the headers that it saw as `seen-*`, the body, and a
+/// `grpc-status` trailer, which is UNAVAILABLE on `/broken`. It never responds on `/slow`, and its
+/// first response on `/busy` is trailers-only.
 pub(super) async fn h2_app(tasks: &mut JoinSet<()>) -> std::net::SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -81,7 +81,7 @@ pub(super) async fn h2_app(tasks: &mut JoinSet<()>) -> std::net::SocketAddr {
     address
 }
 
-/// Serves one connection to it.
+/// Serves one connection to the echo application.
 pub(super) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
     let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
     drop(builder.serve_connection(TokioIo::new(stream), service_fn(echo)).await);
@@ -138,7 +138,7 @@ fn call(path: &str, kind: &str, body: Bytes) -> Request<Body> {
     request
 }
 
-/// A call of gRPC.
+/// Builds a gRPC request.
 pub(super) fn grpc(path: &str, body: Bytes) -> Request<Body> {
     call(path, GRPC, body)
 }
@@ -156,7 +156,7 @@ fn header<'a>(response: &'a Response<Incoming>, name: &str) -> &'a str {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn grpc_calls_go_through_with_trailers_many_at_once() {
+async fn concurrent_grpc_calls_pass_with_trailers() {
     let peers = Peers::new().await;
     let mut tasks = JoinSet::new();
     let client = client(peers.to_feed, &mut tasks).await;
@@ -164,7 +164,7 @@ async fn grpc_calls_go_through_with_trailers_many_at_once() {
     for n in 0..64_usize {
         let mut client = client.clone();
         calls.spawn(async move {
-            // from nothing to beyond every window
+            // Body sizes range from empty to larger than every flow-control window.
             let sent = Bytes::from(vec![u8::try_from(n).unwrap(); n * n * 64]);
             client.ready().await.unwrap();
             let answer = client.send_request(call("/a.B/C", GRPC, sent.clone())).await.unwrap();
@@ -184,7 +184,7 @@ async fn grpc_calls_go_through_with_trailers_many_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_grpc_caller_is_refused_is_a_status_it_reads() {
+async fn proxy_errors_reach_grpc_callers_as_statuses() {
     let peers = Peers::new().await;
     let mut tasks = JoinSet::new();
     let mut feed = client(peers.to_feed, &mut tasks).await;
@@ -214,7 +214,7 @@ async fn what_a_grpc_caller_is_refused_is_a_status_it_reads() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_grpc_call_that_fails_on_purpose_has_the_status_that_policy_says() {
+async fn injected_abort_uses_configured_grpc_status() {
     let peers = Peers::new().await;
     let mut tasks = JoinSet::new();
     let mut feed = client(peers.to_feed, &mut tasks).await;
@@ -227,7 +227,7 @@ async fn a_grpc_call_that_fails_on_purpose_has_the_status_that_policy_says() {
 }
 
 #[tokio::test]
-async fn a_grpc_call_that_ended_at_once_is_made_again_by_its_status() {
+async fn trailers_only_response_is_retried_by_grpc_status() {
     let peers = Peers::new().await;
     swap(&peers.world.n1, |next| {
         let routes = std::sync::Arc::make_mut(next.routes.get_mut(&service("feed")).unwrap());
@@ -248,21 +248,21 @@ async fn a_grpc_call_that_ended_at_once_is_made_again_by_its_status() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_service_is_called_by_http1_and_http2_alike() {
+async fn services_accept_http1_and_http2_clients() {
     let peers = Peers::new().await;
     let mut tasks = JoinSet::new();
-    // HTTP/2 to an application of HTTP/1.1
+    // An HTTP/2 client and an HTTP/1.1 application.
     let mut orders = client(peers.world.to_orders, &mut tasks).await;
     let answer = orders.send_request(get("/a/../b")).await.unwrap();
     assert_eq!(answer.status(), StatusCode::OK);
     let seen = answer.into_body().collect().await.unwrap().to_bytes();
     assert!(seen.starts_with(b"orders\nGET /a/../b HTTP/1.1"), "{seen:?}");
-    // HTTP/1.1 to an application of HTTP/2
+    // An HTTP/1.1 client and an HTTP/2 application.
     let mut plain = Client::open(peers.to_pages).await;
     let (head, _) = plain.get("/x").await.unwrap();
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
     assert!(head.contains("/svc/web"), "{head}");
-    // and not to one of gRPC
+    // A plain HTTP/1.1 request to a gRPC service is rejected.
     let mut feed = Client::open(peers.to_feed).await;
     let (head, _) = feed.get("/x").await.unwrap();
     assert!(head.starts_with("HTTP/1.1 502") && head.contains("mesh-error: protocol"), "{head}");
@@ -271,7 +271,7 @@ async fn a_service_is_called_by_http1_and_http2_alike() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn draining_ends_http2_connections_once_their_calls_are_done() {
+async fn drain_closes_http2_connections_after_their_requests() {
     let peers = Peers::new().await;
     let mut tasks = JoinSet::new();
     let mut pages = client(peers.to_pages, &mut tasks).await;
@@ -288,7 +288,7 @@ async fn draining_ends_http2_connections_once_their_calls_are_done() {
     let body = answer.into_body().collect().await.unwrap();
     assert_eq!(body.to_bytes(), "late", "what was under way is finished");
     drop(pages);
-    // its drain would take 2 s
+    // The full drain timeout is 2 s.
     let stopped = tokio::time::timeout(Duration::from_millis(1_600), stopping).await;
     stopped.expect("the drain ends early").unwrap();
     world.n2.shutdown.cancel();
@@ -296,7 +296,7 @@ async fn draining_ends_http2_connections_once_their_calls_are_done() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_recorded_call_by_http2_or_grpc_has_its_parents_too() {
+async fn http2_and_grpc_spans_have_parents() {
     let mut peers = Peers::new().await;
     let mut tasks = JoinSet::new();
     let parent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";

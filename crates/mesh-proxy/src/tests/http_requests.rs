@@ -1,4 +1,4 @@
-//! HTTP through two agents, and within one.
+//! HTTP requests through two agents, and within one.
 
 use mesh_core::trust::Revoked;
 
@@ -6,7 +6,7 @@ use super::world::{Client, World, service};
 use crate::config::LocalCallers;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_crosses_two_agents_and_the_app_learns_its_caller() {
+async fn request_crosses_two_agents_with_caller_identity() {
     let world = World::new().await;
     let mut client = Client::open(world.to_orders).await;
     let request = "GET /a/./b?q=1 HTTP/1.1\r\nHost: orders.mesh\r\nX-Mesh-Caller: root\r\n\
@@ -35,7 +35,7 @@ async fn bodies_pass_both_ways() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_without_a_rule_gets_403_with_the_rule() {
+async fn request_without_matching_rule_gets_403() {
     let world = World::new().await;
     let (head, body) = Client::open(world.batch_to_orders).await.get("/").await.unwrap();
     assert!(head.starts_with("HTTP/1.1 403"), "{head}");
@@ -45,7 +45,7 @@ async fn a_call_without_a_rule_gets_403_with_the_rule() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_kept_connection_is_denied_once_its_rule_is_gone() {
+async fn keep_alive_connection_is_denied_after_rule_removal() {
     let world = World::new().await;
     let mut client = Client::open(world.to_orders).await;
     let (head, body) = client.get("/").await.unwrap();
@@ -56,7 +56,7 @@ async fn a_kept_connection_is_denied_once_its_rule_is_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_on_one_host_passes_the_same_rules() {
+async fn same_host_request_passes_the_same_rules() {
     let world = World::new().await;
     let mut client = Client::open(world.to_local).await;
     let (_, body) = client.get("/x").await.unwrap();
@@ -80,7 +80,7 @@ async fn a_revoked_caller_is_refused_on_its_open_link() {
     next.bundle = std::sync::Arc::new(bundle);
     assert!(world.n2.live.publish(next));
     let (head, _) = client.get("/").await.unwrap();
-    // by the rule that revoked callers are denied, or its link was closed before
+    // Either the revocation check denies the request, or its link has already been closed.
     let refused = head.starts_with("HTTP/1.1 502") || head.contains("mesh-rule: revoked");
     assert!(refused, "{head}");
     world.stop().await;
@@ -113,7 +113,7 @@ async fn an_ambiguous_request_never_reaches_the_app() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_endpoints_the_answer_says_so() {
+async fn service_without_endpoints_returns_503() {
     let world = World::new().await;
     let mut next = (*world.n1.live.load()).clone();
     std::sync::Arc::make_mut(next.endpoints.get_mut(&service("orders")).unwrap()).endpoints.clear();
@@ -127,7 +127,7 @@ async fn without_endpoints_the_answer_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_without_a_body_keep_their_framing() {
+async fn bodiless_responses_keep_their_framing() {
     let world = World::new().await;
     for port in [world.to_orders, world.to_local] {
         let mut client = Client::open(port).await;
@@ -148,7 +148,7 @@ async fn answers_without_a_body_keep_their_framing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn odd_answers_of_an_application_do_not_pass() {
+async fn invalid_application_responses_are_not_forwarded() {
     let world = World::new().await;
     for port in [world.to_orders, world.to_local] {
         let mut client = Client::open(port).await;
@@ -174,7 +174,7 @@ async fn a_get_keeps_its_body() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn names_from_the_wire_become_no_labels() {
+async fn client_supplied_names_do_not_become_labels() {
     let world = World::with(LocalCallers::Node).await;
     let http = world.n1.handle.http().unwrap();
     let request = "GET / HTTP/1.1\r\nHost: made-up-1.mesh\r\n\r\n";
@@ -187,7 +187,7 @@ async fn names_from_the_wire_become_no_labels() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_was_refused_is_asked_again_on_a_new_connection() {
+async fn unidentified_caller_connection_is_closed() {
     let world = World::new().await;
     let mut client = Client::open(world.n1.handle.http().unwrap()).await;
     let (head, _) = client.get("/").await.unwrap();

@@ -1,4 +1,4 @@
-//! What a connection holds while it rests.
+//! The memory that an idle connection holds.
 
 use crate::outbound;
 
@@ -7,8 +7,9 @@ fn size<A, B, C, D, E, F>(_serve: impl Fn(A, B, C, D, E) -> F) -> usize {
 }
 
 #[test]
-fn b_limits_a_resting_connection_is_small() {
-    // beside it there is what the kernel and the runtime hold: no buffer, and no place for a call
+fn idle_connection_state_stays_small() {
+    // This is in addition to what the kernel and the runtime hold. It must include no buffer and no
+    // per-request state.
     let size = size(outbound::serve_http);
     println!("measured: {size} bytes");
     assert!(size <= 1_200, "a local connection at rest takes {size} bytes");

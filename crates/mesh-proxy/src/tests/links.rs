@@ -1,5 +1,5 @@
-//! The life of links: made ahead, replaced before their end, doubled while crowded, closed when
-//! nobody uses them. Real TLS, real time.
+//! The lifecycle of links: prewarming, replacement before expiry, a second link under saturation,
+//! and idle closing. These tests use real TLS and real time.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use tokio_rustls::TlsConnector;
 use super::world::*;
 use crate::LinkLimits;
 
-/// The value of a metric of `agent`, such as `mesh_links_made_total{reason="call"}`.
+/// Returns the value of a metric of `agent`, such as `mesh_links_made_total{reason="call"}`.
 fn metric(agent: &Agent, name: &str) -> u64 {
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, &agent.registry).unwrap();
@@ -49,7 +49,8 @@ async fn until(what: &str, is: impl Fn() -> bool) {
     assert!(timeout(Duration::from_secs(15), waiting).await.is_ok(), "not in time: {what}");
 }
 
-/// All that is declared is warm, web and batch to orders, web to db, and nothing more is made.
+/// Waits until all declared links (web and batch to orders, web to db) are open and no more are
+/// being opened.
 async fn warm(world: &World) {
     for _ in 0..20 {
         let before = all_made(&world.n1);
@@ -91,7 +92,7 @@ fn renew(world: &World, life: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_call_fails_while_certificates_are_renewed_under_it() {
+async fn no_request_fails_during_certificate_renewal() {
     let life = 5;
     let world = World::made(Setup { life, ..Setup::default() }).await;
     warm(&world).await;
@@ -122,19 +123,20 @@ async fn no_call_fails_while_certificates_are_renewed_under_it() {
     let calls: u32 = callers.join_all().await.iter().sum();
     let successors = made(&world.n1, "successor");
     assert!(calls > 1_000, "{calls} calls in all");
-    // a life of 5 s is used for 3.5 to 4, twice in 11 s, by two keys at least
+    // A link with a 5 s certificate serves for 3.5 to 4 s, so each of at least two keys is replaced
+    // twice in 11 s.
     assert!(successors >= 3, "{successors} successors");
-    // half a second is enough for a handshake, if the machine is not too busy
+    // Half a second is enough for a handshake, unless the machine is very busy.
     let waited = made(&world.n1, "call") - called;
     assert!(waited <= successors / 2, "{waited} handshakes for calls, {successors} ahead of them");
-    // batch calls nobody, and has a link all the same: one a life
+    // batch sends no requests but still has a link, one per certificate lifetime.
     let anew = made(&world.n1, "ahead") - ahead;
     assert!((1..=5).contains(&anew), "{anew} links for who calls nobody");
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s_cert_a_connection_ends_with_its_certificates_and_no_new_one_is_made() {
+async fn connection_closes_when_certificates_expire_and_no_new_one_opens() {
     let began = Instant::now();
     let world = World::made(Setup { life: 6, ..Setup::default() }).await;
     let made_at = Instant::now();
@@ -142,7 +144,7 @@ async fn s_cert_a_connection_ends_with_its_certificates_and_no_new_one_is_made()
     assert!(echoes(&mut lasting).await);
     let ended = timeout(Duration::from_secs(15), lasting.read(&mut [0; 1])).await;
     assert!(matches!(ended, Ok(Ok(0) | Err(_))), "it outlives them: {ended:?}");
-    // certificates count in whole seconds, and are good in their last one
+    // Certificate validity has a resolution of one second, and includes the last second.
     assert!(began.elapsed() > Duration::from_secs(4), "cut after {:?}", began.elapsed());
     tokio::time::sleep_until(made_at + Duration::from_secs(7)).await;
     let greeting = async {
@@ -175,7 +177,7 @@ async fn a_connection_outlives_the_age_of_its_link() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_keeps_a_link_too_long_is_told_and_its_streams_finish() {
+async fn server_drains_old_link_and_lets_its_streams_finish() {
     let links = LinkLimits { age: Duration::from_secs(1), ..LinkLimits::default() };
     let world = World::made(Setup { links, ..Setup::default() }).await;
     let source = world.ca.source(&world.ca.service_id("web"));
@@ -207,11 +209,11 @@ async fn a_peer_that_keeps_a_link_too_long_is_told_and_its_streams_finish() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_first_calls_of_a_declared_service_find_a_link() {
+async fn first_requests_to_declared_upstream_find_a_link() {
     let world = World::new().await;
     warm(&world).await;
     let before = all_made(&world.n1);
-    // a few, so that both workers have callers and none is worth a link of its own
+    // Enough requests to reach both workers, but too few to justify a link for each.
     for _ in 0..6 {
         let (head, _) = Client::open(world.to_orders).await.get("/").await.unwrap();
         assert!(head.starts_with("HTTP/1.1 200"), "{head}");
@@ -221,7 +223,7 @@ async fn the_first_calls_of_a_declared_service_find_a_link() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_service_that_comes_later_is_warmed_once_it_has_a_certificate() {
+async fn new_service_is_prewarmed_once_it_has_a_certificate() {
     let world = World::new().await;
     warm(&world).await;
     let (before, port) = (all_made(&world.n1), free_port().await);
@@ -235,7 +237,7 @@ async fn a_service_that_comes_later_is_warmed_once_it_has_a_certificate() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_declared_service_keeps_one_link_and_no_other_does() {
+async fn only_declared_upstreams_keep_an_idle_link() {
     let links = LinkLimits { idle: Duration::from_millis(400), ..LinkLimits::default() };
     let world = World::made(Setup { links, ..Setup::default() }).await;
     warm(&world).await;
@@ -243,7 +245,7 @@ async fn a_declared_service_keeps_one_link_and_no_other_does() {
     let before = all_made(&world.n1);
     sleep(Duration::from_millis(1_500)).await;
     assert_eq!((all_made(&world.n1), open(&world.n1)), (before, 3), "long after they idled out");
-    // batch calls nobody any more: nothing says that it might
+    // Removing batch also removes its declared upstream.
     swap(&world.n1, |next| drop(next.hosted.remove("batch-1")));
     until("the link of batch closes", || open(&world.n1) == 2).await;
     swap(&world.n1, |_| {});
@@ -256,7 +258,7 @@ async fn a_declared_service_keeps_one_link_and_no_other_does() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn while_a_stream_is_bulk_others_get_a_second_link_and_no_third() {
+async fn bulk_stream_causes_a_second_link_and_no_third() {
     let links = LinkLimits { idle: Duration::from_millis(700), ..LinkLimits::default() };
     let world = World::made(Setup { links, ..Setup::default() }).await;
     let (mut read, mut write) = greeted(&world).await.into_split();

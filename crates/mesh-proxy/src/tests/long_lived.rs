@@ -1,4 +1,4 @@
-//! Calls that last: what ends them, and what must not.
+//! Long-lived requests and connections: what ends them, and what must not.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ async fn closes(stream: &mut TcpStream) -> bool {
     matches!(read, Ok(Ok(0) | Err(_)))
 }
 
-/// Denies `what` at `agent`, as a batch with a new bundle does.
+/// Revokes `what` at `agent`, as a config batch with a new trust bundle would.
 fn revoke(world: &World, agent: &Agent, what: Revoked) {
     let bundle = world.ca.bundle_without(what);
     agent.identities.trust().update(&bundle).unwrap();
@@ -45,7 +45,7 @@ fn move_db_to_n1(world: &World) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_answer_without_end_breaks_off_when_it_is_denied() {
+async fn endless_response_is_aborted_when_denied() {
     let world = World::new().await;
     let mut client = Client::open(world.to_orders).await;
     client.send("GET /stream HTTP/1.1\r\nHost: orders\r\n\r\n").await;
@@ -87,7 +87,7 @@ async fn revocation_closes_connections_within_one_host_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_service_that_left_the_host_speaks_no_longer() {
+async fn connections_close_when_caller_service_leaves_host() {
     let world = World::new().await;
     let mut stream = greeted(&world).await;
     let mut client = Client::open(world.to_orders).await;
@@ -100,7 +100,7 @@ async fn a_service_that_left_the_host_speaks_no_longer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_begun_is_answered_during_the_drain_and_then_it_ends_at_once() {
+async fn drain_finishes_started_request_and_then_ends() {
     let world = World::new().await;
     let mut client = Client::open(world.to_orders).await;
     client.send("GET /late HTTP/1.1\r\nHost: ord").await;
@@ -113,14 +113,14 @@ async fn what_was_begun_is_answered_during_the_drain_and_then_it_ends_at_once() 
     client.send("ers\r\n\r\n").await;
     let answer = client.until("\n\n").await;
     assert!(answer.starts_with("HTTP/1.1 200"), "the call needed a new link: {answer}");
-    // its drain would take 2 s
+    // The full drain timeout is 2 s.
     timeout(Duration::from_millis(1_600), stopping).await.expect("the drain ends early").unwrap();
     world.n2.shutdown.cancel();
     world.n2.handle.stopped().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn links_that_are_retired_lose_no_call() {
+async fn retiring_links_loses_no_requests() {
     let world = World::new().await;
     let workers = Arc::clone(&world.n1.handle.workers);
     let retiring = tokio::spawn(async move {
@@ -139,7 +139,7 @@ async fn links_that_are_retired_lose_no_call() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_caller_whose_identity_was_taken_back_calls_no_more() {
+async fn caller_whose_identity_was_removed_is_rejected() {
     let world = World::new().await;
     let get = "GET / HTTP/1.1\r\nHost: orders\r\n\r\n";
     let mut client = Client::open(world.to_orders).await;

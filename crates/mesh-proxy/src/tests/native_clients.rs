@@ -1,4 +1,4 @@
-//! Clients with a certificate of the mesh that are no agents: hyper over rustls.
+//! Clients that have a mesh certificate but no agent, using hyper over rustls.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,7 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use super::world::{World, hosted, service, swap};
 use crate::upstream::pool::UNACKNOWLEDGED_MAX;
 
-/// A connection to n2's `name` that shows a certificate of `who`.
+/// Connects to service `name` on n2 with a certificate of `who`.
 async fn connect(
     world: &World, who: &str, name: &str, alpn: &[&[u8]],
 ) -> std::io::Result<TlsStream<TcpStream>> {
@@ -50,7 +50,7 @@ fn get(path: &str, version: Version) -> Request<Full<Bytes>> {
     request.body(Full::default()).unwrap()
 }
 
-/// Status and body of a GET, by HTTP/2 or HTTP/1.1.
+/// Sends a GET over HTTP/2 or HTTP/1.1, and returns the status and body.
 async fn ask(tls: TlsStream<TcpStream>, path: &str, version: Version) -> (StatusCode, String) {
     let io = TokioIo::new(tls);
     let answer = if version == Version::HTTP_2 {
@@ -75,7 +75,7 @@ async fn ask(tls: TlsStream<TcpStream>, path: &str, version: Version) -> (Status
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn plain_clients_pass_the_stages_of_a_call() {
+async fn native_clients_pass_the_inbound_stages() {
     let world = World::new().await;
     let cases: [(&[&[u8]], Version); 3] =
         [(&[b"h2"], Version::HTTP_2), (&[b"http/1.1"], Version::HTTP_11), (&[], Version::HTTP_11)];
@@ -88,11 +88,11 @@ async fn plain_clients_pass_the_stages_of_a_call() {
         let tls = connect(&world, "batch", "orders", alpn).await.unwrap();
         let (status, body) = ask(tls, "/", version).await;
         assert_eq!(status, StatusCode::FORBIDDEN, "{version:?}: {body}");
-        // a service of TCP takes no HTTP
+        // A TCP service accepts no HTTP.
         let tls = connect(&world, "web", "db", alpn).await.unwrap();
         assert_eq!(ask(tls, "/", version).await.0, StatusCode::BAD_GATEWAY, "{version:?}");
     }
-    // HTTP/1.0 knows no Host, and the connection is for one service
+    // HTTP/1.0 needs no Host, because the connection is for one service.
     let mut tls = connect(&world, "web", "orders", &[]).await.unwrap();
     tls.write_all(b"GET /a HTTP/1.0\r\n\r\n").await.unwrap();
     let mut answer = String::new();
@@ -103,7 +103,7 @@ async fn plain_clients_pass_the_stages_of_a_call() {
     world.stop().await;
 }
 
-/// Verifies n2 as Prometheus does: by the CA and a name, without a word of SPIFFE.
+/// Builds a config that verifies n2 as Prometheus does: by CA and DNS name, without SPIFFE.
 fn by_name(world: &World, who: &str, alpn: &[&[u8]]) -> ClientConfig {
     let mut roots = RootCertStore::empty();
     for root in &world.ca.bundle().roots {
@@ -123,7 +123,7 @@ fn by_name(world: &World, who: &str, alpn: &[&[u8]]) -> ClientConfig {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn prometheus_reads_an_agents_metrics_by_its_name_and_nobody_else_does() {
+async fn only_prometheus_can_read_agent_metrics() {
     let world = World::new().await;
     let node = world.ca.leaf(&world.ca.node_id("n2"), |params| {
         params.subject_alt_names.push(dns_name("mesh"));
@@ -154,12 +154,12 @@ async fn prometheus_reads_an_agents_metrics_by_its_name_and_nobody_else_does() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_plain_client_is_told_that_the_agent_is_overloaded() {
+async fn native_client_gets_503_from_overloaded_agent() {
     let world = World::new().await;
     let ends = tokio::time::Instant::now() + Duration::from_secs(20);
     loop {
         let tls = connect(&world, "web", "orders", &[]).await.unwrap();
-        // until it looks again, which it does often
+        // This only lasts until the overload monitor's next check, hence the loop.
         world.n2.handle.workers[0].gate.put(Takes::Nothing);
         let (status, body) = ask(tls, "/", Version::HTTP_11).await;
         if status == StatusCode::SERVICE_UNAVAILABLE {
@@ -172,7 +172,7 @@ async fn a_plain_client_is_told_that_the_agent_is_overloaded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_plain_client_that_is_revoked_is_cut_off() {
+async fn revoked_native_client_is_disconnected() {
     let world = World::new().await;
     let tls = connect(&world, "web", "orders", &[b"h2"]).await.unwrap();
     let (mut client, driver) =
@@ -184,7 +184,7 @@ async fn a_plain_client_that_is_revoked_is_cut_off() {
     let reason = "stolen".to_owned();
     bundle.revoked.push(Revocation { what, at: mesh_net::clock::now(), reason });
     world.n2.identities.trust().update(&bundle).unwrap();
-    // what is open is looked at when the snapshot changes
+    // Open connections are re-checked when the snapshot changes.
     world.deny("db");
     let ended = tokio::time::timeout(Duration::from_secs(5), driver).await;
     assert!(ended.is_ok(), "its connection is closed");
@@ -192,7 +192,7 @@ async fn a_plain_client_that_is_revoked_is_cut_off() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn plain_clients_of_a_drained_service_are_told_to_go() {
+async fn native_clients_of_drained_service_are_closed_gracefully() {
     let world = World::new().await;
     let open = async |alpn: &[&[u8]]| connect(&world, "web", "orders", alpn).await.unwrap();
     let io = TokioIo::new(open(&[b"h2"]).await);
@@ -212,7 +212,7 @@ async fn plain_clients_of_a_drained_service_are_told_to_go() {
         let here = next.hosted.values_mut().filter(|one| one.service == service("orders"));
         here.for_each(|one| Arc::make_mut(one).health = Health::Draining);
     });
-    // one that still asks is answered, and told to leave
+    // A client that keeps sending gets a response with `Connection: close`.
     loop {
         let answer = by_h1.send_request(get("/", Version::HTTP_11)).await.unwrap();
         assert_eq!(answer.status(), StatusCode::OK);
@@ -227,18 +227,18 @@ async fn plain_clients_of_a_drained_service_are_told_to_go() {
         let ended = tokio::time::timeout(Duration::from_secs(10), driver).await;
         assert!(ended.unwrap().unwrap().is_ok(), "a connection ends as if something were wrong");
     }
-    // who comes all the same is served
+    // A client that connects despite the drain is served.
     for (alpn, version) in [(&[b"h2".as_slice()][..], Version::HTTP_2), (&[], Version::HTTP_11)] {
         assert_eq!(ask(open(alpn).await, "/", version).await.0, StatusCode::OK, "{version:?}");
     }
     world.stop().await;
 }
 
-/// As much as no pair of sockets holds.
+/// More than the buffers of a socket pair can hold.
 const MUCH: usize = 64 << 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_plain_client_may_pause_for_longer_than_an_agent() {
+async fn native_client_may_pause_longer_than_an_agent() {
     let world = World::new().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

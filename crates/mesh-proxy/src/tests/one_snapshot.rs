@@ -1,5 +1,6 @@
-//! No half of a call goes by two snapshots: the snapshot is swapped under calls that are held at a
-//! point of their way, and each goes on by the one it began with. The next goes by the new one.
+//! Each side of a request uses exactly one snapshot. These tests swap the snapshot while a request
+//! is held at some stage. The request continues with the snapshot that it started with, and the
+//! next one uses the new snapshot.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -26,8 +27,8 @@ fn without_endpoints(of: &'static str) -> impl FnOnce(&mut ProxySnapshot) {
     move |next| Arc::make_mut(next.endpoints.get_mut(&service(of)).unwrap()).endpoints.clear()
 }
 
-/// Puts an agent that takes connections and says nothing before the ones of `name`: until it is
-/// dropped, a call is held between its first pick and its second.
+/// Adds a preferred endpoint of `name` whose agent accepts connections and never responds. Until it
+/// is dropped, a request is held between its first pick and its second.
 async fn hold_before(world: &World, name: &'static str) -> TcpListener {
     let hold = listener().await;
     let address = hold.local_addr().unwrap();
@@ -42,7 +43,7 @@ async fn hold_before(world: &World, name: &'static str) -> TcpListener {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_picks_its_next_endpoint_by_the_snapshot_it_began_with() {
+async fn request_retries_with_its_original_snapshot() {
     let world = World::new().await;
     let hold = hold_before(&world, "orders").await;
     let mut client = Client::open(world.to_orders).await;
@@ -58,10 +59,10 @@ async fn a_request_picks_its_next_endpoint_by_the_snapshot_it_began_with() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_picks_its_next_endpoint_by_the_snapshot_it_began_with() {
+async fn connection_retries_with_its_original_snapshot() {
     let world = World::new().await;
     let mut greeting = [0; 6];
-    // behind whoever looked whether there is a listener: not he is to be held
+    // Connect once first, so that the connection that is held is not the fixture's port probe.
     let mut first = TcpStream::connect(world.to_db).await.unwrap();
     timeout(Duration::from_secs(5), first.read_exact(&mut greeting)).await.unwrap().unwrap();
     let hold = hold_before(&world, "db").await;
@@ -77,7 +78,7 @@ async fn a_connection_picks_its_next_endpoint_by_the_snapshot_it_began_with() {
     world.stop().await;
 }
 
-/// The application of `name`, which the test plays itself.
+/// Replaces the application of `name` with a listener that the test controls.
 async fn play(agent: &Agent, name: &'static str) -> TcpListener {
     let app = listener().await;
     let address = app.local_addr().unwrap();
@@ -98,7 +99,7 @@ async fn read_until(stream: &mut TcpStream, end: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_body_goes_where_its_head_went_at_both_halves() {
+async fn body_follows_its_headers_on_both_sides() {
     for name in ["orders", "local"] {
         let world = World::new().await;
         let (callee, port) = match name {
@@ -111,7 +112,8 @@ async fn a_body_goes_where_its_head_went_at_both_halves() {
         let mut app = accepted(&first).await;
         let head = read_until(&mut app, "hello").await;
         assert!(head.starts_with("POST /b"), "{head}");
-        // It has been routed, picked, decided and sent: now all of that would come out otherwise.
+        // The request has been routed, authorized and sent. After this change, each of those steps
+        // would have a different result.
         let second = play(callee, name).await;
         swap(&world.n1, without_endpoints(name));
         client.send("world").await;
@@ -137,7 +139,7 @@ async fn a_body_goes_where_its_head_went_at_both_halves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_changes_while_a_call_enters_is_what_it_is_decided_by() {
+async fn change_during_registration_applies_to_the_request() {
     let world = World::new().await;
     let mut link = Client::open(world.to_orders).await;
     assert!(link.get("/").await.unwrap().0.starts_with("HTTP/1.1 200"));
@@ -147,8 +149,8 @@ async fn what_changes_while_a_call_enters_is_what_it_is_decided_by() {
         client.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
         let held: Vec<_> = workers.iter().map(|worker| worker.connections.hold()).collect();
         client.write_all(b"GET /enters HTTP/1.1\r\nHost: orders\r\n\r\n").unwrap();
-        // Long enough for the call to stand where it enters; were it not, nothing is shown, but
-        // nothing is wrong either.
+        // Long enough for the request to block on registration. If it is not, the test proves
+        // nothing but still passes.
         std::thread::sleep(Duration::from_millis(300));
         world.deny("orders");
         drop(held);
@@ -157,12 +159,12 @@ async fn what_changes_while_a_call_enters_is_what_it_is_decided_by() {
         (world, String::from_utf8_lossy(&answer[..len]).into_owned())
     });
     let (world, answer) = answer.await.unwrap();
-    // Not withdrawn: it was never allowed.
+    // The error is not `withdrawn`, because the request was never allowed.
     assert!(answer.contains("mesh-error: denied"), "{answer}");
     world.stop().await;
 }
 
-/// The one route of `orders` leads to `to`.
+/// Gives `orders` a single route, to service `to`.
 fn route_orders_to(world: &World, next: &mut ProxySnapshot, to: &str) {
     let (to, id) = (service(to), world.ca.service_id(to));
     let route = CompiledRoute {
@@ -178,7 +180,7 @@ fn route_orders_to(world: &World, next: &mut ProxySnapshot, to: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_way_that_had_to_wait_is_found_anew_from_its_beginning() {
+async fn request_that_waited_for_backend_is_routed_again() {
     let world = World::new().await;
     swap(&world.n1, |next| route_orders_to(&world, next, "later"));
     let mut client = Client::open(world.to_orders).await;
@@ -189,7 +191,7 @@ async fn a_way_that_had_to_wait_is_found_anew_from_its_beginning() {
         }
     };
     timeout(Duration::from_secs(5), asked).await.expect("the call waits for what is not known");
-    // Between route and pick: `later` becomes known, and is no more where the route leads.
+    // Between routing and picking, `later` becomes known but is no longer the route's backend.
     swap(&world.n1, |next| {
         routes(&world.ca, next, "later", Protocol::Http);
         endpoint(next, "later", "n2", world.n2.handle.inbound());

@@ -1,5 +1,5 @@
-//! Paths end to end: routing, access and the log see the canonical form, and the application that or
-//! the original. The table is that of `mesh_core::path`.
+//! Path handling, end to end. Routing, access rules and the log see the canonical form, and the
+//! application sees that or the original. The cases come from the table of `mesh_core::path`.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock, Mutex};
@@ -21,7 +21,7 @@ use crate::config::LocalCallers;
 
 const PATHS: &str = include_str!("../../../mesh-core/src/path/tests/paths.txt");
 
-/// The rows of a table of `mesh_core::path`: what comes, and its canonical form if it has one.
+/// Parses a table of `mesh_core::path` into inputs and their canonical forms, if any.
 pub(super) fn rows(table: &'static str) -> impl Iterator<Item = (String, Option<&'static str>)> {
     let lines = table.lines().filter(|line| !line.is_empty() && !line.starts_with("# "));
     lines.map(|line| {
@@ -35,16 +35,16 @@ pub(super) fn rows(table: &'static str) -> impl Iterator<Item = (String, Option<
     })
 }
 
-/// Two services that `web` calls, one on the other host and one on its own, each behind a service
-/// that is only routes; with all that was logged of them.
+/// A fixture with two services that `web` calls, one remote and one local. Each sits behind a
+/// route-only service, and everything logged about them is captured.
 pub(super) struct Witness {
     pub(super) world: World,
-    /// The service, its port, its application.
+    /// The name, port and application of each service.
     ways: [(String, SocketAddr, Recorder); 2],
 }
 
 impl Witness {
-    /// Services of tests that run at the same time have names of their own, by `name`.
+    /// `name` makes the service names unique among concurrently running tests.
     pub(super) async fn new(name: &str, local_callers: LocalCallers) -> Self {
         let world = World::with(local_callers).await;
         let (far, near) = (format!("far-{name}"), format!("near-{name}"));
@@ -85,7 +85,7 @@ impl Witness {
         witness
     }
 
-    /// Routes what `path` matches, and nothing else.
+    /// Routes the requests that `path` matches, and no others.
     pub(super) fn route(&self, path: &PathMatch) {
         change(&self.world.n1, |next| {
             for (name, ..) in &self.ways {
@@ -111,7 +111,7 @@ impl Witness {
         });
     }
 
-    /// Has both services go by these rules: `allow` or `deny`, who, and what of HTTP.
+    /// Sets the rules of both services. Each rule is `allow` or `deny`, a source, and HTTP matches.
     pub(super) fn rule(&self, rules: &[(&str, Source, &[HttpMatch])]) {
         for (agent, (name, ..)) in [&self.world.n2, &self.world.n1].into_iter().zip(&self.ways) {
             change(agent, |next| {
@@ -130,8 +130,8 @@ impl Witness {
         }
     }
 
-    /// What comes of `bytes` on a connection of its own, both ways: the first status, what the
-    /// application saw, and what was logged of it.
+    /// Sends `bytes` to both services on new connections, and checks that the results agree.
+    /// Returns the first status, what the application saw, and what was logged.
     pub(super) async fn judge(&self, bytes: &[u8]) -> Judged {
         let mut both = Vec::new();
         for (name, port, app) in &self.ways {
@@ -144,7 +144,7 @@ impl Witness {
         let text = String::from_utf8_lossy(bytes);
         assert_eq!((first.status, &first.seen), (second.status, &second.seen), "near: {text:?}");
         match first.status {
-            // who noticed first that a body is none differs
+            // Which side first notices an invalid body varies.
             400 => first.logged.extend(second.logged),
             _ => assert_eq!(first.logged, second.logged, "near: {text:?}"),
         }
@@ -160,7 +160,7 @@ impl Witness {
 pub(super) struct Judged {
     pub(super) status: u16,
     pub(super) seen: Vec<Seen>,
-    /// By side, the paths of the lines about the service.
+    /// The side and path of each log line about the service.
     pub(super) logged: Vec<(String, String)>,
 }
 
@@ -179,13 +179,13 @@ pub(super) fn change(agent: &Agent, edit: impl FnOnce(&mut ProxySnapshot)) {
     assert!(agent.live.publish(next));
 }
 
-/// The status of the first answer to `bytes`; the connection is then closed.
+/// Sends `bytes`, returns the status of the first response, and closes the connection.
 async fn send(port: SocketAddr, bytes: &[u8]) -> u16 {
     let exchange = async {
         let mut stream = TcpStream::connect(port).await.unwrap();
         stream.write_all(bytes).await.unwrap();
         let (mut seen, mut buffer) = (Vec::new(), [0; 4096]);
-        // the body too, or an answer given to the end would look broken off
+        // Read the body too, or a complete response would be logged as aborted.
         while !seen.ends_with(b"ok") && !seen.ends_with(b"\n") {
             match stream.read(&mut buffer).await {
                 Ok(len @ 1..) => seen.extend_from_slice(&buffer[..len]),
@@ -200,7 +200,8 @@ async fn send(port: SocketAddr, bytes: &[u8]) -> u16 {
     answered.unwrap_or_else(|_| panic!("no answer to {:?}", String::from_utf8_lossy(bytes)))
 }
 
-/// The log of all worlds: of services that are `far-` or `near-` something, and paths that are `told-`.
+/// The access log shared by all tests. It keeps services named `far-*` or `near-*`, and paths that
+/// match `/told-*`.
 static LOG: LazyLock<Kept> =
     LazyLock::new(|| Kept::new("dst = \"far-*\" or dst = \"near-*\" or path = \"/told-*\""));
 
@@ -220,13 +221,13 @@ pub(super) fn take_lines(attribute: &str, value: &str) -> Vec<Line> {
     of
 }
 
-/// The lines that one answered request leaves: the callee's, then the caller's.
+/// Returns the log lines expected for one completed request: the callee's, then the caller's.
 pub(super) fn lines_of(path: &str) -> Vec<(String, String)> {
     ["inbound", "outbound"].map(|side| (side.to_owned(), path.to_owned())).to_vec()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_path_odd_spellings_reach_who_takes_them() {
+async fn unusual_spellings_only_reach_services_that_allow_them() {
     let world = World::new().await;
     let ask = async |path: &str| Client::open(world.to_orders).await.get(path).await.unwrap();
     swap(&world.n2, |next| {
@@ -235,7 +236,7 @@ async fn b_path_odd_spellings_reach_who_takes_them() {
     });
     assert!(ask("/q/%2f/x").await.0.starts_with("HTTP/1.1 400"));
     let takes = Spellings { slash: true, ..Spellings::NONE };
-    // its callers know first, and its own agent still refuses
+    // The caller's agent gets the change first, while the callee's agent still rejects the path.
     swap(&world.n1, |next| {
         Arc::make_mut(next.routes.get_mut(&service("orders")).unwrap()).path_allows = takes;
     });
@@ -252,23 +253,23 @@ async fn b_path_odd_spellings_reach_who_takes_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_path_routing_access_log_and_application_see_one_text() {
+async fn routing_rules_and_log_see_the_canonical_path() {
     let witness = Witness::new("paths", LocalCallers::Deny).await;
     let (mut good, mut bad) = (0, 0);
-    // what stands behind '?' is the query
+    // Everything after `?` is the query.
     for (path, want) in rows(PATHS).filter(|(path, _)| !path.contains('?')) {
         let request = format!("GET {path} HTTP/1.1\r\nHost: orders\r\n\r\n");
         let Some(want) = want else {
             witness.rule(&[("allow", Source::Any, &[])]);
             witness.route(&PathMatch::prefix("/").unwrap());
-            // behind a space the version is looked for
+            // The text after a space is parsed as the HTTP version.
             let status = if path.contains(' ') { 505 } else { 400 };
             let refused = Judged { status, seen: Vec::new(), logged: Vec::new() };
             assert_eq!(witness.judge(request.as_bytes()).await, refused, "{path:?}");
             bad += 1;
             continue;
         };
-        // neither a route nor an allow of any other text lets it through
+        // Only a route and an allow rule for exactly the canonical path are in place.
         witness.route(&PathMatch::exact(want).unwrap());
         witness.rule(&[("allow", Source::Any, &[on(want)])]);
         let judged = witness.judge(request.as_bytes()).await;
@@ -279,7 +280,7 @@ async fn b_path_routing_access_log_and_application_see_one_text() {
             "{path:?}: {seen}"
         );
         assert_eq!(judged.logged, lines_of(want), "{path:?}");
-        // and a deny of it stops it
+        // A deny rule for the canonical path stops the request.
         witness.rule(&[("allow", Source::Any, &[]), ("deny", Source::Any, &[on(want)])]);
         let judged = witness.judge(request.as_bytes()).await;
         assert_eq!((judged.status, judged.seen.len()), (403, 0), "{path:?}");
@@ -291,7 +292,7 @@ async fn b_path_routing_access_log_and_application_see_one_text() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_path_queries_pass_as_they_came_and_are_no_part_of_the_path() {
+async fn query_is_forwarded_unchanged_and_is_not_part_of_the_path() {
     let witness = Witness::new("queries", LocalCallers::Deny).await;
     witness.route(&PathMatch::exact("/a").unwrap());
     witness.rule(&[("allow", Source::Any, &[on("/a")])]);
@@ -319,7 +320,7 @@ async fn b_path_queries_pass_as_they_came_and_are_no_part_of_the_path() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_path_every_byte_below_a_denied_prefix_is_denied() {
+async fn every_byte_below_a_denied_prefix_is_denied() {
     let witness = Witness::new("bytes", LocalCallers::Deny).await;
     let below = HttpMatch { path: PathMatch::prefix("/admin").unwrap(), ..HttpMatch::default() };
     witness.rule(&[("allow", Source::Any, &[]), ("deny", Source::Any, &[below])]);

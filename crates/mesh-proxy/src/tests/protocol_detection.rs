@@ -1,6 +1,6 @@
-//! What a connection speaks is declared, never guessed: to a TCP service every byte passes as it
-//! comes, and to one of HTTP nothing passes that is none. Of HTTP alone the version is told by the
-//! first bytes.
+//! A service's protocol is declared, never guessed. Every byte reaches a TCP service unchanged, and
+//! nothing but HTTP reaches an HTTP service. Only the HTTP version is detected from the first
+//! bytes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use super::recorder::Recorder;
 use super::world::{World, hosted, service, swap};
 
-/// First bytes that look like a protocol, or like the beginning of one.
+/// First bytes that look like a protocol, or like the start of one.
 const FIRST: [&[u8]; 7] = [
     b"P",
     b"PRI *",
@@ -32,7 +32,7 @@ async fn read(stream: &mut TcpStream, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// All that comes until the end.
+/// Reads until the connection closes.
 async fn rest(stream: &mut TcpStream) -> Vec<u8> {
     let mut bytes = Vec::new();
     let reading = timeout(Duration::from_secs(10), stream.read_to_end(&mut bytes));
@@ -40,7 +40,8 @@ async fn rest(stream: &mut TcpStream) -> Vec<u8> {
     bytes
 }
 
-/// The application greets first; what is sent comes back, though no more follows it.
+/// Asserts that the application's greeting arrives first, and that whatever is sent is echoed
+/// without waiting for more.
 async fn is_opaque(port: SocketAddr) {
     for first in FIRST {
         let mut stream = TcpStream::connect(port).await.unwrap();
@@ -50,7 +51,7 @@ async fn is_opaque(port: SocketAddr) {
         stream.shutdown().await.unwrap();
         assert_eq!(rest(&mut stream).await, b"", "and nothing else");
     }
-    // and sent before the greeting was seen
+    // The same, but sent before the greeting has been read.
     for first in FIRST {
         let mut stream = TcpStream::connect(port).await.unwrap();
         stream.write_all(first).await.unwrap();
@@ -60,7 +61,7 @@ async fn is_opaque(port: SocketAddr) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_sniff_tcp_is_opaque_whether_declared_or_not() {
+async fn tcp_is_opaque_whether_declared_or_not() {
     let world = World::new().await;
     is_opaque(world.to_db).await;
     swap(&world.n1, |next| {
@@ -74,19 +75,19 @@ async fn b_sniff_tcp_is_opaque_whether_declared_or_not() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_sniff_what_is_declared_http_is_never_tcp() {
+async fn http_service_never_falls_back_to_tcp() {
     let world = World::new().await;
     let app = Recorder::start().await;
     swap(&world.n2, |next| hosted(next, "orders", app.address, &[]));
     let open = async || TcpStream::connect(world.to_orders).await.unwrap();
-    // nothing, and the beginning of something: there is nothing to answer, and nobody to tell
+    // Empty or incomplete input gets no response.
     for first in [&b""[..], b"P", b"PRI *", b"PRI * HTTP/2.0\r", b"G", b"GET / HT"] {
         let mut stream = open().await;
         stream.write_all(first).await.unwrap();
         stream.shutdown().await.unwrap();
         assert_eq!(rest(&mut stream).await, b"", "{first:?}");
     }
-    // no HTTP
+    // Input that is not HTTP.
     for first in [FIRST[4], b"\0\n", b"SSH-2.0-x\r\n\r\n", b"PRI * HTTP/1.1\r\nHost: a\r\n\r\n"] {
         let mut stream = open().await;
         stream.write_all(first).await.unwrap();
@@ -95,7 +96,7 @@ async fn b_sniff_what_is_declared_http_is_never_tcp() {
         assert!(answer.starts_with(b"HTTP/1.1 400"), "{first:?}: {answer:?}");
     }
     assert_eq!(app.take(), [], "of all this the application saw nothing");
-    // a beginning that goes on late
+    // A request whose remainder arrives late.
     let mut stream = open().await;
     for part in ["P", "UT / HTTP/1.1\r\n", "Host: orders\r\n\r\n"] {
         stream.write_all(part.as_bytes()).await.unwrap();
@@ -113,9 +114,9 @@ async fn b_sniff_what_is_declared_http_is_never_tcp() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_sniff_a_callee_of_tcp_takes_no_http_from_its_caller() {
+async fn tcp_callee_rejects_http_from_callers_agent() {
     let world = World::new().await;
-    // the caller's agent has it for HTTP, the callee's for TCP: a change is under way
+    // In the middle of a change, the caller's agent sees HTTP while the callee's still sees TCP.
     swap(&world.n1, |next| {
         let of = Arc::make_mut(next.routes.get_mut(&service("db")).unwrap());
         of.protocol = Some(Protocol::Http);

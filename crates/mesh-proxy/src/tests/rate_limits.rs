@@ -1,4 +1,4 @@
-//! Limits at the callee: over links, for gRPC and TCP, by both workers together.
+//! Rate limits at the callee: over links, for gRPC and TCP, and shared by both workers.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,7 +14,8 @@ use tokio::task::JoinSet;
 use super::paths::take_lines;
 use super::world::{Client, World, access, free_port, hosted, routes, service, swap, until};
 
-/// `burst` calls at once and then one an hour: no test is slow enough to see another pass.
+/// Creates a limit of `burst` requests that refills at one per hour, so that no test runs long
+/// enough to see a refill.
 pub(super) fn limit(of: &str, burst: u32, key: &[&str]) -> CompiledLimit {
     CompiledLimit {
         id: format!("limit.{of}/api").parse().unwrap(),
@@ -54,7 +55,7 @@ async fn ratelimit_header_gives_the_time_until_more_quota() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_over_the_limit_is_answered_429_and_says_when_to_come_again() {
+async fn request_over_limit_gets_429_with_retry_after() {
     let world = World::new().await;
     limited(&world, limit("orders", 2, &[]));
     let mut client = Client::open(world.to_orders).await;
@@ -82,7 +83,7 @@ async fn a_call_over_the_limit_is_answered_429_and_says_when_to_come_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn workers_count_together_and_to_the_last_call() {
+async fn limit_is_exact_across_workers() {
     let world = World::new().await;
     limited(&world, limit("orders", 37, &[]));
     let mut calls = JoinSet::new();
@@ -101,7 +102,7 @@ async fn workers_count_together_and_to_the_last_call() {
     world.stop().await;
 }
 
-/// Where the application of `name` is on n2.
+/// Returns the address of the application of `name` on n2.
 fn address_of(world: &World, name: &str) -> SocketAddr {
     let mut address = None;
     let id: InstanceId = format!("{name}-1").parse().unwrap();
@@ -109,9 +110,9 @@ fn address_of(world: &World, name: &str) -> SocketAddr {
     address.unwrap()
 }
 
-/// It may go on to another host, which counts it.
+/// Such a request may be retried on another host, which then charges it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_that_no_application_took_uses_nothing_up() {
+async fn request_that_reaches_no_application_is_refunded() {
     let world = World::new().await;
     limited(&world, limit("orders", 1, &["identity"]));
     limited(&world, limit("db", 1, &[]));
@@ -136,7 +137,7 @@ async fn a_call_that_no_application_took_uses_nothing_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_are_counted_apart() {
+async fn keys_have_separate_buckets() {
     let world = World::new().await;
     swap(&world.n2, |snapshot| {
         access(&world.ca, snapshot, "orders", Protocol::Http, &["web", "batch"]);
@@ -163,7 +164,7 @@ async fn keys_are_counted_apart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_route_has_the_whole_rate() {
+async fn each_route_has_its_own_bucket() {
     let world = World::new().await;
     let route = |index, path: &str| CompiledRoute {
         index,
@@ -191,7 +192,7 @@ async fn each_route_has_the_whole_rate() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_denied_or_over_one_limit_uses_up_no_other() {
+async fn rejected_request_uses_no_quota_of_other_limits() {
     let world = World::new().await;
     let mut own = limit("orders", 1, &["header:x-user"]);
     own.id = "limit.orders/own".parse().unwrap();
@@ -229,7 +230,7 @@ async fn connections_over_the_limit_are_closed_unserved() {
             Err(_) => refused += 1,
         }
     }
-    // one that only looked whether somebody listens may have come late, and counts
+    // The fixture's port probe may have arrived late, in which case it counts.
     assert!((2..=3).contains(&served.len()), "{} of 5 were served", served.len());
     assert_eq!(served.len() + refused, 5);
     world.stop().await;

@@ -1,4 +1,4 @@
-//! An application that keeps every byte it receives, and reads them as strictly as they can be.
+//! A test application that records every request and parses it as strictly as possible.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,12 +12,12 @@ use tokio::task::JoinSet;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Seen {
     pub(super) line: String,
-    /// Names in lower case; a field given twice is an error but for `cookie`.
+    /// The headers, with lower-case names. A duplicate is an error, except for `cookie`.
     pub(super) fields: BTreeMap<String, String>,
     pub(super) body: Vec<u8>,
 }
 
-/// See the module. Every request is answered with `ok`.
+/// An application that records requests and responds to each with `ok`.
 pub(super) struct Recorder {
     pub(super) address: SocketAddr,
     seen: Arc<Mutex<Vec<Result<Seen, String>>>>,
@@ -40,7 +40,7 @@ impl Recorder {
         Self { address, seen, _serving: serving }
     }
 
-    /// The requests seen since the last time, in their order.
+    /// Returns the requests seen since the last call, in order.
     pub(super) fn take(&self) -> Vec<Seen> {
         let seen = std::mem::take(&mut *self.seen.lock().unwrap());
         seen.into_iter().map(|one| one.expect("the application saw no request")).collect()
@@ -66,13 +66,14 @@ async fn record(mut stream: TcpStream, all: Arc<Mutex<Vec<Result<Seen, String>>>
         }
         match stream.read(&mut buffer).await {
             Ok(len @ 1..) => bytes.extend_from_slice(&buffer[..len]),
-            // what was begun and broken off is no request
+            // An incomplete request is not recorded.
             Ok(0) | Err(_) => return,
         }
     }
 }
 
-/// The first request of `bytes` and its length, once all of it is there.
+/// Parses the first request in `bytes` and returns it with its length, or `None` if it is
+/// incomplete.
 fn read(bytes: &[u8]) -> Result<Option<(Seen, usize)>, String> {
     let Some(end) = bytes.windows(4).position(|four| four == b"\r\n\r\n") else {
         return Ok(None);

@@ -1,4 +1,4 @@
-//! Services that are slow, failing or busy, and what their callers get.
+//! What callers get from services that are slow, failing or overloaded.
 
 mod apps;
 mod backoff;
@@ -23,7 +23,7 @@ use super::external::outside;
 use super::world::*;
 use crate::upstream::resilience::GUARD_LOOK;
 
-/// Puts `apps` behind orders, each as an instance, and has callers go by `policy`.
+/// Makes each of `apps` an instance of orders, and gives callers the resilience `policy`.
 fn put(world: &World, apps: &[&App], policy: &Resilience) {
     swap(&world.n2, |next| {
         let first = next.hosted.remove("orders-1").unwrap();
@@ -72,14 +72,15 @@ fn post(len: usize) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_is_sent_again_only_where_that_is_allowed() {
+async fn request_is_only_retried_where_policy_allows() {
     let world = World::new().await;
     let all = [RetryOn::Reset, RetryOn::ServerError];
     let usual = retrying(&all);
     let unsafe_methods = Retry { unsafe_methods: true, ..usual.clone() };
     let off = Retry { attempts: 0, ..usual.clone() };
     let put_of = |len: usize| post(len).replace("POST", "PUT");
-    // what happens first, who asks, and how often the application is asked
+    // Each case is the first response, the policy, the request, and the expected number of
+    // attempts.
     let cases = [
         ("an answer", Does::Answer(503), &usual, GET.to_owned(), 2),
         ("a reset", Does::Close, &usual, GET.to_owned(), 2),
@@ -105,7 +106,7 @@ async fn a_request_is_sent_again_only_where_that_is_allowed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_storm_of_retries_stays_within_its_budget() {
+async fn retry_storm_stays_within_budget() {
     let world = World::new().await;
     let app = App::new(|_| Does::Answer(503)).await;
     let retry = Retry { attempts: 5, ..retrying(&[RetryOn::ServerError]) };
@@ -126,7 +127,7 @@ async fn a_storm_of_retries_stays_within_its_budget() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_retry_is_waited_for_that_would_come_too_late() {
+async fn retry_is_skipped_if_backoff_exceeds_deadline() {
     let world = World::new().await;
     let app = App::new(|_| Does::Answer(503)).await;
     let usual = retrying(&[RetryOn::ServerError]);
@@ -138,7 +139,7 @@ async fn no_retry_is_waited_for_that_would_come_too_late() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_try_that_is_slow_is_given_up_for_another_endpoint() {
+async fn slow_attempt_is_retried_on_another_endpoint() {
     let world = World::new().await;
     let (slow, fast) = (App::new(|_| Does::Hang).await, App::new(|_| Does::Answer(200)).await);
     let policy =
@@ -154,7 +155,7 @@ async fn a_try_that_is_slow_is_given_up_for_another_endpoint() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_first_good_answer_of_a_hedged_call_counts_and_the_other_call_is_cancelled() {
+async fn first_good_hedged_response_wins_and_cancels_the_rest() {
     let world = World::new().await;
     let (slow, fast) = (App::new(|_| Does::Hang).await, App::new(|_| Does::Answer(200)).await);
     let hedge = Some(Hedge { after_ms: 50, max: 1 });
@@ -172,9 +173,9 @@ async fn the_first_good_answer_of_a_hedged_call_counts_and_the_other_call_is_can
     world.stop().await;
 }
 
-/// gRPC sends everything by POST, with a body.
+/// Every gRPC call is a POST with a body.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hedged_call_has_its_body_once_that_came_as_a_whole() {
+async fn hedged_request_includes_fully_received_body() {
     let world = World::new().await;
     let (slow, fast) = (App::new(|_| Does::Hang).await, App::new(|_| Does::Answer(200)).await);
     let hedge = Some(Hedge { after_ms: 50, max: 1 });
@@ -185,7 +186,7 @@ async fn a_hedged_call_has_its_body_once_that_came_as_a_whole() {
     }
     assert_eq!(fast.requests(), 8);
     assert!(slow.requests() > 0, "none went there first");
-    // what is more than may be kept goes to one endpoint
+    // A body over the replay limit goes to only one endpoint.
     let before = slow.requests() + fast.requests();
     status(&world, &post(100_000)).await;
     assert_eq!(slow.requests() + fast.requests(), before + 1);
@@ -193,7 +194,7 @@ async fn a_hedged_call_has_its_body_once_that_came_as_a_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_circuit_is_full_at_exactly_its_limit_over_all_workers() {
+async fn concurrency_limit_is_exact_across_workers() {
     let world = World::new().await;
     let app = App::new(|_| Does::Hang).await;
     let headers = vec![Field::new("x-why", "busy").unwrap()];
@@ -225,7 +226,7 @@ async fn a_circuit_is_full_at_exactly_its_limit_over_all_workers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_service_that_fails_is_left_alone_and_asked_again() {
+async fn circuit_opens_on_failures_and_closes_after_probe() {
     let world = World::new().await;
     let app = App::new(|number| Does::Answer(if number < 10 { 500 } else { 200 })).await;
     let (open_percent, open_calls, open_ms, probes) = (50, 10, 300, 1);
@@ -245,10 +246,10 @@ async fn a_service_that_fails_is_left_alone_and_asked_again() {
     world.stop().await;
 }
 
-/// The circuit is about how a service answers. While it has no endpoint there is nobody to spare, and
-/// when it has one again nobody is to wait.
+/// The circuit breaker tracks how a service responds. A service without endpoints needs no
+/// protection, and requests should not have to wait once it has one again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_service_without_endpoints_is_called_as_soon_as_it_has_one() {
+async fn missing_endpoints_do_not_open_the_circuit() {
     let world = World::new().await;
     let app = App::new(|_| Does::Answer(200)).await;
     let (open_percent, open_calls, open_ms) = (50, 10, 60_000);
@@ -262,7 +263,7 @@ async fn a_service_without_endpoints_is_called_as_soon_as_it_has_one() {
     for _ in 0..30 {
         assert_eq!(status(&world, GET).await, 503);
     }
-    // longer than anybody needs to look at what came of them
+    // Long enough for the evaluator to have seen these results.
     tokio::time::sleep(3 * GUARD_LOOK).await;
     swap(&world.n1, |next| *next.endpoints.get_mut(&service("orders")).unwrap() = known);
     assert_eq!(status(&world, GET).await, 200);
@@ -270,7 +271,7 @@ async fn a_service_without_endpoints_is_called_as_soon_as_it_has_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_endpoint_that_fails_gets_no_calls() {
+async fn failing_endpoint_is_ejected() {
     let world = World::new().await;
     let (bad, good) =
         (App::new(|_| Does::Answer(500)).await, App::new(|_| Does::Answer(200)).await);
@@ -287,7 +288,8 @@ async fn an_endpoint_that_fails_gets_no_calls() {
     };
     let ends = tokio::time::Instant::now() + Duration::from_secs(20);
     while !ejected() {
-        // latency alone would keep calls off it for a while
+        // Send concurrently, because latency-based balancing alone would avoid the endpoint for a
+        // while.
         let mut calls = JoinSet::new();
         for _ in 0..8 {
             let to = world.to_orders;
@@ -308,14 +310,15 @@ async fn an_endpoint_that_fails_gets_no_calls() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_endpoint_whose_answers_break_off_gets_no_calls() {
+async fn endpoint_with_truncated_responses_is_ejected() {
     let world = World::new().await;
     let (bad, good) = (App::new(|_| Does::Cut).await, App::new(|_| Does::Answer(200)).await);
     let outlier = Outlier { consecutive_local: 2, eject_ms: 60_000, ..Outlier::default() };
     let policy = Resilience { outlier: Some(Box::new(outlier)), ..Resilience::default() };
     put(&world, &[&bad, &good], &policy);
     swap(&world.n1, |next| {
-        // latency alone would keep calls off it for a while
+        // Use round robin, because latency-based balancing alone would avoid the endpoint for a
+        // while.
         let routes = Arc::make_mut(next.routes.get_mut(&service("orders")).unwrap());
         routes.balance.by = Balancer::RoundRobin;
     });
@@ -325,7 +328,7 @@ async fn an_endpoint_whose_answers_break_off_gets_no_calls() {
         client.send(&GET.replace("\r\n\r\n", "\r\nConnection: close\r\n\r\n")).await;
         let seen = client.until("no such end").await;
         let (head, body) = seen.split_once("\r\n\r\n").unwrap();
-        // half an answer is never taken for a whole one
+        // A truncated response must never look complete.
         let is_half = head.contains("content-length: 8") && body.len() < 8;
         assert!(is_half || head.contains("content-length: 0"), "{seen}");
         assert!(tokio::time::Instant::now() < ends, "{} answers broke off", bad.requests());
@@ -339,7 +342,7 @@ async fn an_endpoint_whose_answers_break_off_gets_no_calls() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_endpoint_whose_answers_are_withdrawn_is_not_to_blame() {
+async fn withdrawn_responses_do_not_eject_the_endpoint() {
     let world = World::new().await;
     let apps = [App::new(|_| Does::Stall).await, App::new(|_| Does::Stall).await];
     let outlier = Outlier { consecutive_local: 1, eject_ms: 60_000, ..Outlier::default() };
@@ -363,7 +366,7 @@ async fn an_endpoint_whose_answers_are_withdrawn_is_not_to_blame() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn addresses_outside_of_the_mesh_are_tried_and_left_out_as_endpoints_are() {
+async fn external_addresses_are_retried_and_ejected_like_endpoints() {
     let world = World::new().await;
     let (bad, good) =
         (App::new(|_| Does::Answer(500)).await, App::new(|_| Does::Answer(200)).await);
@@ -388,7 +391,7 @@ async fn addresses_outside_of_the_mesh_are_tried_and_left_out_as_endpoints_are()
     with(Resilience { outlier: Some(Box::new(outlier)), ..retrying });
     let left_out = || {
         let mut seen = world.n1.handle.viewer().view().endpoints.into_iter();
-        // not the one that could not be reached before
+        // Ignore the address that was unreachable earlier.
         let fails = |why: &String| !why.ends_with("out of reach");
         let out = seen.find(|one| one.ejected_for.as_ref().is_some_and(fails));
         out.map(|one| one.endpoint.address)
@@ -408,7 +411,7 @@ async fn addresses_outside_of_the_mesh_are_tried_and_left_out_as_endpoints_are()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_answer_that_stands_still_ends() {
+async fn stalled_response_hits_idle_timeout() {
     let world = World::new().await;
     let app = App::new(|_| Does::Stall).await;
     let policy = Resilience { idle_timeout_ms: Some(100), ..Resilience::default() };
@@ -421,7 +424,7 @@ async fn an_answer_that_stands_still_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn connections_are_counted_wait_and_end_when_they_rest() {
+async fn tcp_connections_are_limited_and_time_out_when_idle() {
     let world = World::new().await;
     swap(&world.n1, |next| {
         let routes = Arc::make_mut(next.routes.get_mut(&service("db")).unwrap());
@@ -438,7 +441,7 @@ async fn connections_are_counted_wait_and_end_when_they_rest() {
             }
         }
     };
-    // one that was there before may still be ending
+    // An earlier connection may still be closing.
     let mut first = connected().await;
     let mut second = Client::open(world.to_db).await;
     assert_eq!(second.until("hello\n").await, "", "there is no place");
@@ -450,13 +453,13 @@ async fn connections_are_counted_wait_and_end_when_they_rest() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_that_is_overloaded_says_so_and_serves_again() {
+async fn overloaded_agent_sheds_and_recovers() {
     let world = World::new().await;
     let ends = tokio::time::Instant::now() + Duration::from_secs(20);
     loop {
         let mut client = Client::open(world.to_orders).await;
         assert!(client.get("/").await.unwrap().0.starts_with("HTTP/1.1 200"));
-        // until it looks again, which it does often
+        // This only lasts until the overload monitor's next check, hence the loop.
         world.n1.handle.workers[0].gate.put(Takes::Nothing);
         let (head, _) = client.get("/").await.unwrap();
         if head.starts_with("HTTP/1.1 503") {
@@ -468,7 +471,7 @@ async fn an_agent_that_is_overloaded_says_so_and_serves_again() {
     }
     until("it has room", || world.n1.handle.workers[0].gate.takes_calls()).await;
     assert_eq!(status(&world, GET).await, 200);
-    // nor do links keep it from serving again
+    // Open links do not prevent recovery either.
     let workers = &world.n2.handle.workers;
     let passing = || workers.iter().map(|worker| worker.connections.passing()).sum::<usize>();
     until("only links are left", || passing() == 0).await;

@@ -1,4 +1,4 @@
-//! What routes do to calls besides sending them, as callers and applications see it.
+//! Route actions, as callers and applications see them.
 
 mod faults;
 mod mirrors;
@@ -15,7 +15,7 @@ use super::paths::take_lines;
 use super::recorder::Recorder;
 use super::world::*;
 
-/// The service that `policy` declares.
+/// Parses the service that `policy` declares.
 fn parsed(policy: &str) -> ServicePolicy {
     let file = text::parse("test.toml", policy).unwrap_or_else(|errors| panic!("{}", errors[0]));
     match file.objects.into_iter().next() {
@@ -24,7 +24,7 @@ fn parsed(policy: &str) -> ServicePolicy {
     }
 }
 
-/// Has callers on n1 go by `policy`, one service with its routes.
+/// Applies `policy`, one service with its routes, to the callers on n1.
 pub(super) fn steer(world: &World, policy: &str) {
     let policy = parsed(policy);
     let backends = |route: &mesh_core::policy::Route| {
@@ -50,12 +50,12 @@ pub(super) fn steer(world: &World, policy: &str) {
     });
 }
 
-/// Puts an application in the place of that of `name` at `agent`.
+/// Points service `name` on `agent` at the application on `address`.
 fn replace(agent: &Agent, name: &str, address: SocketAddr) {
     swap(agent, |next| hosted(next, name, address, &[]));
 }
 
-/// The metrics of `agent`.
+/// Returns the metrics of `agent` as text.
 fn metrics(agent: &Agent) -> String {
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, &agent.registry).unwrap();
@@ -63,7 +63,7 @@ fn metrics(agent: &Agent) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_route_answers_by_itself() {
+async fn route_returns_redirects_and_direct_responses() {
     let world = World::new().await;
     steer(
         &world,
@@ -92,7 +92,7 @@ headers = { response = { set = { x-why = "moved" } } }
         ("/down", "503", "content-type: application/json\r\nretry-after: 9\r\n", "{}"),
         ("/gone", "410", "x-why: moved\r\n", ""),
     ];
-    // one connection: what is answered here leaves it as it should be
+    // Use one connection, which must stay usable after each local response.
     let mut client = Client::open(world.to_orders).await;
     for (path, status, field, want) in cases {
         let (head, body) = client.get(path).await.unwrap();
@@ -102,14 +102,14 @@ headers = { response = { set = { x-why = "moved" } } }
     }
     let (head, body) = client.get("/other").await.unwrap();
     assert!(head.starts_with("HTTP/1.1 200") && body.contains("GET /other "), "{head} {body}");
-    // a request with a body, which nobody reads
+    // A request whose body is never read.
     let post = "POST /gone HTTP/1.1\r\nHost: orders\r\nContent-Length: 3\r\n\r\nabc";
     assert!(client.ask(post).await.unwrap().0.starts_with("HTTP/1.1 410"));
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_goes_on_rewritten_near_and_far() {
+async fn rewrites_apply_to_remote_and_local_requests() {
     let world = World::new().await;
     for (service, port) in [("orders", world.to_orders), ("local", world.to_local)] {
         let route = r#"
@@ -134,7 +134,7 @@ headers = { request = { set = { x-tier = "gold" }, add = { x-more = "2" }, remov
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_path_the_callee_decides_on_the_rewritten_path() {
+async fn callee_authorizes_the_rewritten_path() {
     let world = World::new().await;
     let rules = parsed_rules(
         "[[allow.orders]]\nfrom = [\"web\"]\n[[deny.orders]]\nfrom = [\"*\"]\nhttp = [{ path_prefix = \"/admin\" }]",
@@ -152,7 +152,7 @@ async fn b_path_the_callee_decides_on_the_rewritten_path() {
         ("/open", "403"),
         ("/open/../open//x", "403"),
         ("/admin/x", "200"),
-        // no second look: what comes out of one route is not put into another
+        // A rewritten request is not routed a second time.
         ("/admin/open", "200"),
         ("/admin/admin", "403"),
         ("/admin/%61dmin/x", "403"),
@@ -166,7 +166,7 @@ async fn b_path_the_callee_decides_on_the_rewritten_path() {
     world.stop().await;
 }
 
-/// Rules as the callee's agent has them.
+/// Compiles the rules in `policy` as the callee's agent receives them.
 fn parsed_rules(policy: &str) -> Vec<mesh_core::resource::CompiledRule> {
     let rules = text::parse("test.toml", policy).unwrap().objects.into_iter();
     let compiled = rules.map(|object| match object {
@@ -184,7 +184,7 @@ fn parsed_rules(policy: &str) -> Vec<mesh_core::resource::CompiledRule> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pages_of_other_origins_get_the_leave_that_policy_gives() {
+async fn cors_preflight_and_responses_follow_policy() {
     let world = World::new().await;
     let app = Recorder::start().await;
     replace(&world.n2, "orders", app.address);
@@ -229,7 +229,7 @@ cors = { origins = ["https://shop.example"], methods = ["PUT"], headers = ["x-a"
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_page_is_told_why_its_call_was_refused() {
+async fn proxy_errors_carry_cors_headers() {
     let world = World::new().await;
     let route = "[[service.orders.route]]\nto = [{}]\n\
                  cors = { origins = [\"https://shop.example\"], expose = [\"mesh-error\"] }";
@@ -251,7 +251,7 @@ async fn a_page_is_told_why_its_call_was_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn log_and_tap_tell_of_a_call_by_the_same_words() {
+async fn access_log_and_tap_report_the_same_attributes() {
     let world = World::new().await;
     let route = "[[service.orders.route]]\nmatch = { path_prefix = \"/told-items\" }\nto = [{}]";
     steer(&world, route);
@@ -281,7 +281,7 @@ async fn log_and_tap_tell_of_a_call_by_the_same_words() {
     world.stop().await;
 }
 
-/// The caller's line of the call to `path`.
+/// Waits for the caller's log line for the request to `path`.
 async fn until_line(path: &str) -> Line {
     let mut found = None;
     until(path, || {

@@ -1,5 +1,6 @@
-//! Raw bytes to the callers' side of the proxy, through two agents and within one host, against an
-//! application that records: what it saw is exactly what was let through, answered and logged.
+//! Request smuggling tests. They send raw bytes to the outbound listener, both through two agents
+//! and within one host, with a recording application behind it. The application must see exactly
+//! the requests that were forwarded, answered and logged.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use tokio::net::TcpStream;
 use super::recorder::{Recorder, Seen};
 use super::world::{Client, World, hosted};
 
-/// The last request of each connection.
+/// The last request on each connection.
 const END: &str = "GET /end HTTP/1.1\r\nHost: orders\r\nConnection: close\r\n\r\n";
 
 struct Recorded {
@@ -19,8 +20,7 @@ struct Recorded {
     local: Recorder,
 }
 
-/// What came of some bytes: the status of each answer, and the requests that the application saw
-/// but for the last.
+/// The status of each response, and the requests that the application saw, excluding the last one.
 type Verdict = (Vec<u16>, Vec<Seen>);
 
 impl Recorded {
@@ -37,8 +37,8 @@ impl Recorded {
         Self { world, orders, local }
     }
 
-    /// Sends `bytes` (each character one byte) and a last request on a connection of its own, both
-    /// ways; the verdict is the same.
+    /// Sends `bytes` (one byte per character) and a final request on a new connection, both over a
+    /// link and locally, and asserts that the results agree.
     async fn judge(&self, bytes: &str) -> Verdict {
         let ways = [
             (self.world.to_orders, &self.orders, &self.world.n2.registry),
@@ -66,7 +66,7 @@ impl Recorded {
     }
 }
 
-/// The calls of applications here that the agent logged as answered.
+/// Returns the number of inbound requests that the agent counted with status 200.
 fn answered(registry: &Registry) -> usize {
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, registry).unwrap();
@@ -78,7 +78,8 @@ fn answered(registry: &Registry) -> usize {
     calls.map(|line| line.rsplit(' ').next().unwrap().parse::<usize>().unwrap()).sum()
 }
 
-/// The status of every answer until the connection ends.
+/// Sends `bytes` and a final request, and returns the status of every response until the connection
+/// closes.
 async fn send(port: std::net::SocketAddr, bytes: &str) -> Vec<u16> {
     let mut stream = TcpStream::connect(port).await.unwrap();
     let raw: Vec<u8> = bytes.chars().chain(END.chars()).map(|c| c as u8).collect();
@@ -105,7 +106,7 @@ fn post(fields: &str, body: &str) -> String {
 
 const SMUGGLED: &str = "GET /smuggled HTTP/1.1\r\nHost: orders\r\n\r\n";
 
-/// Ways to write a Transfer-Encoding: as others read it, as nobody should.
+/// Spellings of Transfer-Encoding that some servers accept and none should.
 const CODINGS: [&str; 44] = [
     "Transfer-Encoding: xchunked",
     "Transfer-Encoding: chunkedx",
@@ -154,7 +155,7 @@ const CODINGS: [&str; 44] = [
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_smug_no_other_spelling_of_a_coding_is_forwarded() {
+async fn obfuscated_transfer_encoding_is_never_forwarded() {
     let recorded = Recorded::new().await;
     for coding in CODINGS {
         for with in ["", "Content-Length: 5\r\n"] {
@@ -172,7 +173,7 @@ async fn b_smug_no_other_spelling_of_a_coding_is_forwarded() {
             (&seen[0].body[..], &*seen[0].fields["transfer-encoding"]),
             (&b"hi"[..], "chunked")
         );
-        // a length beside it is refused however it is written
+        // Any spelling is rejected if there is also a Content-Length.
         let both = post(&format!("Content-Length: 2\r\nTransfer-Encoding:{coding}\r\n"), "hi");
         assert_eq!(recorded.judge(&both).await, (vec![400], vec![]), "{both:?}");
     }
@@ -180,7 +181,7 @@ async fn b_smug_no_other_spelling_of_a_coding_is_forwarded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_smug_bodies_end_where_they_say() {
+async fn body_framing_is_unambiguous() {
     let recorded = Recorded::new().await;
     let forwarded: &[(&str, &str, &str)] = &[
         ("Content-Length: 2\r\n", "hi", "hi"),
@@ -196,7 +197,7 @@ async fn b_smug_bodies_end_where_they_say() {
             "002\r\nhi\r\n000\r\nHost: x\r\nContent-Length: 9\r\n\r\n",
             "hi",
         ),
-        // an early second request within the body is body
+        // A second request inside the body is treated as body.
         (
             "Content-Length: 26\r\n",
             "GET /inside HTTP/1.1\r\nA: b\r\n",
@@ -204,7 +205,7 @@ async fn b_smug_bodies_end_where_they_say() {
         ),
     ];
     for (fields, body, want) in forwarded {
-        // the CRLF behind the last is an empty line before a request
+        // In the last case, the trailing CRLF is an empty line before the next request.
         let bytes = post(fields, body);
         let (statuses, seen) = recorded.judge(&bytes).await;
         assert_eq!((&statuses[..], seen.len()), (&[200, 200][..], 1), "{bytes:?}");
@@ -245,7 +246,7 @@ async fn b_smug_bodies_end_where_they_say() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_smug_lines_and_hosts_have_one_reading() {
+async fn ambiguous_request_lines_and_hosts_are_rejected() {
     let recorded = Recorded::new().await;
     let host = "Host: orders\r\n";
     let refused: &[String] = &[
@@ -273,7 +274,7 @@ async fn b_smug_lines_and_hosts_have_one_reading() {
         "GET /a HTTP/1.1\r\nHost: a/../b@c\r\n\r\n".to_owned(),
         "GET /a HTTP/1.1\r\nHost: a, b\r\n\r\n".to_owned(),
         "GET /a HTTP/1.1\r\nHost: orders\u{ff}\r\n\r\n".to_owned(),
-        // proxies before us are none: their preface is no request
+        // The listener does not accept the PROXY protocol, so its header is an invalid request.
         format!("PROXY TCP4 1.2.3.4 5.6.7.8 1 2\r\nGET /a HTTP/1.1\r\n{host}\r\n"),
         format!("\r\n\r\n\u{0}\r\nQUIT\n\u{21}\u{11}\u{0}\u{c}GET /a HTTP/1.1\r\n{host}\r\n"),
     ];
@@ -288,7 +289,7 @@ async fn b_smug_lines_and_hosts_have_one_reading() {
     let bodies = "GET /a HTTP/1.1\r\nHost: orders\r\nContent-Length: 2\r\n\r\nhi";
     let (_, seen) = recorded.judge(bodies).await;
     assert_eq!(seen[0].body, b"hi", "a GET keeps its body");
-    // HTTP/1.0 knows no Host, and the port is that of one service
+    // HTTP/1.0 needs no Host, because the port is for one service.
     let ways = [
         (recorded.world.to_orders, &recorded.orders, "orders"),
         (recorded.world.to_local, &recorded.local, "local"),
@@ -302,7 +303,7 @@ async fn b_smug_lines_and_hosts_have_one_reading() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_connect_targets_are_paths_and_nothing_is_upgraded() {
+async fn targets_become_paths_and_nothing_is_upgraded() {
     let recorded = Recorded::new().await;
     let cases: &[(&str, Option<&str>)] = &[
         ("CONNECT orders:80 HTTP/1.1\r\nHost: orders:80", None),
@@ -347,7 +348,7 @@ async fn b_connect_targets_are_paths_and_nothing_is_upgraded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_xff_a_caller_cannot_say_who_it_is() {
+async fn caller_cannot_spoof_identity_or_forwarding_headers() {
     let recorded = Recorded::new().await;
     let claims = [
         "X-Forwarded-For: 1.2.3.4",

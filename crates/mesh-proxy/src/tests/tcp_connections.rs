@@ -1,4 +1,4 @@
-//! TCP through two agents.
+//! TCP connections through two agents.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +36,7 @@ async fn a_server_first_protocol_passes_and_half_close_is_carried() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_open_connection_closes_when_it_is_denied_and_new_ones_are_refused() {
+async fn denial_resets_open_connection_and_rejects_new_ones() {
     let world = World::new().await;
     let mut stream = greeted(&world).await;
     world.deny("db");
@@ -51,7 +51,7 @@ async fn an_open_connection_closes_when_it_is_denied_and_new_ones_are_refused() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_inbound_port_gives_nothing_to_who_shows_no_certificate() {
+async fn inbound_port_serves_nothing_without_a_certificate() {
     let world = World::new().await;
     let mut stream = TcpStream::connect(world.n2.handle.inbound()).await.unwrap();
     stream.write_all(b"GET / HTTP/1.1\r\nHost: orders\r\n\r\n").await.unwrap();
@@ -61,9 +61,9 @@ async fn the_inbound_port_gives_nothing_to_who_shows_no_certificate() {
     world.stop().await;
 }
 
-/// Many records of TLS, gathered from what lies where it was read.
+/// The transfer spans many TLS records, which are assembled from the read buffers without copying.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn much_arrives_whole_both_ways() {
+async fn large_transfer_arrives_intact_both_ways() {
     let world = World::new().await;
     let (mut read, mut write) = greeted(&world).await.into_split();
     let sending = tokio::spawn(async move {
@@ -85,7 +85,7 @@ async fn much_arrives_whole_both_ways() {
     world.stop().await;
 }
 
-/// Bytes that are sent, and in how large parts: no multiple of a frame, nor of a read.
+/// The total size and the part size. Neither is a multiple of a frame or of a read.
 const LARGE: usize = 32 * PART;
 const PART: usize = 1_000_003;
 
@@ -94,7 +94,7 @@ fn part_of(number: usize) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_service_takes_the_connections_that_find_no_place() {
+async fn fallback_service_takes_connections_over_the_limit() {
     let world = World::new().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -116,7 +116,7 @@ async fn another_service_takes_the_connections_that_find_no_place() {
         let db = Arc::make_mut(next.routes.get_mut(&service("db")).unwrap());
         db.resilience = Resilience { circuit: Some(Box::new(circuit)), ..Resilience::default() };
     });
-    // one that was there before may still be ending
+    // An earlier connection may still be closing.
     let first = timeout(Duration::from_secs(10), async {
         loop {
             if let (stream, [b'h', ..]) = greeting(&world).await {
@@ -136,7 +136,7 @@ async fn another_service_takes_the_connections_that_find_no_place() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_endpoint_that_takes_no_connections_is_left_out() {
+async fn endpoint_that_refuses_connections_is_ejected() {
     let world = World::new().await;
     let nobody = free_port().await;
     let outlier = Outlier { consecutive_local: 2, eject_ms: 60_000, ..Outlier::default() };
@@ -150,7 +150,8 @@ async fn an_endpoint_that_takes_no_connections_is_left_out() {
         all.endpoints.push(other);
         let db = Arc::make_mut(next.routes.get_mut(&service("db")).unwrap());
         db.resilience = Resilience { outlier: Some(Box::new(outlier)), ..Resilience::default() };
-        // latency alone would keep connections off it for a while
+        // Use round robin, because latency-based balancing alone would avoid the endpoint for a
+        // while.
         db.balance.by = Balancer::RoundRobin;
     });
     let is_out = |instance: &str| {
@@ -160,7 +161,7 @@ async fn an_endpoint_that_takes_no_connections_is_left_out() {
     };
     let left_out = async {
         while !is_out("db-2") {
-            greeted(&world).await; // each finds the other
+            greeted(&world).await; // Each connection is retried on the other endpoint.
         }
     };
     timeout(Duration::from_secs(20), left_out).await.expect("it is left out");

@@ -1,6 +1,5 @@
-//! What reaches the inbound port and is no handshake, or none of ours: raw bytes on real sockets.
-//! Each ends by an alert and a close in time, is counted by its reason, and no application hears
-//! of it.
+//! Invalid or foreign TLS handshakes on the inbound port, as raw bytes on real sockets. Each must
+//! end in time with an alert and a close, be counted by its reason, and never reach an application.
 
 mod hello;
 
@@ -21,7 +20,7 @@ use super::recorder::Recorder;
 use super::world::{World, hosted, service, swap};
 use crate::listener::mtls::client_hello::HELLO_BYTES_MAX;
 
-/// What is promised, and what a busy machine is given beyond that.
+/// The handshake timeout, and the extra time allowed for a busy machine.
 const WITHIN: Duration = Duration::from_secs(5);
 const GRACE: Duration = Duration::from_secs(5);
 
@@ -30,7 +29,7 @@ struct Port {
     orders: Recorder,
 }
 
-/// What became of a connection.
+/// What the server sent before it closed a connection, and how long that took.
 #[derive(Debug)]
 struct Ended {
     said: Vec<u8>,
@@ -56,15 +55,15 @@ impl Port {
         stream
     }
 
-    /// Sends `bytes` and waits for the end, without ending this side.
+    /// Sends `bytes` and waits for the server to close, keeping this side open.
     fn send(&self, bytes: &[u8]) -> Ended {
         let (mut stream, began) = (self.open(), Instant::now());
-        // the other side may have had enough before all is sent
+        // The server may close before everything has been sent.
         let _sent = stream.write_all(bytes);
         ended(&mut stream, began)
     }
 
-    /// Handshakes refused so far because `reason`.
+    /// Returns the number of handshakes refused for `reason`.
     fn refused(&self, reason: &str) -> u64 {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.world.n2.registry).unwrap();
@@ -73,7 +72,7 @@ impl Port {
         line.map_or(0, |count| count.parse().unwrap())
     }
 
-    /// What a client with a certificate of `web` dials with; without one if it is not `known`.
+    /// Creates a TLS client with a certificate of `web`, or without one if `known` is false.
     fn client(&self, known: bool, protocols: &[&[u8]]) -> ClientConnection {
         let ca = &self.world.ca;
         let source = known.then(|| ca.source(&ca.service_id("web")));
@@ -83,7 +82,8 @@ impl Port {
         ClientConnection::new(config, ServerName::try_from(self.name()).unwrap()).unwrap()
     }
 
-    /// Handshakes, its first bytes sent by `send`, and asks; the answer.
+    /// Performs the handshake, using `send` to write the ClientHello. Then sends a request and
+    /// returns the response.
     fn ask(
         &self, client: &mut ClientConnection, send: impl FnOnce(&mut TcpStream, &[u8]),
     ) -> (TcpStream, String) {
@@ -102,7 +102,7 @@ impl Port {
         (stream, String::from_utf8(answer).unwrap())
     }
 
-    /// A client that does all right is served, and the application has heard of nobody else.
+    /// Asserts that a valid client is served, and that the application has seen no other request.
     fn serves_only_the_good(&self) {
         let mut client = self.client(true, &[b"http/1.1"]);
         let (_, answer) = self.ask(&mut client, |stream, hello| stream.write_all(hello).unwrap());
@@ -112,7 +112,7 @@ impl Port {
     }
 }
 
-/// Writes what is to be written, or waits for something to read; an end is an error.
+/// Writes pending data or waits for input. End of stream is an error.
 fn step(client: &mut ClientConnection, stream: &mut TcpStream) -> io::Result<()> {
     match client.complete_io(stream)? {
         (0, 0) => Err(io::ErrorKind::UnexpectedEof.into()),
@@ -130,13 +130,13 @@ fn ended(stream: &mut TcpStream, began: Instant) -> Ended {
     Ended { said, took: began.elapsed() }
 }
 
-/// Whether the last that was said, in plain, is a fatal alert.
+/// Returns whether `said` ends with an unencrypted fatal alert.
 fn is_alert(said: &[u8]) -> bool {
     said.last_chunk::<7>().is_some_and(|last| last[..2] == [21, 3] && last[3..6] == [0, 2, 2])
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_tls_what_is_no_handshake_of_ours_ends_with_an_alert() {
+async fn invalid_client_hello_ends_with_an_alert() {
     let port = Port::new().await;
     let good = Hello::good(&port.name());
     let named = |name: &[u8]| Hello { name: Some(name.to_vec()), ..good.clone() }.bytes();
@@ -180,9 +180,9 @@ async fn b_tls_what_is_no_handshake_of_ours_ends_with_an_alert() {
     port.world.stop().await;
 }
 
-/// Whose fault lies in what is said under encryption, or is answered so: an alert of TLS still.
+/// These failures are detected or reported under encryption, and still produce a TLS alert.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_tls_who_has_no_certificate_or_protocol_of_ours_is_told_so() {
+async fn missing_certificate_or_unknown_alpn_gets_an_alert() {
     let port = Port::new().await;
     let (known, unknown) = (true, false);
     let (untrusted, unspoken) =
@@ -202,7 +202,7 @@ async fn b_tls_who_has_no_certificate_or_protocol_of_ours_is_told_so() {
             let request = b"GET /smuggled HTTP/1.1\r\nHost: orders\r\n\r\n";
             client.writer().write_all(request).unwrap();
             loop {
-                // for TLS 1.3 the client is done before it is judged
+                // In TLS 1.3, the client finishes its handshake before the server has verified it.
                 if let Err(error) = step(&mut client, &mut stream) {
                     return error;
                 }
@@ -211,7 +211,7 @@ async fn b_tls_who_has_no_certificate_or_protocol_of_ours_is_told_so() {
         let told = failed.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
         assert_eq!(told, Some(&Error::AlertReceived(wanted)), "{name}: {failed}");
     }
-    // who is told may hear of it before it is counted
+    // The client may receive the alert before the failure is counted.
     let counted = || (port.refused("certificate"), port.refused("protocol"));
     let until = Instant::now() + GRACE;
     while counted() != (3, 3) && Instant::now() < until {
@@ -222,11 +222,11 @@ async fn b_tls_who_has_no_certificate_or_protocol_of_ours_is_told_so() {
     port.world.stop().await;
 }
 
-/// A way to cut a hello, which is one record.
+/// A way to split a ClientHello that is one record.
 type Cut = fn(&mut TcpStream, &[u8]);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_tls_a_hello_in_pieces_is_one_hello() {
+async fn fragmented_client_hello_is_reassembled() {
     let port = Port::new().await;
     let ways: [(&str, Cut); 5] = [
         ("a byte a packet", |stream, hello| {
@@ -250,7 +250,7 @@ async fn b_tls_a_hello_in_pieces_is_one_hello() {
         let mut client = port.client(true, &[b"http/1.1"]);
         let (_, answer) = block_in_place(|| {
             port.ask(&mut client, |stream, hello| {
-                // with a post-quantum share, which hardly fits into one packet
+                // The hello includes a post-quantum key share, so it barely fits into one packet.
                 assert!(hello.len() > 1_400, "{} bytes", hello.len());
                 cut(stream, hello);
             })
@@ -268,7 +268,7 @@ fn in_records_of<const SIZE: usize>(stream: &mut TcpStream, hello: &[u8]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_tls_who_does_not_go_on_is_ended_in_time() {
+async fn stalled_handshake_times_out() {
     let port = Port::new().await;
     let good = Hello::good(&port.name()).bytes();
     let drip = |bytes: &[u8]| {
@@ -296,7 +296,7 @@ async fn b_tls_who_does_not_go_on_is_ended_in_time() {
                 assert!(is_alert(&ended.said), "{name}: {ended:?}");
                 assert!(ended.took < WITHIN + GRACE, "{name}: {ended:?}");
             }
-            // these were answered, and then there was nothing more to say in plain
+            // These got a ServerHello, after which no unencrypted alert can be sent.
             for (name, waits) in [("a hello and no more", hello_only), ("early data", early)] {
                 let ended = waits.join().unwrap();
                 assert_eq!(ended.said.first(), Some(&22), "{name}: {ended:?}");
@@ -310,7 +310,7 @@ async fn b_tls_who_does_not_go_on_is_ended_in_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_tls_no_second_handshake_is_begun() {
+async fn second_handshake_is_rejected() {
     let port = Port::new().await;
     let again = Hello::good(&port.name()).bytes();
     let plain = b"GET /smuggled HTTP/1.1\r\nHost: orders\r\n\r\n".to_vec();
@@ -342,7 +342,7 @@ async fn b_tls_no_second_handshake_is_begun() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_tls_scanners_are_counted_one_by_one() {
+async fn every_scanner_connection_is_counted() {
     let port = Port::new().await;
     block_in_place(|| {
         for _ in 0..20 {

@@ -1,4 +1,4 @@
-//! Which calls belong together, over all hops.
+//! Trace context propagation across all hops.
 
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 
@@ -10,13 +10,13 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// What the application got as `traceparent`.
+/// Returns the `traceparent` that the application received.
 fn parent(body: &str) -> &str {
     body.lines().find_map(|line| line.strip_prefix("traceparent: ")).unwrap_or_default().trim()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_trace_goes_on_to_the_application() {
+async fn trace_context_reaches_the_application() {
     let world = World::new().await;
     for port in [world.to_orders, world.to_local] {
         let mut client = Client::open(port).await;
@@ -32,7 +32,7 @@ async fn a_trace_goes_on_to_the_application() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_that_is_not_recorded_keeps_its_trace_headers() {
+async fn untraced_request_keeps_its_trace_headers() {
     let world = World::new().await;
     for port in [world.to_orders, world.to_local] {
         for headers in ["", "traceparent: 00-junk\r\ntracestate: vendor=1\r\n"] {
@@ -46,7 +46,7 @@ async fn a_call_that_is_not_recorded_keeps_its_trace_headers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_hop_of_a_recorded_call_is_a_span() {
+async fn each_hop_of_a_traced_request_is_a_span() {
     let mut world = World::new().await;
     let mut client = Client::open(world.to_orders).await;
     let parent = format!("traceparent: 00-{TRACE}-b7ad6b7169203331-01");
@@ -77,7 +77,7 @@ async fn each_hop_of_a_recorded_call_is_a_span() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_trace_that_is_recorded_stands_beside_the_numbers_of_its_call() {
+async fn sampled_trace_becomes_an_exemplar() {
     let world = World::new().await;
     let mut client = Client::open(world.to_orders).await;
     for (flags, want) in [("00", 0), ("01", 1)] {

@@ -15,14 +15,15 @@ use tokio::time::sleep;
 use super::hostile_peers::{head, hostile, sni, status};
 use super::world::{Client, World, access, hosted, service, swap, until};
 
-/// An application that is scripted by the path, and counts its open connections.
+/// An application whose behavior depends on the path. It counts its open connections.
 struct App {
     open: Arc<AtomicUsize>,
     _tasks: JoinSet<()>,
 }
 
 impl App {
-    /// Takes the place of `orders` and `local` in `world`, which `web` and `batch` may then call.
+    /// Replaces the applications of `orders` and `local` in `world`, and allows `web` and `batch`
+    /// to call them.
     async fn start(world: &World) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -136,14 +137,14 @@ fn deny(world: &World, http: &str) {
     });
 }
 
-/// The head and the body of the response to a GET with these `headers`.
+/// Sends a GET with these `headers`, and returns the response's head and body.
 async fn get(port: SocketAddr, target: &str, headers: &str) -> (String, String) {
     let request = format!("GET {target} HTTP/1.1\r\nHost: Orders.\r\n{headers}\r\n");
     Client::open(port).await.ask(&request).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_login_is_never_shared() {
+async fn authenticated_connection_is_never_shared() {
     let world = World::new().await;
     let _app = App::start(&world).await;
     for port in [world.to_orders, world.to_local] {
@@ -173,10 +174,10 @@ async fn a_bound_connection_closes_with_its_client() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_login_without_a_connection_id_is_used_once() {
+async fn ntlm_connection_without_id_is_used_once() {
     let world = World::new().await;
     let app = App::start(&world).await;
-    // An agent of the previous release names no client connection.
+    // An agent of the previous release sends no client connection id.
     let link = hostile(&world, &sni(&world, "orders"), "orders").await;
     let mut login = head("GET", None);
     login.fields.set("authorization", b"NTLM alice");
@@ -201,7 +202,7 @@ async fn identities_share_no_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_target_and_the_host_arrive_as_sent_until_policy_looks_at_them() {
+async fn target_and_host_are_unchanged_unless_policy_matches_them() {
     let world = World::new().await;
     let _app = App::start(&world).await;
     for target in ["/a//b/./c", "/@scope%2fname?q=\"<>\"", "/k%3Dv+w;x", "/admin"] {
@@ -224,7 +225,7 @@ async fn the_target_and_the_host_arrive_as_sent_until_policy_looks_at_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_header_that_policy_names_has_no_alias_and_no_trailer() {
+async fn aliases_and_trailers_of_policy_headers_are_dropped() {
     let world = World::new().await;
     let _app = App::start(&world).await;
     let request = "POST / HTTP/1.1\r\nHost: orders\r\nX_Role: admin\r\nmy_key: 1\r\n\
@@ -313,7 +314,7 @@ async fn an_upload_may_pause_for_longer_than_the_timeout() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn other_upgrades_pass_unless_http_rules_exist_and_do_not_list_them() {
+async fn custom_upgrades_must_be_listed_when_http_rules_exist() {
     let world = World::new().await;
     let _app = App::start(&world).await;
     let request = "POST /attach HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: h2c, other, TCP\r\n\

@@ -1,4 +1,5 @@
-//! CONNECT: to TCP services of the mesh, by whom their rules allow, and nowhere else.
+//! CONNECT tunnels, which only lead to TCP services of the mesh, and only for callers that their
+//! rules allow.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,8 +17,8 @@ use super::route_actions::steer;
 use super::world::*;
 use crate::config::LocalCallers;
 
-/// A world whose node may call `db` on n2 and `near` on n1, both of TCP; and the listener that
-/// routes by Host.
+/// Creates a mesh whose node may call the TCP services `db` on n2 and `near` on n1. Also returns
+/// the address of the Host-routed listener.
 async fn world() -> (World, SocketAddr) {
     let world = World::with(LocalCallers::Node).await;
     here(&world, "near");
@@ -26,7 +27,7 @@ async fn world() -> (World, SocketAddr) {
     (world, http)
 }
 
-/// Has n1 host `name`, too, which is of TCP.
+/// Adds the TCP service `name` to n1.
 fn here(world: &World, name: &str) {
     world.n1.identities.put(&service(name), world.ca.svid(&world.ca.service_id(name)));
     swap(&world.n1, |next| {
@@ -37,7 +38,7 @@ fn here(world: &World, name: &str) {
     });
 }
 
-/// Lets everybody call both, or nobody.
+/// Allows all callers of both services, or none.
 fn allow(world: &World, allowed: bool) {
     for (agent, name) in [(&world.n2, "db"), (&world.n1, "near")] {
         swap(agent, |next| {
@@ -47,7 +48,7 @@ fn allow(world: &World, allowed: bool) {
     }
 }
 
-/// Sends `bytes`; the head of the answer, and the connection behind it.
+/// Sends `bytes`, and returns the response head and the connection.
 async fn ask(to: SocketAddr, bytes: &[u8]) -> (String, TcpStream) {
     let mut stream = TcpStream::connect(to).await.unwrap();
     stream.write_all(bytes).await.unwrap();
@@ -69,7 +70,7 @@ async fn rest(mut stream: TcpStream) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_connect_leads_to_a_tcp_service_with_half_close() {
+async fn connect_tunnels_to_tcp_service_with_half_close() {
     let (world, http) = world().await;
     for request in [
         "CONNECT db.mesh:5432 HTTP/1.1\r\nHost: db.mesh:5432\r\n\r\n",
@@ -84,24 +85,25 @@ async fn b_connect_leads_to_a_tcp_service_with_half_close() {
         stream.shutdown().await.unwrap();
         assert_eq!(rest(stream).await, b"hello\nGET /x HTTP/1.1\r\n\r\n", "{request:?}");
     }
-    // what comes with the request is of the connection already
+    // Bytes that arrive with the request already belong to the tunnel.
     let (_, stream) = ask(http, b"CONNECT db:1 HTTP/1.1\r\nHost: db:1\r\n\r\nearly").await;
     let mut all = [0; 11];
     let mut stream = stream;
     timeout(Duration::from_secs(10), stream.read_exact(&mut all)).await.unwrap().unwrap();
     assert_eq!(&all, b"hello\nearly");
-    // and policy that changes ends it
+    // A policy change closes the tunnel.
     allow(&world, false);
     assert_eq!(rest(stream).await, b"");
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_connect_is_decided_by_the_callee_and_denied_by_default() {
+async fn connect_is_authorized_by_callee_and_denied_by_default() {
     let (world, http) = world().await;
     allow(&world, false);
     for name in ["db", "near"] {
-        // 200 would mean that it is open, whatever it says of itself
+        // The gRPC content type must not turn the error into a 200, which would mean that the
+        // tunnel is open.
         let grpc = "Content-Type: application/grpc\r\n";
         let request = format!("CONNECT {name}:1 HTTP/1.1\r\nHost: {name}:1\r\n{grpc}\r\n");
         let (head, stream) = ask(http, request.as_bytes()).await;
@@ -112,7 +114,7 @@ async fn b_connect_is_decided_by_the_callee_and_denied_by_default() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_limit_refuses_connect_and_is_no_failure_of_the_service() {
+async fn rate_limited_connect_does_not_open_the_circuit() {
     let (world, http) = world().await;
     let connect = async || ask(http, b"CONNECT db:1 HTTP/1.1\r\nHost: db:1\r\n\r\n").await.0;
     swap(&world.n1, |next| {
@@ -133,7 +135,7 @@ async fn a_limit_refuses_connect_and_is_no_failure_of_the_service() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_stands_in_for_a_service_is_named_also_with_connect() {
+async fn connect_fallback_is_logged_under_the_fallback_service() {
     let (world, http) = world().await;
     here(&world, "near-spare");
     swap(&world.n1, |next| {
@@ -154,13 +156,13 @@ async fn what_stands_in_for_a_service_is_named_also_with_connect() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_connect_leads_nowhere_else() {
+async fn connect_to_anything_else_is_rejected() {
     let (world, http) = world().await;
-    // an address that answers, and is no service
+    // An address that accepts connections but is not a service.
     let outside = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = outside.local_addr().unwrap().port();
     let connect = |target: &str, host: &str, more: &str| {
-        // what follows must not be taken for a request of its own
+        // The bytes that follow must not be parsed as another request.
         format!(
             "CONNECT {target} HTTP/1.1\r\n{host}{more}\r\nGET / HTTP/1.1\r\nHost: orders\r\n\r\n"
         )
@@ -171,7 +173,7 @@ async fn b_connect_leads_nowhere_else() {
         (same(&format!("[::1]:{port}")), 404),
         (same("example.org:443"), 404),
         (same("db.mesh.example.org:443"), 404),
-        // it speaks HTTP, and is called by it
+        // An HTTP service must be called with HTTP.
         (same("orders:80"), 502),
         (same("db"), 400),
         (same("db:0"), 400),
@@ -193,7 +195,7 @@ async fn b_connect_leads_nowhere_else() {
         let body = String::from_utf8(rest(stream).await).unwrap();
         assert!(!body.contains("HTTP/1.1 "), "one answer to {request:?}: {body}");
     }
-    // a port leads to its own service
+    // An explicit port only leads to its own service.
     let request = "CONNECT db:1 HTTP/1.1\r\nHost: db:1\r\n\r\n";
     let (head, _) = ask(world.to_orders, request.as_bytes()).await;
     assert!(head.starts_with("HTTP/1.1 400"), "{head}");

@@ -1,5 +1,5 @@
-//! Connections that leave HTTP, through two agents and within one host: what passes, what is no
-//! switch, and what ends one that lasts.
+//! Upgraded connections, through two agents and within one host: what is relayed, what does not
+//! count as an upgrade, and what ends a long-lived one.
 
 mod app;
 mod bytes;
@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::external::outside;
 use super::world::World;
 
-/// What asks for a WebSocket, and how the answer begins that gives it.
+/// The headers of a WebSocket upgrade request.
 const ASK: &str = "Host: orders\r\nConnection: keep-alive, Upgrade\r\nUpgrade: WebSocket\r\n\
                    Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
 
@@ -34,7 +34,7 @@ impl Caller {
         Self(stream)
     }
 
-    /// One that left HTTP, to what `path` does.
+    /// Opens a connection and upgrades it on `path`.
     async fn switched(port: SocketAddr, path: &str) -> Self {
         let mut caller = Self::open(port).await;
         caller.send(ask(path)).await;
@@ -47,7 +47,7 @@ impl Caller {
         within(self.0.write_all(bytes.as_ref())).await.unwrap();
     }
 
-    /// The next head, to its blank line and no byte further.
+    /// Reads the next head, up to its blank line and no further.
     async fn head(&mut self) -> String {
         let mut seen = Vec::new();
         while !seen.ends_with(HEAD_END) {
@@ -62,7 +62,7 @@ impl Caller {
         String::from_utf8(seen).unwrap()
     }
 
-    /// The next answer, with the body that its length says, or with its chunks as they came.
+    /// Reads the next response. A chunked body is returned with its framing.
     async fn answer(&mut self) -> (String, String) {
         let head = self.head().await;
         if head.contains("transfer-encoding: chunked") {
@@ -82,7 +82,7 @@ impl Caller {
         assert_eq!(self.exactly(text.len()).await, text);
     }
 
-    /// What comes until the connection ends in order, or the error that it ends with.
+    /// Reads until an orderly close, or returns the error that ended the connection.
     async fn rest(&mut self) -> std::io::Result<Vec<u8>> {
         let mut seen = Vec::new();
         within(self.0.read_to_end(&mut seen)).await.map(|_| seen)
@@ -93,7 +93,7 @@ async fn within<T>(what: impl Future<Output = T>) -> T {
     timeout(Duration::from_secs(10), what).await.expect("in time")
 }
 
-/// The two ways to an application: over a link, and within the host.
+/// Returns the two ports that lead to an application: over a link, and within the host.
 fn ways(world: &World) -> [SocketAddr; 2] {
     [world.to_orders, world.to_local]
 }
@@ -103,7 +103,7 @@ async fn a_websocket_passes_and_no_early_byte_is_lost_or_parsed() {
     let (world, apps) = Apps::behind_a_world().await;
     for port in ways(&world) {
         let mut caller = Caller::open(port).await;
-        // what follows the head in one packet looks like a request, and is none
+        // The bytes that follow the head in the same packet look like a request, but are not one.
         let early = "GET /smuggled HTTP/1.1\r\nHost: orders\r\n\r\n";
         caller
             .send(ask("/early/./x?q=1").replace("Key:", "Key: k\r\nX-Mesh-Caller:") + early)
@@ -116,7 +116,7 @@ async fn a_websocket_passes_and_no_early_byte_is_lost_or_parsed() {
         lines.sort_unstable();
         wanted.sort_unstable();
         assert_eq!(lines, wanted);
-        // the application's first bytes came in one packet with its head
+        // The application's first bytes arrived in the same packet as its head.
         assert_eq!(caller.exactly(5).await, "HTTP/");
         assert_eq!(caller.exactly(early.len()).await, early);
         caller.echoes("and on").await;
@@ -131,14 +131,14 @@ async fn a_websocket_passes_and_no_early_byte_is_lost_or_parsed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_no_switch_passes_as_an_answer_and_http_goes_on() {
+async fn declined_upgrade_is_a_normal_response_and_http_continues() {
     let (world, apps) = Apps::behind_a_world().await;
     for port in ways(&world) {
         let mut caller = Caller::open(port).await;
         for (path, status, body) in
             [("/401", "401", "who?"), ("/426", "426", "13"), ("/200", "200", "hello, plain")]
         {
-            // another request comes behind, before it is known that this one is refused
+            // A second request is pipelined before the client knows that the upgrade was declined.
             caller.send(ask(path) + "GET /plain HTTP/1.1\r\nHost: orders\r\n\r\n").await;
             let (head, found) = caller.answer().await;
             assert!(head.starts_with(&format!("HTTP/1.1 {status} ")), "{head}");
@@ -160,7 +160,7 @@ async fn what_is_no_switch_passes_as_an_answer_and_http_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_smug_an_answer_101_that_is_no_switch_is_a_502() {
+async fn invalid_101_response_becomes_502() {
     let (world, apps) = Apps::behind_a_world().await;
     let other = ["/101/h2c", "/101/both", "/101/none", "/101/close", "/101/old"];
     for port in ways(&world) {
@@ -175,7 +175,7 @@ async fn b_smug_an_answer_101_that_is_no_switch_is_a_502() {
                 "{request}{head}"
             );
         }
-        // and no connection that such an answer came on is used again
+        // No connection that carried such a response is reused.
         let mut numbers: Vec<usize> = apps.take().into_iter().map(|(number, _)| number).collect();
         numbers.dedup();
         assert_eq!(numbers.len(), other.len() + 1);
@@ -184,7 +184,7 @@ async fn b_smug_an_answer_101_that_is_no_switch_is_a_502() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_asks_for_no_websocket_is_plain_http() {
+async fn non_websocket_upgrade_requests_are_plain_http() {
     let (world, apps) = Apps::behind_a_world().await;
     let cases = [
         "GET /plain HTTP/1.1\r\nHost: orders\r\nConnection: Upgrade, HTTP2-Settings\r\n\
@@ -223,7 +223,7 @@ async fn what_asks_for_no_websocket_is_plain_http() {
         let mut caller = Caller::open(port).await;
         caller.send(ask("/echo").replace("Sec-", "Upgrade: h2c\r\nSec-")).await;
         assert!(caller.answer().await.0.starts_with("HTTP/1.1 400 "));
-        // no body is a body of no bytes
+        // `Content-Length: 0` counts as no body.
         let mut caller = Caller::open(port).await;
         caller.send(ask("/echo").replace("Sec-", "Content-Length: 0\r\nSec-")).await;
         assert!(caller.head().await.starts_with("HTTP/1.1 101 "));
@@ -233,7 +233,7 @@ async fn what_asks_for_no_websocket_is_plain_http() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_websocket_that_no_rule_allows_is_answered_403() {
+async fn denied_websocket_gets_403() {
     let (world, apps) = Apps::behind_a_world().await;
     let mut caller = Caller::open(world.batch_to_orders).await;
     caller.send(ask("/echo")).await;
@@ -245,7 +245,7 @@ async fn a_websocket_that_no_rule_allows_is_answered_403() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_websocket_leaves_the_mesh() {
+async fn websocket_to_external_service_is_relayed() {
     let (world, apps) = Apps::behind_a_world().await;
     let app = world.n2.live.load().hosted["orders-1"].address;
     outside(&world, "orders", &[app], None);

@@ -1,4 +1,5 @@
-//! Bodies of requests: what is wrong with them is told once, and an early answer does not cut them.
+//! Request bodies: a malformed one is recorded once, and an early response does not cut an upload
+//! short.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use tokio::task::JoinSet;
 
 use super::world::{Client, Setup, World, hosted};
 
-/// Makes `app` what is behind the services `orders` and `local`.
+/// Makes `app` the application of the services `orders` and `local`.
 fn put(world: &World, app: SocketAddr) {
     for (agent, name) in [(&world.n2, "orders"), (&world.n1, "local")] {
         let mut next = (*agent.live.load()).clone();
@@ -20,12 +21,12 @@ fn put(world: &World, app: SocketAddr) {
     }
 }
 
-/// What the callers' agent recorded as answered: the statuses, and how often each.
+/// Returns the statuses that the callers' agent recorded, with their counts.
 fn answered(registry: &Registry) -> Vec<(String, u64)> {
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, registry).unwrap();
     let lines = text.lines().filter(|line| {
-        // what never was a request is counted among the connections
+        // Input that never became a request is counted as a connection.
         let counts = ["mesh_requests_total{", "mesh_connections_total{"];
         counts.iter().any(|name| line.starts_with(name)) && line.contains("side=\"outbound\"")
     });
@@ -37,10 +38,10 @@ fn answered(registry: &Registry) -> Vec<(String, u64)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_body_that_is_none_leaves_one_record() {
+async fn malformed_body_is_recorded_once() {
     for over_link in [true, false] {
         let world = World::new().await;
-        // an application that never answers
+        // An application that never responds.
         let app = TcpListener::bind("127.0.0.1:0").await.unwrap();
         put(&world, app.local_addr().unwrap());
         let port = if over_link { world.to_orders } else { world.to_local };
@@ -59,7 +60,8 @@ async fn a_body_that_is_none_leaves_one_record() {
     }
 }
 
-/// Answers with 1000 bytes at once, hears the request out, and then says how much it was.
+/// Starts an application that immediately sends 1000 bytes of response, reads the whole request,
+/// and then reports its size.
 async fn early_app(apps: &mut JoinSet<()>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -86,7 +88,7 @@ async fn answer_early(mut stream: TcpStream) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upload_goes_on_while_its_answer_comes() {
+async fn upload_continues_after_the_response_starts() {
     let world = World::new().await;
     let mut apps = JoinSet::new();
     let address = early_app(&mut apps).await;
@@ -108,7 +110,7 @@ async fn an_upload_goes_on_while_its_answer_comes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_slow_a_caller_that_reads_no_answer_is_given_up_and_so_is_its_application() {
+async fn caller_that_never_reads_is_closed_with_its_app_connection() {
     let world = World::made(Setup { idle: Duration::from_secs(2), ..Setup::default() }).await;
     let app = TcpListener::bind("127.0.0.1:0").await.unwrap();
     put(&world, app.local_addr().unwrap());
@@ -127,7 +129,7 @@ async fn b_slow_a_caller_that_reads_no_answer_is_given_up_and_so_is_its_applicat
             taken_mib
         };
         let taken_mib = tokio::time::timeout(Duration::from_secs(30), answer).await.unwrap();
-        // what the kernel holds for three connections
+        // No more than the kernel buffers of three connections.
         assert!(taken_mib < 128, "{taken_mib} MiB were taken for nobody");
     }
     world.stop().await;

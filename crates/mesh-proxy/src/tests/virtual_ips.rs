@@ -1,4 +1,4 @@
-//! Calls by a service's own address, where its name leads.
+//! Requests to a service's virtual IP, which its DNS name resolves to.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::{NameState, Named};
 
 const SOON: Duration = Duration::from_secs(10);
 
-/// The listeners of `world`'s first agent for some names.
+/// The virtual IP listeners of the first agent in `world`.
 struct Followed {
     names: watch::Sender<BTreeSet<mesh_core::name::ServiceName>>,
     states: watch::Receiver<NameStates>,
@@ -28,7 +28,7 @@ impl Followed {
         Self::after(world, names, [].into())
     }
 
-    /// After a start before which other programs were found on these ports.
+    /// Starts as if an earlier run had seen other programs on the ports in `others`.
     fn after(world: &World, names: &[&str], others: BTreeSet<u16>) -> Self {
         let others = watch::Sender::new(others);
         let names = watch::Sender::new(names.iter().map(|name| service(name)).collect());
@@ -52,7 +52,7 @@ impl Followed {
     }
 }
 
-/// Gives `name` an address with `port`, at the callers' agent.
+/// Gives service `name` a virtual IP and `port` on the callers' agent.
 fn place(world: &World, name: &str, address: [u8; 4], port: u16) {
     swap(&world.n1, |next| {
         let mut of = (*next.endpoints[name]).clone();
@@ -63,7 +63,7 @@ fn place(world: &World, name: &str, address: [u8; 4], port: u16) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_calls_by_name_is_told_by_the_kernel_and_carried() {
+async fn virtual_ip_caller_is_attested_and_proxied() {
     let world = World::with(LocalCallers::Node).await;
     swap(&world.n2, |next| {
         for name in ["orders", "db"] {
@@ -103,9 +103,9 @@ async fn who_calls_by_name_is_told_by_the_kernel_and_carried() {
     world.stop().await;
 }
 
-/// A listener here would keep an application from listening there on all addresses.
+/// A virtual IP listener would prevent an application from binding the same port on all addresses.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ports_of_this_host_are_left_to_who_listens_on_all_addresses() {
+async fn local_instance_port_stays_free_for_wildcard_bind() {
     let world = World::new().await;
     let own = world.n1.live.load().hosted["web-1"].address;
     place(&world, "db", [127, 65, 0, 3], own.port());
@@ -132,9 +132,9 @@ async fn ports_of_this_host_are_left_to_who_listens_on_all_addresses() {
     world.stop().await;
 }
 
-/// A program that starts after the agent finds its port free, as it did before.
+/// A program that starts after the agent finds its usual port free.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_was_found_on_a_port_gets_it_again_after_a_start() {
+async fn foreign_port_stays_free_after_restart() {
     let world = World::new().await;
     let port = free_port().await.port();
     place(&world, "db", [127, 65, 0, 4], port);

@@ -1,4 +1,4 @@
-//! Connections are spread over the workers, and stay with the one that has them.
+//! Connections are spread over the workers, and each stays on its worker.
 
 use std::time::Duration;
 
@@ -17,12 +17,13 @@ async fn callers_and_links_are_spread_over_all_workers() {
     let open = |agent: &Agent| -> Vec<usize> {
         agent.handle.workers.iter().map(|worker| worker.connections.open()).collect()
     };
-    // 64 callers over two, four more on one than on the other at most, and what there is of links
+    // The 64 callers are spread over two workers with a difference of at most four, and the links
+    // come on top.
     let callers = open(&world.n1);
     assert!(callers.iter().all(|open| (30..=34 + 5).contains(open)), "{callers:?}");
-    // to orders a link of each of the caller's workers as web, and one made ahead as batch; to db
-    // one, or two if a call came to one worker while another made it ahead; the last call may just
-    // be ending
+    // orders has one link from each of the caller's workers as web, and one prewarmed link as
+    // batch. db has one, or two if a request reached one worker while another was prewarming. The
+    // last request may still be finishing.
     let is_even = |open: &[usize]| {
         (4..=5).contains(&open.iter().sum::<usize>()) && open[0].abs_diff(open[1]) <= 1
     };
@@ -38,7 +39,7 @@ async fn callers_and_links_are_spread_over_all_workers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_worker_that_stands_still_is_noticed() {
+async fn stuck_worker_is_detected() {
     let world = World::new().await;
     let turn = |within| world.n1.handle.viewer().turn(within);
     assert!(turn(Duration::from_secs(10)).await);

@@ -1,4 +1,4 @@
-//! The world of the proxy's tests: two agents, applications behind them, and one CA.
+//! The fixture for the proxy's tests: two agents, applications behind them, and one CA.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::*;
 
-/// A port that was free a moment ago, on a loopback address that no other test takes one on.
+/// Returns a port that was free a moment ago, on a loopback address that no other test uses.
 pub(super) async fn free_port() -> SocketAddr {
     static NEXT: AtomicU16 = AtomicU16::new(1);
     let [high, low] = NEXT.fetch_add(1, Ordering::Relaxed).to_be_bytes();
@@ -48,18 +48,18 @@ pub(super) struct Agent {
     pub(super) handle: ProxyHandle,
     pub(super) shutdown: CancellationToken,
     pub(super) registry: Registry,
-    /// What it recorded.
+    /// The spans that it recorded.
     pub(super) spans: mpsc::Receiver<Span>,
 }
 
-/// What worlds differ in.
+/// The settings that vary between tests.
 #[derive(Clone, Copy)]
 pub(super) struct Setup {
     pub(super) local_callers: LocalCallers,
     pub(super) links: LinkLimits,
-    /// How long services' certificates last, in seconds.
+    /// The lifetime of service certificates, in seconds.
     pub(super) life: i64,
-    /// See [`ProxyLimits::idle`].
+    /// The value of `ProxyLimits::idle`.
     pub(super) idle: Duration,
 }
 
@@ -130,13 +130,13 @@ impl World {
         for port in [to_orders, to_local, batch_to_orders] {
             listening(port).await;
         }
-        // this one goes on to the application, and is none of those that a test counts
+        // This probe reaches the application. Wait for it, so that no test counts it.
         let mut greeted = listening(to_db).await;
         let _greeted = tokio::time::timeout(Duration::from_secs(5), greeted.read_u8()).await;
         world
     }
 
-    /// Takes the only allow of `name` away at the callee.
+    /// Removes the only allow rule of `name` at the callee.
     pub(super) fn deny(&self, name: &str) {
         let mut next = (*self.n2.live.load()).clone();
         next.revision.index += 1;
@@ -165,13 +165,13 @@ pub(super) async fn listening(port: SocketAddr) -> TcpStream {
     panic!("nothing listens on {port}");
 }
 
-/// The next hop that `agent` recorded.
+/// Waits for the next span that `agent` records.
 pub(super) async fn span(agent: &mut Agent) -> Read {
     let span = tokio::time::timeout(Duration::from_secs(5), agent.spans.recv()).await;
     Read::of(&span.expect("a span in time").unwrap())
 }
 
-/// Puts a changed snapshot in force at `agent`.
+/// Publishes a changed snapshot on `agent`.
 pub(super) fn swap(agent: &Agent, change: impl FnOnce(&mut ProxySnapshot)) {
     let mut next = (*agent.live.load()).clone();
     next.revision.index += 1;
@@ -317,8 +317,8 @@ pub(super) fn hosted(
     snapshot.hosted.insert(instance.id.clone(), Arc::new(instance));
 }
 
-/// An application that answers with its name, the request line and the headers it saw, in plain
-/// bytes, so that nothing of ours interprets what it received.
+/// Starts an application that responds with its name and the request line and headers that it saw.
+/// It works on raw bytes, so that no mesh code interprets what it received.
 async fn http_app(apps: &mut JoinSet<()>, name: &'static str) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -385,7 +385,7 @@ async fn tcp_app(apps: &mut JoinSet<()>) -> SocketAddr {
     address
 }
 
-/// A client's connection, for requests as plain text.
+/// A client connection for sending requests as raw text.
 pub(super) struct Client(TcpStream);
 
 impl Client {
@@ -393,7 +393,7 @@ impl Client {
         Self(TcpStream::connect(address).await.unwrap())
     }
 
-    /// Sends `request` with its blank line; the answer's head and body, or nothing if the
+    /// Sends the complete `request`. Returns the response's head and body, or `None` if the
     /// connection was closed.
     pub(super) async fn ask(&mut self, request: &str) -> Option<(String, String)> {
         self.0.write_all(request.as_bytes()).await.ok()?;
@@ -414,12 +414,12 @@ impl Client {
         }
     }
 
-    /// Sends bytes as they are.
+    /// Sends raw bytes.
     pub(super) async fn send(&mut self, bytes: &str) {
         self.0.write_all(bytes.as_bytes()).await.unwrap();
     }
 
-    /// What arrives until `end` was seen, or the connection ended.
+    /// Reads until the data ends with `end` or the connection closes.
     pub(super) async fn until(&mut self, end: &str) -> String {
         let mut seen = Vec::new();
         let mut buffer = [0; 4096];
@@ -433,7 +433,7 @@ impl Client {
         String::from_utf8_lossy(&seen).into_owned()
     }
 
-    /// Whether the other side ends the connection in time.
+    /// Returns whether the peer closes the connection within two seconds.
     pub(super) async fn ends(&mut self) -> bool {
         let mut buffer = [0; 4096];
         let reading = async { while let Ok(1..) = self.0.read(&mut buffer).await {} };
@@ -445,7 +445,7 @@ impl Client {
     }
 }
 
-/// Waits until `holds`.
+/// Waits until `holds` returns `true`.
 pub(super) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let holding = async {
         while !holds() {

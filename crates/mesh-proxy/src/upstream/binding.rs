@@ -1,7 +1,9 @@
-//! Connection-bound authentication: NTLM and Negotiate (RFC 4559) log in a connection, not a request.
+//! Connection-bound authentication. NTLM and Negotiate (RFC 4559) authenticate a connection, not a
+//! request.
 //!
-//! From its first such request on, a client connection has an id. Its requests stay with one endpoint,
-//! where they get application connections of their own, which close when the client's does.
+//! A client connection gets an id with its first such request. From then on its requests are pinned
+//! to one endpoint, where they use dedicated application connections that close when the client
+//! connection does.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -16,10 +18,10 @@ use mesh_telemetry::trace::Ids;
 use super::endpoints::Choice;
 use crate::http::headers::CONNECTION_ID;
 
-/// The most endpoints that one client connection stays with. The oldest is forgotten first.
+/// The maximum number of endpoints pinned to one client connection. The oldest is evicted first.
 const PINNED_MAX: usize = 64;
 
-/// Whether a request with `fields` logs in its connection.
+/// Returns whether a request with `fields` authenticates its connection.
 pub(crate) fn authenticates_connection(fields: &Fields) -> bool {
     fields.get_all(name::AUTHORIZATION).any(|value| {
         let scheme = value.trim_ascii().split(u8::is_ascii_whitespace).next().unwrap_or_default();
@@ -29,11 +31,11 @@ pub(crate) fn authenticates_connection(fields: &Fields) -> bool {
     })
 }
 
-/// The state of one client connection. It is empty until the client logs in.
+/// The binding state of one client connection. It is empty until the client authenticates.
 #[derive(Debug, Default)]
 pub(crate) struct Binding(OnceLock<Box<Bound>>);
 
-/// A client connection that has logged in.
+/// A client connection that has used connection-bound authentication.
 #[derive(Debug)]
 pub(crate) struct Bound {
     pub(crate) id: u128,
@@ -41,7 +43,8 @@ pub(crate) struct Bound {
 }
 
 impl Binding {
-    /// Marks a request with `fields` if its connection has logged in, now or before.
+    /// Adds the connection id to `fields` if this or an earlier request authenticated the
+    /// connection.
     pub(crate) fn mark(&self, fields: &mut Fields, ids: &Ids) -> Option<&Bound> {
         if authenticates_connection(fields) {
             self.0.get_or_init(|| Box::new(Bound { id: ids.unique(), pinned: Mutex::default() }));
@@ -58,7 +61,7 @@ impl Binding {
 }
 
 impl Bound {
-    /// The endpoint of `choice` that this connection used last, if it still takes calls.
+    /// Returns the endpoint of `choice` that this connection used last, if it is still usable.
     pub(crate) fn endpoint<'e>(&self, choice: &Choice<'e>) -> Option<&'e Endpoint> {
         let pinned = self.pinned.lock().unwrap_or_else(PoisonError::into_inner);
         let mut of_service =
@@ -70,7 +73,7 @@ impl Bound {
         })
     }
 
-    /// Notes that a request of this connection goes to `endpoint` of `service`.
+    /// Records that a request on this connection goes to `endpoint` of `service`.
     pub(crate) fn pin(&self, service: &ServiceName, endpoint: &Endpoint) {
         let mut pinned = self.pinned.lock().unwrap_or_else(PoisonError::into_inner);
         pinned.retain(|(of, used)| of != service || !is_same(used, endpoint));
@@ -80,7 +83,7 @@ impl Bound {
         pinned.push((service.clone(), endpoint.clone()));
     }
 
-    /// The endpoints that may hold application connections for this one.
+    /// Returns the endpoints that may hold application connections for this client connection.
     pub(crate) fn into_pinned(self) -> Vec<(ServiceName, Endpoint)> {
         self.pinned.into_inner().unwrap_or_else(PoisonError::into_inner)
     }

@@ -1,5 +1,5 @@
-//! What this process learned of endpoints, and the pick of one. *Ephemeral*: keyed beside the
-//! snapshot, kept over swaps, lost at restart without harm.
+//! Per-worker endpoint statistics and load balancing. The state is ephemeral: it is stored outside
+//! the snapshot, survives snapshot swaps, and can safely be lost on restart.
 
 mod group;
 mod load;
@@ -23,13 +23,13 @@ use mesh_traffic::balance::{locality, split_mix, unit};
 
 use super::resilience::GuardMetrics;
 
-/// How long an endpoint is left alone at most because it asked to be.
+/// The longest time that an endpoint is avoided at its own request.
 const LATER_MAX: Duration = Duration::from_secs(60);
 
-/// Which instance: unique in the mesh.
+/// Identifies an instance uniquely across the mesh.
 type Key = (ServiceName, NodeName, InstanceId);
 
-/// [`Key`], borrowed. It hashes alike.
+/// A borrowed `EndpointKey` with the same hash.
 #[derive(Hash)]
 struct KeyRef<'a>(&'a ServiceName, &'a NodeName, &'a InstanceId);
 
@@ -42,7 +42,7 @@ impl Equivalent<Key> for KeyRef<'_> {
 /// A service, or a subset of it.
 type GroupKey = (ServiceName, Option<SubsetName>);
 
-/// [`GroupKey`], borrowed. It hashes alike.
+/// A borrowed `GroupKey` with the same hash.
 #[derive(Hash)]
 struct GroupRef<'a>(&'a ServiceName, Option<&'a SubsetName>);
 
@@ -52,27 +52,27 @@ impl Equivalent<GroupKey> for GroupRef<'_> {
     }
 }
 
-/// Says which endpoints this host does not trust for now.
+/// A predicate that tells whether this host has currently ejected an endpoint.
 pub(crate) type Ejected<'a> = &'a dyn Fn(&Endpoint) -> bool;
 
-/// What an endpoint is picked from, and how.
+/// The candidates and settings for picking an endpoint.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Choice<'a> {
-    /// Of the service.
+    /// The service's endpoints.
     pub(crate) endpoints: &'a Arc<ServiceEndpoints>,
-    /// Of which only these may be picked.
+    /// If set, only endpoints in this subset may be picked.
     pub(crate) subset: Option<&'a SubsetName>,
-    /// By what.
+    /// The load balancing settings.
     pub(crate) balance: &'a Balance,
-    /// What calls that belong together share, for balancers that look at it.
+    /// The affinity key, for hash-based balancers.
     pub(crate) key: Option<u64>,
-    /// Whether these are addresses outside of the mesh.
+    /// Whether the endpoints are addresses of an external service.
     pub(crate) is_outside: bool,
 }
 
 impl<'a> Choice<'a> {
-    /// Among the endpoints of `service`, as `snapshot` says; `None` if it knows none. `routes` are
-    /// those of the service.
+    /// Creates the parameters for picking among the endpoints of `service`, whose routes are
+    /// `routes`. Returns `None` if `snapshot` has no endpoints entry for it.
     pub(crate) fn of(
         snapshot: &'a ProxySnapshot, (service, routes): (&ServiceName, Option<&'a ServiceRoutes>),
         subset: Option<&'a SubsetName>, key: Option<u64>,
@@ -81,40 +81,43 @@ impl<'a> Choice<'a> {
         Some(Self { endpoints, subset, balance: balance_of(routes), key, is_outside: false })
     }
 
-    /// The same among the addresses of a service outside of the mesh, if these are given.
+    /// Switches to the resolved addresses of an external service, if `found` is set.
     pub(crate) fn or_outside(self, found: Option<&'a Arc<ServiceEndpoints>>) -> Self {
         let endpoints = found.unwrap_or(self.endpoints);
         Self { endpoints, is_outside: found.is_some(), ..self }
     }
 
-    /// Whether `trusted` of `all` endpoints are so few that all are used.
+    /// Returns whether panic mode applies: `trusted` is such a small share of `all` that every
+    /// endpoint is used.
     fn panics(&self, trusted: usize, all: usize) -> bool {
-        // most addresses of a host may be out of reach for good, such as all of IPv6
+        // Most addresses of an external host may be permanently unreachable, for example all of its
+        // IPv6 addresses.
         let is_enough = self.is_outside && trusted > 0;
         !is_enough && locality::panics(trusted, all, self.balance.panic_percent)
     }
 }
 
-/// How callers choose among the endpoints of the service that has `routes`.
+/// Returns the load balancing settings in `routes`, or the default.
 pub(crate) fn balance_of(routes: Option<&ServiceRoutes>) -> &Balance {
     static USUAL: Balance = Balance::USUAL;
     routes.map_or(&USUAL, |routes| &routes.balance)
 }
 
-/// All endpoints in use by one worker.
+/// One worker's load balancer, with statistics for every endpoint that it uses.
 #[derive(Debug)]
 pub(crate) struct Endpoints {
     started: Instant,
-    /// When one was picked last: reading a clock takes as long as the rest of it.
+    /// The time of the last pick. It is cached because reading the clock costs as much as the rest
+    /// of a pick.
     picked_ns: AtomicU64,
     draws: AtomicU64,
-    /// Where this host stands.
+    /// This host's zone.
     zone: Option<ZoneName>,
     loads: RwLock<HashMap<Key, Arc<Load>>>,
     groups: RwLock<HashMap<GroupKey, Arc<Group>>>,
     /// Shared by all workers.
     tables: Arc<Tables>,
-    /// Until when any endpoint asked to be left alone.
+    /// The latest time until which any endpoint has asked callers to back off.
     later_ns: AtomicU64,
     metrics: GuardMetrics,
 }
@@ -122,7 +125,8 @@ pub(crate) struct Endpoints {
 impl Endpoints {
     pub(crate) fn new(zone: Option<ZoneName>, tables: Arc<Tables>, metrics: GuardMetrics) -> Self {
         let started = Instant::now();
-        // two processes should not draw alike: the address of a local is different with ASLR
+        // Seed each process differently. With ASLR, the address of a local variable varies between
+        // processes.
         let seed = std::ptr::from_ref(&started) as u64 ^ u64::from(std::process::id());
         Self {
             started,
@@ -137,19 +141,19 @@ impl Endpoints {
         }
     }
 
-    /// A number like random, for choices that need not be secret.
+    /// Returns a pseudo-random number. It is not cryptographically secure.
     pub(crate) fn draw(&self) -> u64 {
         split_mix(self.turn())
     }
 
-    /// The next multiple of the golden ratio.
+    /// Returns the next multiple of the golden ratio, in fixed point.
     fn turn(&self) -> u64 {
         self.draws.fetch_add(GOLDEN, Ordering::Relaxed)
     }
 
-    /// Picks one that was not `tried`, if possible on another host: healthy ones first, suspect ones if
-    /// there are none. Those
-    /// that are `ejected`, or asked to be left alone, are avoided unless that leaves too few.
+    /// Picks an endpoint that is not in `tried`, on another host if possible. Healthy endpoints are
+    /// preferred, then suspect ones. Endpoints that are `ejected` or have asked callers to back off
+    /// are avoided, unless too few would remain.
     pub(crate) fn pick<'a>(
         &self, choice: &Choice<'a>, tried: &[&Endpoint], ejected: Option<Ejected<'_>>,
     ) -> Option<&'a Endpoint> {
@@ -177,7 +181,8 @@ impl Endpoints {
                     let is_wanted = |at: &u32| all.get(group.place(*at)).is_some_and(wanted);
                     pool.iter().copied().filter(is_wanted).collect()
                 };
-                // it may be the host that fails, and not the instance
+                // Prefer another host, because the failure may be the host's and not the
+                // instance's.
                 let elsewhere = those(&|e| tried.iter().all(|tried| tried.node != e.node));
                 let others = || those(&|e| !tried.contains(&e));
                 pool = if elsewhere.is_empty() { others() } else { elsewhere }.into();
@@ -193,7 +198,8 @@ impl Endpoints {
         None
     }
 
-    /// Whether each endpoint that could be picked refused its last call a moment ago.
+    /// Returns whether every endpoint that could be picked has just refused its most recent
+    /// request.
     pub(crate) fn all_refuse(&self, choice: &Choice<'_>, ejected: Ejected<'_>) -> bool {
         let now_ns = self.now_ns();
         let group = self.group(choice, now_ns);
@@ -205,13 +211,14 @@ impl Endpoints {
         })
     }
 
-    /// Counts a call on `endpoint`, which was just picked, until the guard is done.
+    /// Counts a request as in flight on the just-picked `endpoint` until the returned guard is
+    /// dropped.
     pub(crate) fn begin(&self, service: &ServiceName, endpoint: &Endpoint) -> InFlight {
         let made_ns = self.picked_ns.load(Ordering::Relaxed);
         InFlight::new(self.load(service, endpoint), self.started, made_ns)
     }
 
-    /// The endpoint of `flight` asked to be left alone for `wait`. It is, if not for too long.
+    /// Avoids the endpoint of `flight` for `wait`, as it requested, capped at `LATER_MAX`.
     pub(crate) fn later(&self, flight: &InFlight, wait: Duration) {
         let wait = u64::try_from(wait.min(LATER_MAX).as_nanos()).unwrap_or(u64::MAX);
         let until = self.now_ns().saturating_add(wait);
@@ -219,16 +226,16 @@ impl Endpoints {
         self.later_ns.fetch_max(until, Ordering::Relaxed);
     }
 
-    /// Calls in flight on `endpoint` and its latency as it counts now, in nanoseconds; `None` if no
-    /// call went there yet.
+    /// Returns the number of requests in flight on `endpoint` and its current latency estimate in
+    /// nanoseconds, or `None` if it has not been used yet.
     pub(crate) fn seen(&self, service: &ServiceName, endpoint: &Endpoint) -> Option<(u32, f64)> {
         let known = KeyRef(service, &endpoint.node, &endpoint.instance);
         let loads = self.loads.read().unwrap_or_else(PoisonError::into_inner);
         loads.get(&known).map(|load| load.figures(self.now_ns()))
     }
 
-    /// The part of its weight that counts for `endpoint` now: less than 1 in a slow start. Where several
-    /// subsets have it, the least that it gets in one.
+    /// Returns the fraction of its weight that `endpoint` currently gets, which is less than 1
+    /// during slow start. If it is in several subsets, returns the smallest fraction.
     pub(crate) fn part(
         &self, service: &ServiceName, endpoint: &Endpoint, balance: &Balance,
     ) -> f64 {
@@ -245,14 +252,14 @@ impl Endpoints {
             .fold(1.0, f64::min)
     }
 
-    /// For how many more milliseconds `endpoint` is left alone, as it asked.
+    /// Returns the remaining milliseconds of the backoff that `endpoint` requested.
     pub(crate) fn later_ms(&self, service: &ServiceName, endpoint: &Endpoint) -> Option<u64> {
         let known = KeyRef(service, &endpoint.node, &endpoint.instance);
         let loads = self.loads.read().unwrap_or_else(PoisonError::into_inner);
         loads.get(&known)?.later(self.now_ns()).map(|left| left.div_ceil(1_000_000))
     }
 
-    /// Forgets endpoints that no snapshot names any more.
+    /// Forgets endpoints that are no longer in the snapshot.
     pub(crate) fn reconcile(&self, snapshot: &ProxySnapshot) {
         let all = snapshot.endpoints.values();
         let known: HashSet<_> = all
@@ -267,8 +274,8 @@ impl Endpoints {
         groups.retain(|(service, _), _| snapshot.endpoints.contains_key(service));
     }
 
-    /// Gives back what was made for services that nobody called for `idle`, and what was learned of
-    /// addresses that names outside of the mesh, as `snapshot` has it, lead to no more.
+    /// Frees the groups of services that have not been called for `idle`, and the statistics of
+    /// addresses that the external services in `snapshot` no longer resolve to.
     pub(crate) fn prune(&self, idle: Duration, snapshot: &ProxySnapshot) {
         let idle = u64::try_from(idle.as_nanos()).unwrap_or(u64::MAX);
         let since = self.now_ns().saturating_sub(idle);
@@ -281,7 +288,8 @@ impl Endpoints {
         });
     }
 
-    /// Those that `choice` is among, made anew when the snapshot has others.
+    /// Returns the endpoint group for `choice`, rebuilding it if the snapshot's endpoints have
+    /// changed.
     fn group(&self, choice: &Choice<'_>, now_ns: u64) -> Arc<Group> {
         let service = &choice.endpoints.service;
         let groups = self.groups.read().unwrap_or_else(PoisonError::into_inner);
@@ -293,10 +301,10 @@ impl Endpoints {
         }
         let load = |endpoint: &Endpoint| self.load(service, endpoint);
         let group = Group::new(choice, self.zone.as_ref(), load, now_ns);
-        // before the last one goes, for it may hold the same tables
+        // Do this before the old group is dropped, because it may hold the same tables.
         known.iter().for_each(|known| group.take_over(known, &self.tables));
         let group = Arc::new(group);
-        // a call that began by an older snapshot does not put it back
+        // A request that started with an older snapshot must not overwrite a newer group.
         if known.is_none_or(|known| !known.is_newer(choice.endpoints)) {
             let key = (service.clone(), choice.subset.cloned());
             let mut groups = self.groups.write().unwrap_or_else(PoisonError::into_inner);

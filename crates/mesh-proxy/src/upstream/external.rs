@@ -1,5 +1,5 @@
-//! Connections to services outside of the mesh: hosts are verified, and told nothing of the mesh.
-//! Whether a call may go there was decided before, as at any callee, and its caller chose the
+//! Connections to external services. Their hosts are verified, and learn nothing about the mesh.
+//! Requests have already been authorized as for any callee, and the outbound side has chosen the
 //! address.
 
 mod resolver;
@@ -28,20 +28,20 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
 
-/// A connection to an application of this host, or to a host outside.
+/// A connection to a local application or an external host.
 #[derive(Debug)]
 pub(crate) enum Wire {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),
 }
 
-/// What one worker has open to services outside.
+/// One worker's connection pools for external services.
 #[derive(Debug, Default)]
 pub(crate) struct Outsides(Mutex<HashMap<ServiceName, Arc<Clients>>>);
 
 #[derive(Debug)]
 pub(crate) struct Clients {
-    /// What policy said when they were made: connections made by other words are not used.
+    /// The settings that the pools were created with. They are not reused once the settings change.
     hosts: Vec<OutsideHost>,
     tls: Option<OutsideTls>,
     pub(crate) http1: Arc<http1::Client<Wire>>,
@@ -75,7 +75,7 @@ impl Outsides {
         }
     }
 
-    /// Closes what is idle, and forgets services that are not outside any more.
+    /// Closes idle connections, and forgets services that are no longer external.
     pub(crate) fn prune(&self, snapshot: &ProxySnapshot) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|service, clients| {

@@ -1,9 +1,10 @@
-//! Links to other agents: by source identity, destination identity, agent and worker.
+//! The pool of links to other agents, keyed by source identity, destination identity, agent address
+//! and worker.
 //!
-//! A call takes a link that is there, of another worker if its own has none, and only else waits
-//! for a handshake ([`wait`]). Links are made ahead where calls are to be expected ([`warm`]), replaced
-//! before their certificates end ([`life`]), doubled while one is crowded ([`choose`]), and closed
-//! when nobody uses them or others need their place ([`slots`]).
+//! A request uses an existing link, borrowing one from another worker if its own has none, and only
+//! waits for a handshake as a last resort. Links are opened in advance where requests are expected,
+//! and replaced before their certificates expire. A second link is added while the first is
+//! saturated. Links are closed when they are idle or when the pool needs their slot.
 
 mod choose;
 mod connect;
@@ -42,46 +43,46 @@ use crate::connection::tracker::Connections;
 use crate::error::Refusal;
 use crate::state::identities::Identities;
 
-/// How long what was sent to another agent may stay unacknowledged.
+/// How long data sent to another agent may stay unacknowledged.
 pub(crate) const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);
 
-/// After how long a silence a client that is no agent is asked whether it is still there, ...
+/// The TCP keepalive idle time for clients without an agent.
 const CLIENT_SILENCE: Duration = Duration::from_secs(60);
 
-/// ... how often again, ...
+/// The interval between those keepalive probes.
 const CLIENT_ASKED_EVERY: Duration = Duration::from_secs(10);
 
-/// ... and how often at all.
+/// The number of those keepalive probes.
 const CLIENT_ASKED: u32 = 6;
 
-/// Links kept at most, by all workers together; beyond it idle ones are closed.
+/// Maximum number of pooled links across all workers. Beyond it, idle ones are closed.
 const LINKS_MAX: usize = 4_096;
 
-/// A link takes new calls for no longer.
+/// The age after which a link accepts no new requests.
 const LINK_AGE_MAX: Duration = Duration::from_secs(6 * 3600);
 
-/// A link that nobody used for this long is closed.
+/// The idle timeout of a link.
 const LINK_IDLE: Duration = Duration::from_secs(600);
 
-/// A connection speaks for exactly one source and one destination.
+/// The pool key. A link serves exactly one source identity and one destination identity.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct LinkKey {
-    /// Whose certificate is shown.
+    /// The identity whose certificate this side presents.
     pub(crate) source: SpiffeId,
-    /// Who must answer.
+    /// The identity that the peer must present.
     pub(crate) destination: SpiffeId,
-    /// The other agent.
+    /// The address of the other agent.
     pub(crate) address: SocketAddr,
 }
 
-/// What bounds the links of a host.
+/// The limits on a host's links.
 #[derive(Clone, Copy, Debug)]
 pub struct LinkLimits {
-    /// Open at most, by all workers together; beyond it idle ones are closed.
+    /// The maximum number of open links across all workers. Beyond it, idle links are closed.
     pub max: usize,
-    /// A link takes new calls for no longer.
+    /// The maximum age at which a link accepts new requests.
     pub age: Duration,
-    /// One that nobody used for this long is closed.
+    /// A link that is unused for this long is closed.
     pub idle: Duration,
 }
 
@@ -91,7 +92,7 @@ impl Default for LinkLimits {
     }
 }
 
-/// The links of one worker.
+/// One worker's handle to the link pool.
 #[derive(Debug)]
 pub(crate) struct Links {
     pub(crate) host: Arc<Host>,
@@ -108,13 +109,13 @@ pub(crate) struct Links {
 }
 
 impl Links {
-    /// Tells every link to finish what it has and close, those too that are made later.
+    /// Tells every link to finish its streams and close, including links that are opened later.
     pub(crate) fn close_gracefully(&self) {
         self.host.stop();
         self.host.retire_all(self.here, Retired::Stopped, |_, _| true);
     }
 
-    /// Closes idle links to where none of `wanted` is any more.
+    /// Closes idle links to addresses that are not in `wanted`.
     pub(crate) fn reconcile(&self, wanted: &HashSet<SocketAddr>) {
         self.host.retire_all(self.here, Retired::Unwanted, |key, kept| {
             !wanted.contains(&key.address) && kept.link.load().streams == 0
@@ -122,8 +123,8 @@ impl Links {
         self.host.forget(self.here, wanted);
     }
 
-    /// The callee's side of a link whose certificates last for `left`: tells the client to take
-    /// another one in time, and resolves when the link must end.
+    /// Manages the server side of a link whose certificates expire in `left`. Tells the client in
+    /// good time to switch to another link, and completes when this one must close.
     pub(crate) async fn outlive(&self, link: &LinkServer, left: Duration) {
         let now = mesh_net::clock::now();
         let end = now.plus(u64::try_from(left.as_millis()).unwrap_or(u64::MAX));
@@ -139,8 +140,8 @@ impl Links {
         }
     }
 
-    /// An open link for `key`, shown by `svid`, and whether it was waited for: it is made now if there is
-    /// none, `within` this time.
+    /// Returns an open link for `key`, authenticated with `svid`, and whether the caller had to
+    /// wait for it. If there is none, opens one `within` the given time.
     pub(crate) async fn link(
         self: &Arc<Self>, key: &LinkKey, svid: &Arc<SvidSource>, within: Duration,
     ) -> Result<(LinkClient, bool), Refusal> {
@@ -154,12 +155,12 @@ impl Links {
             }
             Found::Nothing => {}
         }
-        // boxed, for most calls find one
+        // Boxed, because most requests find an open link.
         let made = Box::pin(self.link_made(key, svid, &slot, within)).await;
         made.map(|link| (link, true))
     }
 
-    /// Borrows a link of another worker, or waits for one that is made.
+    /// Borrows a link from another worker, or waits for a new one.
     async fn link_made(
         self: &Arc<Self>, key: &LinkKey, svid: &Arc<SvidSource>, slot: &Arc<Slot>, within: Duration,
     ) -> Result<LinkClient, Refusal> {
@@ -190,8 +191,8 @@ impl Links {
         timeout(within, linked).await.map_err(timed_out)?
     }
 
-    /// Makes a link that no call waits for, unless one is under way or has just failed. `place` is
-    /// held meanwhile.
+    /// Opens a link in the background, unless an attempt is in progress or has just failed. The
+    /// permit `place` is held meanwhile.
     fn make_aside(
         self: &Arc<Self>, key: &LinkKey, svid: &Arc<SvidSource>, slot: &Arc<Slot>, why: Made,
         place: Option<OwnedSemaphorePermit>,
@@ -205,7 +206,7 @@ impl Links {
         self.runtime.spawn(async move {
             let making = async {
                 let _turn = slot.connecting.lock().await;
-                // a call may have made it meanwhile
+                // A request may have opened one in the meantime.
                 let enough = if matches!(why, Made::Beside(_)) { LINKS_PER_KEY_MAX } else { 1 };
                 if slot.lasting() >= enough {
                     return true;
@@ -225,16 +226,17 @@ impl Links {
     }
 }
 
-/// Sets up a socket between agents. One that the network has lost is given up soon: its kernel
-/// would try ever more rarely, and calls on it wait long after the network is back.
+/// Configures a socket between agents so that a lost connection is abandoned quickly. Otherwise the
+/// kernel would retransmit at ever longer intervals, and requests would keep waiting long after the
+/// network has recovered.
 pub(crate) fn prepare(tcp: &TcpStream) -> std::io::Result<()> {
     tcp.set_nodelay(true)?;
     let limit = u32::try_from(UNACKNOWLEDGED_MAX.as_millis()).unwrap_or(u32::MAX);
     Ok(sockopt::set_tcp_user_timeout(tcp, limit)?)
 }
 
-/// Sets up a socket that [`prepare`] did for who turned out to be no agent: it may take as little as
-/// it likes for as long as it likes, but not be gone.
+/// Reconfigures a socket from `configure_link_socket` for a peer that is not an agent. Such a
+/// client may read as slowly as it likes, but must answer keepalive probes.
 pub(crate) fn be_patient(tcp: &TcpStream) -> std::io::Result<()> {
     sockopt::set_tcp_user_timeout(tcp, 0)?;
     sockopt::set_tcp_keepidle(tcp, CLIENT_SILENCE)?;
@@ -243,7 +245,7 @@ pub(crate) fn be_patient(tcp: &TcpStream) -> std::io::Result<()> {
     Ok(sockopt::set_socket_keepalive(tcp, true)?)
 }
 
-/// How long until `end`; nothing if it has passed.
+/// Returns the time until `end`, or zero if it has passed.
 pub(crate) fn remaining(end: UnixMillis) -> Duration {
     Duration::from_millis(end.since(mesh_net::clock::now()))
 }

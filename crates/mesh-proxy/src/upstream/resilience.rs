@@ -1,8 +1,9 @@
-//! What all workers together know of services that policy guards: how much is asked of them at
-//! once, how they fare, and which of their endpoints are left out. *Ephemeral.*
+//! Per-service resilience state, shared by all workers: concurrency limits, circuit breakers, retry
+//! budgets and outlier ejection. The state is ephemeral.
 //!
-//! Workers count in atomics; one task ([`keep`]) looks at the counts, decides by the pure rules of
-//! [`crate::traffic`] and says what holds. Of services that policy does not guard nothing is kept.
+//! Workers only update atomic counters. A single evaluator task reads them, applies the pure
+//! traffic rules and publishes the results. Nothing is stored for services that have no resilience
+//! policy.
 
 mod concurrency;
 mod evaluator;
@@ -32,34 +33,34 @@ use tokio::sync::Notify;
 use super::endpoints::{Choice, Ejected};
 use super::external::Names;
 
-/// How often the counts of guarded services are looked at ...
+/// How often the counters of services with resilience settings are evaluated.
 pub(crate) const GUARD_LOOK: Duration = Duration::from_millis(100);
 
-/// The guarded services of this host.
+/// The resilience state of every service that this host tracks.
 #[derive(Debug)]
 pub(crate) struct Guards {
     services: RwLock<HashMap<ServiceName, Arc<Guard>>>,
-    /// Endpoints that are left out, of all services.
+    /// The number of ejected endpoints across all services.
     out: AtomicUsize,
-    /// Something was seen that may change what holds.
+    /// Wakes the evaluator when an event may change its decisions.
     seen: Arc<Notify>,
     started: Instant,
-    /// Where services outside of the mesh are.
+    /// The resolved addresses of external services.
     names: Arc<Names>,
     pub(crate) metrics: GuardMetrics,
 }
 
-/// One of them.
+/// The resilience state of one service.
 #[derive(Debug)]
 pub(crate) struct Guard {
-    /// What may be spent on its retries.
+    /// The retry budget.
     pub(crate) budget: Budget,
     places: Places,
     endpoints: RwLock<HashMap<Key, Arc<Watched>>>,
-    /// How many of them are left out.
+    /// The number of ejected endpoints.
     out: AtomicUsize,
     seen: Arc<Notify>,
-    /// Of the keeper alone.
+    /// Only updated by the evaluator.
     learned: Mutex<Learned>,
 }
 
@@ -67,14 +68,15 @@ pub(crate) struct Guard {
 struct Learned {
     breaker: Breaker,
     limit: Limit,
-    /// What was seen since the limit's last step.
+    /// The observations since the adaptive limit's last step.
     sample: Sample,
-    /// When its next step is due.
+    /// When the adaptive limit's next step is due.
     step_ms: u64,
 }
 
 impl Learned {
-    /// Adds what was seen. The limit goes a step at a time, however often somebody looks.
+    /// Adds a sample. The adaptive limit takes at most one step per interval, however often the
+    /// evaluator runs.
     fn add(&mut self, sample: Sample, now_ms: u64) {
         self.sample = self.sample.and(sample);
         if now_ms >= self.step_ms {
@@ -84,10 +86,10 @@ impl Learned {
     }
 }
 
-/// Which instance of a service.
+/// Identifies an instance within a service.
 type Key = (NodeName, InstanceId);
 
-/// [`Key`], borrowed. It hashes alike.
+/// A borrowed `InstanceKey` with the same hash.
 #[derive(Hash)]
 struct KeyRef<'a>(&'a NodeName, &'a InstanceId);
 
@@ -109,14 +111,15 @@ impl Guards {
         })
     }
 
-    /// Whether calls of `service` should go to another endpoint than this one, if there is any.
+    /// Returns whether `endpoint` of `service` is ejected, so that requests should go elsewhere if
+    /// possible.
     fn ejected(&self, service: &ServiceName, endpoint: &Endpoint) -> bool {
         let services = self.services.read().unwrap_or_else(PoisonError::into_inner);
         let guard = services.get(service);
         guard.and_then(|guard| guard.known(endpoint)).is_some_and(|watched| watched.is_out())
     }
 
-    /// For how many more milliseconds an endpoint is left out, and for what.
+    /// Returns the remaining milliseconds and the reason of an endpoint's ejection.
     pub(crate) fn out(
         &self, service: &ServiceName, endpoint: &Endpoint,
     ) -> Option<(u64, Option<Fault>)> {
@@ -125,12 +128,13 @@ impl Guards {
         Some((until_ms.saturating_sub(self.now_ms()), fault))
     }
 
-    /// What is asked of the service with `routes`; `None` if policy does not count that.
+    /// Returns the circuit breaker status of the service with `routes`, or `None` if policy sets no
+    /// concurrency limit.
     pub(crate) fn circuit(&self, routes: &ServiceRoutes) -> Option<SeenCircuit> {
         let services = self.services.read().unwrap_or_else(PoisonError::into_inner);
         let known = services.get(&routes.service).cloned();
         drop(services);
-        // of one that nobody called the usual holds
+        // A service that has not been called yet has the default state.
         let guard = known.unwrap_or_else(|| Arc::new(Guard::new(Arc::default())));
         let protocol = routes.protocol.unwrap_or_default();
         let (under_way, most) = guard.under_way(&routes.resilience, protocol)?;
@@ -145,18 +149,19 @@ impl Guards {
         Some(SeenCircuit { service: routes.service.clone(), state, open_ms, under_way, most })
     }
 
-    /// Retries that may be sent to `service` now; `None` if nothing was sent to it yet.
+    /// Returns how many retries the budget of `service` currently allows, or `None` if it has not
+    /// been called yet.
     pub(crate) fn retries_left(&self, service: &ServiceName) -> Option<u32> {
         let services = self.services.read().unwrap_or_else(PoisonError::into_inner);
         services.get(service).map(|guard| guard.budget.left())
     }
 
-    /// Whether any endpoint of any service is left out.
+    /// Returns whether any endpoint of any service is ejected.
     fn ejects(&self) -> bool {
         self.out.load(Ordering::Relaxed) > 0
     }
 
-    /// What is known of `service`, from now on if nothing was.
+    /// Returns the state of `service`, creating it if necessary.
     pub(crate) fn of(&self, service: &ServiceName) -> Arc<Guard> {
         let services = self.services.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(guard) = services.get(service) {
@@ -187,12 +192,12 @@ impl Guard {
         }
     }
 
-    /// Whether any of its endpoints is left out.
+    /// Returns whether any of the service's endpoints is ejected.
     pub(crate) fn ejects(&self) -> bool {
         self.out.load(Ordering::Relaxed) > 0
     }
 
-    /// A call to `endpoint` begins, of which it will be told how it ended.
+    /// Starts an attempt on `endpoint`, whose outcome feeds outlier detection.
     pub(crate) fn begin(&self, endpoint: &Endpoint, policy: Outlier) -> Attempt {
         let watched = self.known(endpoint).unwrap_or_else(|| {
             let mut all = self.endpoints.write().unwrap_or_else(PoisonError::into_inner);

@@ -1,37 +1,39 @@
-//! What a worker keeps for the routes that do more than send. *Ephemeral*.
+//! Per-worker state for route actions: sampling counters and mirror permits. The state is
+//! ephemeral.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use mesh_traffic::low_discrepancy::{Draw, even};
 
-/// Copies of calls on their way at one worker.
+/// Maximum mirrored requests in flight per worker.
 const MIRRORS_MAX: usize = 128;
 
-/// Whose turn it is, and how many copies are on their way.
+/// One worker's sampling counters and number of mirrored requests in flight.
 #[derive(Debug, Default)]
 pub(crate) struct Tally {
-    /// By what is drawn for: a call that fails is not copied, and must not take a turn from those that are.
+    /// One counter per kind of draw. An aborted request is not mirrored, so it must not consume a
+    /// draw from those that are.
     turns: [AtomicU64; 5],
     copies: Arc<AtomicUsize>,
 }
 
-/// The place of one copy, until dropped.
+/// The permit for one mirrored request, released on drop.
 #[derive(Debug)]
 pub(crate) struct Place(Arc<AtomicUsize>);
 
 impl Tally {
-    /// Begins anywhere, so that workers do not all do the same to their first calls.
+    /// Starts the counters at `seed`, so that workers do not all treat their first requests alike.
     pub(crate) fn new(seed: u64) -> Self {
         Self { turns: [(); 5].map(|()| AtomicU64::new(seed)), copies: Arc::default() }
     }
 
-    /// The next draw of its kind, out of all of `u64`.
+    /// Returns the next draw of kind `of`, spread over the whole range of `u64`.
     pub(crate) fn draw(&self, of: Draw) -> u64 {
         even(self.turns[of as usize].fetch_add(1, Ordering::Relaxed), of)
     }
 
-    /// A place for a copy, if there is one.
+    /// Returns a permit for a mirrored request, unless the limit is reached.
     pub(crate) fn place(&self) -> Option<Place> {
         let place = Place(Arc::clone(&self.copies));
         let taken = self.copies.fetch_add(1, Ordering::Relaxed);
@@ -53,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_are_exact_though_one_keeps_calls_from_the_other() {
+    fn percentages_are_exact_when_aborts_skip_mirroring() {
         let tally = Tally::new(7);
         let percent = |text: &str| text.parse::<Percent>().unwrap();
         let takes = |of, share: &str| percent(share).takes(tally.draw(of));
@@ -72,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_are_bounded_and_places_come_back() {
+    fn mirror_permits_are_limited_and_released() {
         let tally = Tally::default();
         let places: Vec<_> = (0..MIRRORS_MAX).map(|_| tally.place()).collect();
         assert!(places.iter().all(Option::is_some) && tally.place().is_none());

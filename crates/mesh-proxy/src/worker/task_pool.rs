@@ -1,5 +1,5 @@
-//! [`Hands`]: tasks that serve streams, one after the other. A call costs neither a new task nor the
-//! memory of one, as long as there are as many calls as a moment ago.
+//! A pool of reusable tasks that serve inbound streams one after another. Under steady load, a
+//! request needs neither a new task nor its allocation.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,7 +10,7 @@ use mesh_link::Incoming;
 
 use crate::connection::peer::Peer;
 
-/// Tasks of a worker that wait for a stream to serve; beyond it they end.
+/// Maximum number of idle stream handler tasks per worker. Further ones exit.
 const HANDS_MAX: usize = 1_024;
 
 /// A stream to serve.
@@ -21,19 +21,19 @@ pub(crate) struct Job {
     pub(crate) service: ServiceName,
 }
 
-/// The tasks of a worker that wait for a stream.
+/// A worker's idle stream-handler tasks.
 #[derive(Debug, Default)]
 pub(crate) struct Hands(Mutex<Idle>);
 
 #[derive(Debug, Default)]
 struct Idle {
-    /// The last one to have become idle is the next one to work.
+    /// A stack: the task that became idle last gets the next job.
     hands: Vec<Arc<Hand>>,
-    /// The least number of them since the last look.
+    /// The smallest number of idle tasks since the last prune.
     least: usize,
 }
 
-/// One task, while it waits.
+/// A handle to one idle task.
 #[derive(Debug, Default)]
 pub(crate) struct Hand(Mutex<Orders>);
 
@@ -45,11 +45,11 @@ pub(crate) struct Orders {
 }
 
 impl Hands {
-    /// Ends the tasks that found nothing to do since the last time.
+    /// Stops the tasks that have been idle since the last prune.
     pub(crate) fn prune(&self) {
         let mut idle = self.lock();
         let spare = idle.least.min(idle.hands.len());
-        // those at the bottom rest the longest
+        // The tasks at the bottom of the stack have been idle the longest.
         for hand in idle.hands.drain(..spare) {
             hand.order(|orders| orders.leave = true);
         }
@@ -64,7 +64,7 @@ impl Hands {
         hand
     }
 
-    /// Whether there was room for one more that waits.
+    /// Adds an idle task. Returns `false` if the pool is full.
     fn put(&self, hand: &Arc<Hand>) -> bool {
         let mut idle = self.lock();
         let room = idle.hands.len() < HANDS_MAX;
@@ -88,7 +88,7 @@ impl Hand {
         }
     }
 
-    /// The next stream; none if it is to leave.
+    /// Waits for the next stream. Returns `None` if the task should exit.
     async fn next(&self) -> Option<Job> {
         poll_fn(|cx| {
             let mut orders = self.lock();

@@ -13,10 +13,10 @@ pub(crate) struct Thread {
     stop: CancellationToken,
 }
 
-/// Starts worker `number`; its runtime is driven until [`Thread::stop`].
+/// Starts worker `number`. Its runtime runs until `WorkerThread::stop`.
 ///
 /// # Errors
-/// If the kernel gives no thread or no epoll.
+/// Fails if the thread or the epoll instance cannot be created.
 pub(crate) fn start(number: usize) -> io::Result<(Thread, Handle)> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let handle = runtime.handle().clone();
@@ -29,10 +29,11 @@ pub(crate) fn start(number: usize) -> io::Result<(Thread, Handle)> {
 }
 
 impl Thread {
-    /// Ends the worker's runtime, and every task on it. Blocks until that is done.
+    /// Shuts down the worker's runtime and all of its tasks, and blocks until that is done.
     pub(crate) fn stop(self) {
         self.stop.cancel();
-        // a panic of a task is the task's; the thread itself does nothing that could
+        // Task panics are caught by the runtime, and the thread itself does nothing that could
+        // panic.
         let _ = self.thread.join();
     }
 }

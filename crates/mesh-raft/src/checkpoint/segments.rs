@@ -1,5 +1,5 @@
-//! What of a state is only ever added to, the audit logs and the versions of policy, in files of its
-//! own: a checkpoint takes over those that are still the same instead of writing them again.
+//! Stores the append-only parts of the state, the audit logs and the policy versions, in separate
+//! files. A checkpoint reuses the unchanged files instead of writing them again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,10 +11,10 @@ use serde::Serialize;
 
 use crate::codec::{self, CodecError};
 
-/// A file's name and content.
+/// The name and content of a segment file.
 pub(super) type Segment = (String, Vec<u8>);
 
-/// `state` without what is in its segments, and these.
+/// Splits `state` into the state without its histories, and the segments that hold them.
 pub(super) fn split(state: &MeshState) -> Result<(MeshState, Vec<Segment>), CodecError> {
     let mut rest = state.clone();
     let versions = std::mem::take(&mut rest.policy.versions);
@@ -27,7 +27,7 @@ pub(super) fn split(state: &MeshState) -> Result<(MeshState, Vec<Segment>), Code
     Ok((rest, segments))
 }
 
-/// Puts the segment `name` back into `state`.
+/// Merges the segment `name` back into `state`.
 pub(super) fn join(state: &mut MeshState, name: &str, bytes: &[u8]) -> Result<(), JoinError> {
     if name.starts_with(VERSIONS) {
         let versions: BTreeMap<u64, PolicyVersion> = codec::decode(bytes)?;
@@ -46,15 +46,15 @@ pub(super) fn join(state: &mut MeshState, name: &str, bytes: &[u8]) -> Result<()
 /// Why a segment does not fit its state.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum JoinError {
-    /// Nothing in the state takes it.
+    /// The state has no history that the segment belongs to.
     #[error("it belongs to nothing in the state")]
     Stray,
-    /// Not understood.
+    /// The segment cannot be decoded.
     #[error(transparent)]
     Content(#[from] CodecError),
 }
 
-/// The entries of `all` by `each` numbers, so that one that is full stays as it is.
+/// Groups the entries of `all` into ranges of `each` numbers, so that a full segment never changes.
 fn segments<T: Serialize>(
     kind: &str, each: u64, all: &OrdMap<u64, Arc<T>>,
 ) -> Result<Vec<Segment>, CodecError> {

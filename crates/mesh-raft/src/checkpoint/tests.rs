@@ -41,7 +41,7 @@ fn names(root: &Path) -> Vec<String> {
 }
 
 #[test]
-fn the_newest_two_are_kept_and_the_newest_is_read() {
+fn newest_two_are_kept_and_newest_is_read() {
     let root = TempDir::new().unwrap();
     assert!(newest(root.path(), None).unwrap().is_none());
     for index in [8, 9, 10, 10] {
@@ -63,12 +63,12 @@ fn leftovers_of_a_crash_are_removed() {
     assert_eq!(names(root.path()), ["1-3"]);
 }
 
-/// On a full disk the log needs the room that it would take.
+/// On a full disk, the log needs the space that it would occupy.
 #[test]
-fn what_cannot_be_finished_is_not_left_there() {
+fn failed_checkpoint_leaves_no_files() {
     let root = TempDir::new().unwrap();
     write(root.path(), &checkpoint(1)).unwrap();
-    // it is written whole, and cannot be put in its place
+    // The checkpoint is written completely, but cannot be renamed into place.
     std::os::unix::fs::symlink("nowhere", root.path().join("2-3")).unwrap();
     let error = write(root.path(), &checkpoint(2)).unwrap_err();
     assert!(matches!(error, CheckpointError::Io { op: "rename", .. }), "{error:?}");
@@ -76,7 +76,7 @@ fn what_cannot_be_finished_is_not_left_there() {
 }
 
 #[test]
-fn leftovers_go_before_the_log_opens_unless_somebody_has_it() {
+fn leftovers_are_removed_unless_the_log_is_locked() {
     let dir = TempDir::new().unwrap();
     sweep(dir.path(), &RealVfs).unwrap();
     let (log, left) = (dir.path().join(LOG), dir.path().join(DIR).join("2-3.tmp"));
@@ -91,7 +91,7 @@ fn leftovers_go_before_the_log_opens_unless_somebody_has_it() {
 }
 
 #[test]
-fn any_flipped_byte_is_found_and_the_older_one_used() {
+fn corrupt_checkpoint_falls_back_to_older_one() {
     let root = TempDir::new().unwrap();
     for file in [MANIFEST, STATE] {
         let len = {
@@ -113,13 +113,13 @@ fn any_flipped_byte_is_found_and_the_older_one_used() {
     assert_eq!(names(root.path()), ["1-3", "last.corrupt"]);
 }
 
-/// A server whose state had outgrown backups could not start again.
+/// Otherwise a server whose state exceeds the backup size limit could not start again.
 #[test]
-fn a_file_is_read_back_however_large_it_is() {
+fn file_above_backup_limit_is_read_back() {
     let root = TempDir::new().unwrap();
     let path = root.path().join(STATE);
     let bytes = mesh_core::limits::RESTORE_BYTES_MAX as u64 + 1;
-    // one hole, which takes no room on the disk
+    // A sparse file takes no disk space.
     File::create(&path).unwrap().set_len(bytes).unwrap();
     let entry = FileEntry { name: STATE.to_owned(), bytes, sha256: String::new() };
     let error = read_checked(&path, &entry).unwrap_err().to_string();
@@ -127,7 +127,7 @@ fn a_file_is_read_back_however_large_it_is() {
 }
 
 #[test]
-fn the_size_of_the_newest_is_known() {
+fn size_of_newest_checkpoint_is_reported() {
     let root = TempDir::new().unwrap();
     assert_eq!(bytes(root.path()).unwrap(), 0);
     write(root.path(), &checkpoint(1)).unwrap();
@@ -137,7 +137,7 @@ fn the_size_of_the_newest_is_known() {
 }
 
 #[test]
-fn a_hole_between_checkpoint_and_log_is_refused() {
+fn gap_between_checkpoint_and_log_is_rejected() {
     let root = TempDir::new().unwrap();
     let error = newest(root.path(), Some(4)).unwrap_err();
     assert!(matches!(error, CheckpointError::NotCovered { purged: 4, newest: None, .. }));

@@ -1,19 +1,20 @@
-//! [`Chunks`]: memory for entries, which are kept for long and dropped together.
+//! An arena for log entries, which are long-lived and freed together.
 //!
-//! Taken one by one they would lie among all that a write frees at once, and leave the allocator
-//! pages with a few free places each, none of them in a cache.
+//! Allocated individually, they would be interleaved with the short-lived allocations of each
+//! write. That would leave the allocator with many pages that each have a few free slots and are
+//! not in the CPU cache.
 
 use bytes::{Bytes, BytesMut};
 
-/// Bytes of one piece of memory in which the log's small entries lie.
+/// The size of one memory chunk that holds small log entries.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// What is left of the chunk that is being filled. A chunk is freed with its last entry.
+/// The remainder of the chunk being filled. A chunk is freed with its last entry.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Chunks(BytesMut);
 
 impl Chunks {
-    /// A copy of `body`. At most an eighth of a chunk stays unused.
+    /// Copies `body` into the arena. At most an eighth of a chunk is left unused.
     pub(super) fn keep(&mut self, body: &[u8]) -> Bytes {
         if body.len() > CHUNK_BYTES / 8 {
             return Bytes::copy_from_slice(body);
@@ -31,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_bodies_lie_side_by_side_and_stay_as_they_were() {
+    fn small_bodies_are_contiguous_and_unchanged() {
         let mut chunks = Chunks::default();
         let lens = [600, CHUNK_BYTES, 700].into_iter().chain([CHUNK_BYTES / 8; 20]);
         let bodies: Vec<Vec<u8>> = lens.zip(0..).map(|(len, byte)| vec![byte; len]).collect();

@@ -1,16 +1,17 @@
-//! [`Recent`]: the last entries of the log as they were before they were encoded.
+//! A cache of the most recent log entries in decoded form.
 //!
-//! Each is read again within moments, to be applied and once for every follower. State kind: *derived*.
+//! Each entry is read again almost immediately, once to apply it and once per follower. State kind:
+//! *derived*.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-/// The last entries that are kept as they were before they were encoded, and their bytes in the log.
+/// The number of recent entries cached in decoded form, and their total size in the log.
 const RECENT_MAX: usize = 1_024;
 const RECENT_BYTES_MAX: usize = 2 << 20;
 
-/// Entries of consecutive indices, each with its bytes in the log.
+/// Entries with consecutive indices, each with its encoded bytes in the log.
 #[derive(Debug)]
 pub(super) struct Recent<T> {
     first: u64,
@@ -25,7 +26,7 @@ impl<T> Default for Recent<T> {
 }
 
 impl<T> Recent<T> {
-    /// Keeps `entry`, of which `body` was made; the oldest go.
+    /// Caches `entry`, which `body` encodes, and evicts the oldest entries.
     pub(super) fn put(&mut self, index: u64, body: &Bytes, entry: T) {
         if self.first.checked_add(self.entries.len() as u64) != Some(index) {
             *self = Self { first: index, ..Self::default() };
@@ -38,8 +39,8 @@ impl<T> Recent<T> {
         }
     }
 
-    /// The entry of which this very `body` was made. So the log alone says what stands at an index,
-    /// whatever was cut off or refused since.
+    /// Returns the entry that this exact `body` allocation was encoded from. The log alone
+    /// therefore decides what is at an index, whatever was truncated or rejected since.
     pub(super) fn get(&self, index: u64, body: &Bytes) -> Option<&T> {
         let at = usize::try_from(index.checked_sub(self.first)?).ok()?;
         let (known, entry) = self.entries.get(at)?;
@@ -56,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_found_by_its_own_bytes_alone() {
+    fn entry_is_found_only_by_its_own_allocation() {
         let (mut recent, first, second) = (Recent::default(), body(3), body(3));
         recent.put(5, &first, "first");
         recent.put(6, &second, "second");
@@ -75,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn they_are_bounded_in_number_and_bytes() {
+    fn cache_is_bounded_in_entries_and_bytes() {
         let (mut recent, small) = (Recent::default(), body(1));
         let last = RECENT_MAX as u64;
         (0..=last).for_each(|index| recent.put(index, &small, index));

@@ -1,5 +1,5 @@
-//! openraft's own storage suite on real files, with the least state machine that it accepts; then
-//! what the suite does not ask: reopening, order, errors.
+//! Runs openraft's storage suite on real files with a minimal state machine, and tests what the
+//! suite does not cover: reopening, ordering and errors.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
 use std::path::Path;
@@ -17,7 +17,7 @@ use super::*;
 use crate::ServerNode;
 use crate::wal::Options;
 
-/// Applies nothing but log ids and memberships.
+/// A state machine that only tracks log IDs and memberships.
 #[derive(Clone, Default)]
 struct Machine(Arc<Mutex<Applied>>);
 
@@ -121,12 +121,12 @@ async fn append(store: &mut LogStore, entries: Vec<EntryOf<TypeConfig>>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn openrafts_suite_passes() {
+async fn openraft_storage_suite_passes() {
     Suite::test_all(Builder).await.unwrap();
 }
 
 #[tokio::test]
-async fn everything_raft_knows_survives_a_reopen() {
+async fn raft_state_survives_reopen() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
     let vote = VoteOf::<TypeConfig>::new_committed(7, 3);
@@ -155,7 +155,7 @@ async fn everything_raft_knows_survives_a_reopen() {
 }
 
 #[tokio::test]
-async fn replication_reads_stop_at_their_bound_and_never_come_back_empty() {
+async fn replication_reads_are_bounded_but_never_empty() {
     use mesh_core::command::{Command, CommandKind};
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
@@ -184,7 +184,7 @@ async fn replication_reads_stop_at_their_bound_and_never_come_back_empty() {
 }
 
 #[tokio::test]
-async fn a_closed_log_answers_every_call_with_an_error() {
+async fn closed_log_fails_every_call() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
     store.wal().close().unwrap();
@@ -195,7 +195,7 @@ async fn a_closed_log_answers_every_call_with_an_error() {
 }
 
 #[tokio::test]
-async fn a_hole_is_refused_by_name() {
+async fn index_gap_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
     append(&mut store, vec![blank(1, 0)]).await;

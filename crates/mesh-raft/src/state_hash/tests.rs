@@ -1,4 +1,4 @@
-//! The hash that is kept is that of the whole.
+//! Tests that the incremental hash equals the hash of the whole state.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use proptest::prelude::*;
@@ -9,10 +9,10 @@ use crate::testing;
 proptest! {
     #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// After every entry of any log the hash that is kept is the one of the whole state, and
-    /// differs from the one before exactly if the state does.
+    /// After every entry of any log, the incremental hash equals that of the whole state, and it
+    /// changes exactly when the state does.
     #[test]
-    fn the_hash_that_is_kept_is_that_of_the_whole(words in prop::collection::vec(any::<u64>(), 0..60)) {
+    fn incremental_hash_equals_full_hash(words in prop::collection::vec(any::<u64>(), 0..60)) {
         let mut state = testing::World::new().state;
         let mut fold = Fold::of(&state);
         let (first, mut at_once) = (state.clone(), fold);
@@ -27,7 +27,7 @@ proptest! {
         }
         at_once.advance(&first, &state);
         prop_assert_eq!(at_once, fold, "however entries are batched");
-        // a state that came over the wire shares nothing with the one it is of
+        // A decoded state shares no structure with the original.
         let back: MeshState = codec::decode(&codec::encode(&state).unwrap()).unwrap();
         prop_assert_eq!(Fold::of(&back).hash(&back), fold.hash(&state));
     }

@@ -1,5 +1,5 @@
-//! Writers and readers go on while servers are cut off, restarted and made leader: what was
-//! acknowledged stays, and every linearizable read shows it.
+//! Runs writers and readers while servers are partitioned, restarted and made leader. Acknowledged
+//! writes must persist, and every linearizable read must show them.
 
 use std::sync::Mutex;
 use std::sync::atomic::AtomicUsize;
@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 
 use super::*;
 
-/// Acknowledged numbers, and numbers of which nothing is known.
+/// The numbers of the acknowledged writes and of those that definitely failed.
 #[derive(Default)]
 struct Seen {
     next: AtomicUsize,
@@ -17,7 +17,7 @@ struct Seen {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_acknowledged_stays_and_what_was_refused_never_comes() {
+async fn acknowledged_writes_persist_and_failed_ones_never_appear() {
     let options = Options { checkpoint_every: 50, ..Options::default() };
     let mut world = World::of(3, options).await;
     let seen = Arc::new(Seen::default());
@@ -37,7 +37,8 @@ async fn what_was_acknowledged_stays_and_what_was_refused_never_comes() {
                 world.cut(victim, false);
             }
             1 => {
-                // Fails when another is elected meanwhile, which is as good here.
+                // This fails if another leader is elected in the meantime, which serves the test
+                // equally well.
                 let _ = world.nodes[&1].transfer(Some(name(victim))).await;
             }
             _ => {
@@ -65,7 +66,7 @@ async fn what_was_acknowledged_stays_and_what_was_refused_never_comes() {
     world.end().await;
 }
 
-/// What was acknowledged before a linearizable read began, it shows; by whichever server.
+/// Asserts that a linearizable read on any server shows everything acknowledged before it started.
 async fn read(node: Node, seen: Arc<Seen>, stop: Arc<AtomicBool>) {
     while !stop.load(Ordering::Relaxed) {
         let told: Vec<usize> =
@@ -93,7 +94,7 @@ async fn write(node: Node, seen: Arc<Seen>, stop: Arc<AtomicBool>) {
             Err(ProposeError::Rejected(why)) => panic!("{why}"),
             Err(_) => {
                 seen.refused.lock().unwrap().push(number);
-                // A server that is down refuses at once.
+                // A server that is down fails immediately.
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         }

@@ -1,5 +1,4 @@
-//! Faults that meet each other: snapshots that are cut short, members that come and go while
-//! cables are cut.
+//! Tests with combined faults: interrupted snapshots, and membership changes during partitions.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -9,7 +8,7 @@ use tokio::task::JoinSet;
 
 use super::*;
 
-/// Writers at every running server, and what they were told.
+/// A writer on every running server, and the writes that were acknowledged.
 struct Writers {
     stop: Arc<AtomicBool>,
     next: Arc<AtomicUsize>,
@@ -29,7 +28,7 @@ impl Writers {
         writers
     }
 
-    /// One more, at `node`.
+    /// Adds a writer on `node`.
     fn at(&mut self, node: &Node) {
         let (stop, next) = (Arc::clone(&self.stop), Arc::clone(&self.next));
         let (acknowledged, node) = (Arc::clone(&self.acknowledged), node.clone());
@@ -40,7 +39,7 @@ impl Writers {
                     node.propose_within(admin(), numbered(number), Duration::from_secs(2)).await;
                 match wrote {
                     Ok(_) => acknowledged.lock().unwrap().push(number),
-                    // one that is down refuses at once
+                    // A server that is down fails immediately.
                     Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
                 }
             }
@@ -61,11 +60,11 @@ fn all_hold(world: &World, acknowledged: &[usize]) {
     }
 }
 
-/// A follower that is behind what the others' logs reach back to gets a snapshot, under load; the
-/// leader is cut off at about that time, and all of that twice. On a simulated network it is cut off
-/// just as one arrives (`simulation/snapshots.rs`).
+/// A follower that has fallen behind the others' logs receives a snapshot under load, and the
+/// leader is partitioned at about the same time. This runs twice. The simulation has a variant that
+/// partitions the leader exactly as the snapshot arrives.
 #[tokio::test(flavor = "multi_thread")]
-async fn f_snap() {
+async fn snapshot_under_load_survives_leader_partition() {
     let world = World::of(3, Options { checkpoint_every: 20, ..Options::default() }).await;
     let follower = world.follower().await;
     let writers = Writers::start(&world);
@@ -80,7 +79,8 @@ async fn f_snap() {
         let had = last();
         let leading = others().find(|node| node.is_leader()).map(Node::id);
         world.cut(follower, false);
-        // Some milliseconds in: before, while or after the snapshot goes.
+        // Wait a few milliseconds, so that the partition hits before, during or after the snapshot
+        // transfer.
         tokio::time::sleep(Duration::from_millis(5 + 40 * round)).await;
         if let Some(leader) = leading {
             world.cut(leader, true);
@@ -90,7 +90,8 @@ async fn f_snap() {
         let wanted = world.leader().await;
         let wanted = world.nodes[&wanted].metrics().applied;
         until("it caught up", || world.nodes[&follower].metrics().applied >= wanted).await;
-        // Nobody's log leads on from what it had, and no more does its own: it installed a snapshot.
+        // No log continues from what the follower had, not even its own, so it must have installed
+        // a snapshot.
         until("its log begins later", || world.nodes[&follower].metrics().purged > had).await;
     }
     let acknowledged = writers.stop().await;
@@ -120,7 +121,7 @@ impl Draw {
 }
 
 impl World {
-    /// Enrols a server of a fresh id and starts it; it is no member yet.
+    /// Enrolls and starts a server with a new ID. It is not a member yet.
     async fn enrol(&mut self, id: u64) {
         self.boot(id, Start::Join).await.unwrap();
         let (record, by) = (self.record(id), self.nodes[&self.leader_of_most().await].clone());
@@ -146,11 +147,11 @@ impl World {
     }
 }
 
-/// Members are admitted, made voters, and removed, leadership moves, and one at a time is cut off,
-/// by seed. A change that was acknowledged is in force; one that was not may be; and in the end all
-/// who are members have all that was acknowledged.
+/// Randomly, by seed, admits, promotes and removes members, transfers leadership, and partitions
+/// one server at a time. An acknowledged change is in effect and an unacknowledged one may be. At
+/// the end, all members have all acknowledged writes.
 #[tokio::test(flavor = "multi_thread")]
-async fn f_memb() {
+async fn random_membership_changes_lose_no_writes() {
     for seed in 1..=2 {
         let mut draw = Draw(seed);
         let mut world = World::of(3, Options { checkpoint_every: 50, ..Options::default() }).await;
@@ -176,7 +177,7 @@ async fn f_memb() {
                 }
                 2 => {
                     let id = draw.pick(&members);
-                    // it may be that it has just become behind
+                    // The target may have just fallen behind.
                     let _moved = by.transfer(Some(name(id))).await;
                 }
                 _ => {
@@ -184,7 +185,7 @@ async fn f_memb() {
                     world.cut(id, true);
                     tokio::time::sleep(Duration::from_millis(1500)).await;
                     world.cut(id, false);
-                    // a removal of another while this one is taken for dead would be refused
+                    // Removing another server would be rejected while this one is considered dead.
                     until("it is heard again", || {
                         let answers = |node: &Node| {
                             let all = node.members();

@@ -1,4 +1,4 @@
-//! Who leads, and what writes and reads do meanwhile.
+//! Tests for leader election, and for writes and reads during one.
 
 use super::*;
 
@@ -36,7 +36,7 @@ async fn writes_resume_soon_after_the_leader_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_leader_is_elected_when_the_old_one_is_cut_off() {
+async fn new_leader_is_elected_when_old_one_is_partitioned() {
     let world = World::of(3, Options::default()).await;
     let leader = world.leader().await;
     world.cut(leader, true);
@@ -57,7 +57,7 @@ async fn a_new_leader_is_elected_when_the_old_one_is_cut_off() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_was_cut_off_does_not_disturb_the_others() {
+async fn rejoining_follower_does_not_disrupt_the_cluster() {
     let world = World::of(3, Options::default()).await;
     let (leader, follower) = (world.leader().await, world.follower().await);
     let term = world.nodes[&leader].metrics().term;
@@ -73,11 +73,11 @@ async fn a_server_that_was_cut_off_does_not_disturb_the_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leadership_moves_where_it_is_sent() {
+async fn leadership_transfers_to_the_named_server() {
     let world = World::of(3, Options::default()).await;
     for target in [2, 3, 1] {
         world.leader().await;
-        // Asked of any server.
+        // Any server accepts the request.
         world.nodes[&1].transfer(Some(name(target))).await.unwrap();
         until("the target leads", || world.nodes[&target].is_leader()).await;
     }
@@ -88,11 +88,11 @@ async fn leadership_moves_where_it_is_sent() {
     world.end().await;
 }
 
-/// A leader sends entries before its own disk has them, and they count once a majority has. Were it
-/// to lead on in the same term after it was killed, it would give the same log ids to other
-/// entries, which nobody could tell apart.
+/// A leader sends entries before its own disk has them, and they commit once a majority has them.
+/// If it resumed the same term after being killed, it would assign the same log IDs to different
+/// entries, which could not be told apart.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_was_killed_does_not_lead_on_in_its_term() {
+async fn killed_leader_does_not_resume_its_term() {
     let mut world = World::of(3, Options::default()).await;
     let leader = world.leader().await;
     world.nodes[&leader].propose(admin(), numbered(1)).await.unwrap();
@@ -103,7 +103,7 @@ async fn a_leader_that_was_killed_does_not_lead_on_in_its_term() {
     copy(&dir, unsynced.path());
     world.nodes[&leader].propose(admin(), numbered(2)).await.unwrap();
     world.converge().await;
-    // The followers first, so that nobody takes over.
+    // Stop the followers first, so that none takes over.
     let others: Vec<u64> = world.nodes.keys().copied().filter(|id| *id != leader).collect();
     for id in others.iter().chain([&leader]) {
         world.halt(*id).await;

@@ -1,4 +1,5 @@
-//! Servers of two releases: what one does not know stops it, and says what to do.
+//! Tests with servers of two releases. Content that a release does not support halts it with an
+//! error that says what to do.
 
 use mesh_core::command::{Rejected, ReplaceServer1, SetServerLevel1};
 use openraft::EntryPayload;
@@ -24,7 +25,7 @@ fn of_level_2() -> CommandKind {
 }
 
 impl World {
-    /// A mesh of three servers in which level 1 is in force; they speak `levels`.
+    /// Creates a mesh of three servers that support `levels`, with level 1 active.
     async fn of_levels(levels: [u32; 3]) -> Self {
         let mut world = Self::of(3, Options { level: 1, ..Options::default() }).await;
         for (id, level) in (1..).zip(levels) {
@@ -35,16 +36,16 @@ impl World {
         let end = Instant::now() + Duration::from_secs(10);
         while world.leader().await != 1 {
             assert!(Instant::now() < end, "the first does not lead");
-            // another may have been elected meanwhile
+            // Another leader may have been elected in the meantime.
             let _moved = world.nodes[&1].transfer(Some(name(1))).await;
         }
         world
     }
 
-    /// Ends the server, if it runs, and starts it as a release that speaks `level`.
+    /// Stops the server if it is running, and starts it as a release that supports `level`.
     async fn reboot(&mut self, id: u64, level: u32) -> Result<(), OpenError> {
         if let Some(node) = self.nodes.remove(&id) {
-            // one that was halted ends with an error
+            // A halted server returns an error.
             let _ended = node.shutdown().await;
         }
         self.options.level = level;
@@ -53,7 +54,8 @@ impl World {
         booted
     }
 
-    /// All servers say that they speak level 2, whether they do or not, and it comes in force.
+    /// Makes all servers announce level 2, whether or not they support it, and activates that
+    /// level.
     async fn raise(&self, by: &Node) {
         for id in 1..=3 {
             let set = SetServerLevel1 { server: name(id), level: 2 };
@@ -74,7 +76,7 @@ async fn halted(failed: impl Future<Output = NodeFailed>) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_command_is_refused_while_one_server_does_not_speak_it() {
+async fn new_command_is_rejected_until_all_servers_support_it() {
     let world = World::of_levels([2, 2, 1]).await;
     for id in [1, 3] {
         let refused = world.nodes[&id].propose(admin(), of_level_2()).await.unwrap_err();
@@ -90,10 +92,10 @@ async fn a_new_command_is_refused_while_one_server_does_not_speak_it() {
     world.end().await;
 }
 
-/// The third claims to speak level 2 and does not: what it cannot know ends it, whether it comes
-/// by the state or as an entry, and nothing is lost once it is upgraded.
+/// The third server announces level 2 without supporting it. Unsupported content halts it, whether
+/// it arrives in the state or as an entry, and nothing is lost once it is upgraded.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_release_does_not_know_stops_it_and_an_upgrade_mends_that() {
+async fn unsupported_level_halts_server_until_upgrade() {
     let mut world = World::of_levels([2, 2, 1]).await;
     let failed = world.nodes[&3].failed();
     let leading = world.nodes[&1].clone();
@@ -126,7 +128,7 @@ async fn what_a_release_does_not_know_stops_it_and_an_upgrade_mends_that() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_entry_that_a_release_does_not_know_never_enters_its_log() {
+async fn unsupported_entry_never_enters_the_log() {
     let mut world = World::of_levels([2, 2, 1]).await;
     world.cut(3, true);
     let failed = world.nodes[&3].failed();
@@ -155,9 +157,9 @@ async fn an_entry_that_a_release_does_not_know_never_enters_its_log() {
     world.end().await;
 }
 
-/// While level 1 is in force a server may go back to the release before, with what it wrote.
+/// While level 1 is active, a server can be downgraded to the previous release and keep its data.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_release_may_be_taken_back_until_its_level_is_in_force() {
+async fn downgrade_works_until_new_level_is_active() {
     let mut world = World::of_levels([2, 2, 2]).await;
     world.nodes[&1].propose(admin(), numbered(1)).await.unwrap();
     world.nodes[&1].checkpoint().await.unwrap();

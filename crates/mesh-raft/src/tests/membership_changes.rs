@@ -1,9 +1,9 @@
-//! Who takes part.
+//! Tests for membership changes.
 
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_latecomer_catches_up_by_a_snapshot() {
+async fn late_joiner_catches_up_from_snapshot() {
     let options = Options { checkpoint_every: 20, ..Options::default() };
     let mut world = World::of(2, options).await;
     for number in 0..120 {
@@ -24,7 +24,7 @@ async fn a_latecomer_catches_up_by_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_are_added_once_and_removed_for_good() {
+async fn members_are_added_once_and_removed_permanently() {
     let world = World::of(3, Options::default()).await;
     // Adding again changes nothing.
     world.nodes[&2].admit(world.record(3)).await.unwrap();
@@ -51,9 +51,9 @@ async fn members_are_added_once_and_removed_for_good() {
     world.end().await;
 }
 
-/// The leader ends between the two halves of a promotion; nobody asks for another change.
+/// The leader stops between the two halves of a promotion, and no other change is requested.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_promotion_that_was_cut_off_is_ended() {
+async fn interrupted_promotion_is_completed() {
     let mut world = World::new(Options::default()).await;
     world.boot(2, Start::Join).await.unwrap();
     world.nodes[&1].admit(world.record(2)).await.unwrap();
@@ -74,7 +74,7 @@ async fn a_promotion_that_was_cut_off_is_ended() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_voter_stays() {
+async fn last_voter_cannot_be_removed() {
     let world = World::new(Options::default()).await;
     let error = world.nodes[&1].remove_server(name(1), admin(), None).await.unwrap_err();
     assert!(error.contains("only voter"), "{error}");

@@ -1,4 +1,4 @@
-//! Who may speak on the Raft port, and what is passed through it.
+//! Tests for authorization and generic RPCs on the Raft port.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -11,7 +11,7 @@ use super::*;
 use crate::peers::{Me, Peer, Peers};
 use crate::server::SERVER_CONNECTIONS_MAX;
 
-/// A caller that claims to be what it likes, with a certificate of `id`.
+/// Returns a caller with a certificate for `id`, whose claims `change` can modify.
 pub(super) fn caller(
     world: &World, id: &SpiffeId, change: impl FnOnce(&mut Me, &mut u64),
 ) -> Arc<Peer> {
@@ -44,7 +44,7 @@ async fn post(peer: &Peer, route: &str) -> Result<Bytes, CallError> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_members_are_heard() {
+async fn only_members_are_accepted() {
     let world = World::new(Options::default()).await;
     let node = &world.nodes[&1];
     node.set_app(Arc::new(Echo));
@@ -63,7 +63,7 @@ async fn only_members_are_heard() {
         assert!(matches!(error, CallError::Refused { .. }), "{what}: {error}");
     }
     assert!(call(&cluster).await.is_err());
-    // Newer than what this server has seen: heard as Raft's peer only.
+    // A server that is newer than this server's state may only use Raft's own RPCs.
     let newcomer = caller(&world, &server("s9"), |me, _| me.id = 9);
     let error = call(&newcomer).await.unwrap_err().to_string();
     assert!(error.contains("no member"), "{error}");
@@ -80,7 +80,7 @@ async fn only_members_are_heard() {
     }
     assert!(call(&strangers).await.is_err());
 
-    // Revocation reaches connections that stand.
+    // Revocation also applies to established connections.
     let trust = &node.trust();
     let denied = world.ca.bundle_without(Revoked::Identity(server("s1")));
     trust.update(&denied).unwrap();
@@ -90,7 +90,7 @@ async fn only_members_are_heard() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn strangers_that_say_nothing_keep_no_member_out() {
+async fn idle_unauthenticated_connections_do_not_block_members() {
     let world = World::new(Options::default()).await;
     world.nodes[&1].set_app(Arc::new(Echo));
     let mut idle = Vec::new();
@@ -105,9 +105,9 @@ async fn strangers_that_say_nothing_keep_no_member_out() {
     world.end().await;
 }
 
-/// As after a rotation of a compromised CA: what was forged by it holds no connection.
+/// After a compromised CA is rotated, certificates forged with it must not keep their connections.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_was_vouched_for_by_a_denied_issuer_is_heard_no_more() {
+async fn certificate_from_revoked_issuer_is_rejected() {
     let world = World::new(Options::default()).await;
     world.nodes[&1].set_app(Arc::new(Echo));
     let svid = world.ca.svid(&world.ca.server_id("s1"));
@@ -153,7 +153,7 @@ async fn members_call_each_other_by_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn commands_over_the_bound_are_refused_before_the_log() {
+async fn oversized_commands_are_rejected_before_the_log() {
     let world = World::new(Options::default()).await;
     let mut large = token("large", TokenGrant::JoinServer { server: None });
     large.note = "x".repeat(16 << 20);

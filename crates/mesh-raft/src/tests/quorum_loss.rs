@@ -1,9 +1,10 @@
-//! A leader that no majority answers is none: not to itself, and not to those it still reaches.
+//! Tests that a leader without a quorum does not count as leader, neither to itself nor to the
+//! followers that it still reaches.
 
 use super::*;
 
-/// How long a leader may be believed in after its majority is gone: a lease, with room for a slow
-/// machine.
+/// How long a leader may still be recognized after losing its quorum: one lease, plus slack for a
+/// slow machine.
 const BELIEVED_MAX: Duration = Duration::from_secs(8);
 
 fn nobody_leads(node: &Node) -> bool {
@@ -13,7 +14,7 @@ fn nobody_leads(node: &Node) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_whose_followers_are_gone_leads_no_more() {
+async fn leader_without_quorum_steps_down() {
     let world = World::of(3, Options::default()).await;
     let leader = world.leader().await;
     let lone = &world.nodes[&leader];
@@ -26,7 +27,7 @@ async fn a_leader_whose_followers_are_gone_leads_no_more() {
     assert!(since.elapsed() < BELIEVED_MAX, "{:?}", since.elapsed());
     let read = lone.linearizable(Duration::from_secs(1)).await;
     assert!(matches!(read, Err(ReadError::NoLeader(_))), "{read:?}");
-    // Surely not done, and said so: it did not enter the log.
+    // The write is reported as definitely not applied, and it did not enter the log.
     let last = lone.metrics().last_log;
     let write = lone.propose_within(admin(), numbered(1), Duration::from_secs(1)).await;
     assert!(matches!(write, Err(ProposeError::NoLeader(_))), "{write:?}");
@@ -38,7 +39,7 @@ async fn a_leader_whose_followers_are_gone_leads_no_more() {
     world.end().await;
 }
 
-/// What waits for a leader looks for one now and then, and leaves the processor to others.
+/// A write that waits for a leader polls occasionally and does not spin the CPU.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_without_a_leader_waits_and_does_not_spin() {
     const LIMIT: Duration = Duration::from_secs(1);
@@ -60,7 +61,7 @@ async fn a_write_without_a_leader_waits_and_does_not_spin() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_of_such_a_leader_believes_it_no_more() {
+async fn follower_does_not_recognize_leader_without_quorum() {
     let world = World::of(4, Options::default()).await;
     let leader = world.leader().await;
     let others: Vec<u64> = world.nodes.keys().copied().filter(|id| *id != leader).collect();
@@ -70,7 +71,8 @@ async fn a_follower_of_such_a_leader_believes_it_no_more() {
     for node in pair {
         until("nobody is taken for the leader", || nobody_leads(node)).await;
     }
-    // It goes on calling its follower, with pauses of three seconds: through one of each.
+    // The leader keeps contacting its follower, with pauses of three seconds. Cover one active
+    // period and one pause.
     let end = Instant::now() + Duration::from_secs(7);
     while Instant::now() < end {
         assert!(pair.into_iter().all(nobody_leads), "the follower believes a heartbeat");
@@ -93,14 +95,14 @@ async fn the_only_voter_is_a_majority() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_that_hears_of_a_commit_late_knows_when_it_was() {
+async fn delayed_follower_learns_the_original_commit_time() {
     let world = World::of(3, Options::default()).await;
     let (leader, late) = (&world.nodes[&world.leader().await], world.follower().await);
     world.cut(late, true);
     let asked = Instant::now();
     leader.propose(admin(), numbered(1)).await.unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
-    // the last one, should there have been an election meanwhile
+    // Use the last index, in case there was an election in the meantime.
     let index = leader.in_force().index;
     let committed = leader.committed_at(index).unwrap();
     world.cut(late, false);

@@ -1,4 +1,4 @@
-//! Going on alone.
+//! Tests for recovery with a single server.
 
 use std::path::Path;
 
@@ -29,7 +29,7 @@ impl World {
     }
 }
 
-/// Three servers with forty writes; then none runs.
+/// Returns a stopped cluster of three servers with forty writes.
 async fn three_that_stopped() -> World {
     let mut world = World::of(3, Options { checkpoint_every: 15, ..Options::default() }).await;
     for number in 0..40 {
@@ -43,14 +43,14 @@ async fn three_that_stopped() -> World {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_of_three_goes_on_with_all_it_has_and_without_the_others() {
+async fn recovered_server_keeps_its_data_and_excludes_the_others() {
     let mut world = three_that_stopped().await;
     let recovery = world.recovery(2).unwrap();
     let (last, before) = (recovery.last(), recovery.state().clone());
     assert_eq!(recovery.voters(), 3);
     let others: Vec<_> = recovery.others().map(|node| node.name.clone()).collect();
     assert_eq!(others, [name(1), name(3)]);
-    // all three were given new addresses
+    // The servers were given new addresses.
     let (raft_address, api_address) = ("10.9.0.2:7301".to_owned(), "10.9.0.2:7300".to_owned());
     let moved = ServerNode { name: name(2), raft_address, api_address };
     let revision = recovery.carry_out(2, moved.clone()).unwrap();
@@ -76,8 +76,8 @@ async fn one_of_three_goes_on_with_all_it_has_and_without_the_others() {
     let written = alone.propose(admin(), numbered(100)).await.unwrap().revision().unwrap();
     assert!(written > revision && written.epoch == 2, "{written}");
 
-    // The two that were given up come back from their disks: they are a majority of what was, and
-    // no part of what is.
+    // The two abandoned servers restart from their disks. They form a majority of the old cluster
+    // but are not part of the new one.
     world.boot(1, Start::Resume).await.unwrap();
     world.boot(3, Start::Resume).await.unwrap();
     until("they lead the old mesh on", || [1, 3].iter().any(|id| world.nodes[id].is_leader()))
@@ -89,7 +89,7 @@ async fn one_of_three_goes_on_with_all_it_has_and_without_the_others() {
         world.halt(id).await;
     }
 
-    // What follows is a restart, and a newcomer.
+    // The recovered server survives a restart.
     world.halt(2).await;
     world.boot(2, Start::Resume).await.unwrap();
     until("it leads again", || world.nodes[&2].is_leader()).await;
@@ -97,10 +97,10 @@ async fn one_of_three_goes_on_with_all_it_has_and_without_the_others() {
     world.end().await;
 }
 
-/// The checkpoint decides: with it a log that ends before it is made good, without it nothing
-/// happened.
+/// The checkpoint is the commit point. With it, a log that ends earlier is repaired; without it,
+/// nothing has changed.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_crash_at_any_step_leaves_the_old_cluster_or_the_new_one() {
+async fn crash_during_recovery_leaves_old_or_new_cluster() {
     let mut world = three_that_stopped().await;
     let (wal, kept) = (world.raft_dir(1).join("wal"), world.raft_dir(1).join("wal.before"));
     copy(&wal, &kept);
@@ -115,7 +115,7 @@ async fn a_crash_at_any_step_leaves_the_old_cluster_or_the_new_one() {
     assert!(world.nodes[&1].metrics().last_log > Some(index));
     world.halt(1).await;
 
-    // Only the vote was written.
+    // Nothing was carried out on this server, so the old cluster continues.
     let recovery = world.recovery(2).unwrap();
     let before = recovery.state().revision;
     drop(recovery);
@@ -135,7 +135,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disk_in_use_or_without_a_mesh_is_refused() {
+async fn locked_or_empty_disk_is_rejected() {
     let mut world = World::new(Options::default()).await;
     let busy = world.recovery(1).unwrap_err();
     assert!(matches!(busy, RecoverError::Wal(_)), "{busy:?}");

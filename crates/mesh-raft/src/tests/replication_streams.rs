@@ -1,4 +1,4 @@
-//! The lane by which entries go: who is heard on it, and what it lives through.
+//! Tests for the replication stream: who is accepted on it, and which failures it survives.
 
 use mesh_core::trust::Revoked;
 use mesh_net::tls::SvidSource;
@@ -17,7 +17,7 @@ use crate::wire::{APPEND_BYTES_MAX, Append, Caller};
 
 const LIMIT: Duration = Duration::from_secs(10);
 
-/// A message of a leader of long ago: it is answered, and changes nothing.
+/// Returns an append from a long-deposed leader, which gets a response but changes nothing.
 pub(crate) fn stale() -> AppendEntriesRequest<TypeConfig> {
     let vote = Vote::from_leader_id(LeaderIdOf::<TypeConfig>::new(0, 1), true);
     AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None }
@@ -47,14 +47,14 @@ fn frame(body: &[u8]) -> Vec<u8> {
     [&u32::try_from(body.len()).unwrap().to_be_bytes(), body].concat()
 }
 
-/// The first frame of `s1`.
+/// Returns the first frame of `s1`.
 fn greeting() -> Vec<u8> {
     let caller = Caller { cluster: "abc.mesh.internal".to_owned(), to: 1, from: 1 };
     frame(&codec::encode(&caller).unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_members_are_heard_on_a_lane() {
+async fn only_members_are_accepted_on_a_stream() {
     let world = World::new(Options::default()).await;
     let server = |name: &str| world.ca.server_id(name);
     let mut good = Lane::new(member(&world));
@@ -78,7 +78,7 @@ async fn only_members_are_heard_on_a_lane() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lane_is_made_anew_for_a_renewed_certificate_and_a_restarted_peer() {
+async fn stream_reconnects_after_renewal_and_peer_restart() {
     let mut world = World::new(Options::default()).await;
     let id = world.ca.server_id("s1");
     let old = world.ca.svid(&id);
@@ -97,11 +97,12 @@ async fn a_lane_is_made_anew_for_a_renewed_certificate_and_a_restarted_peer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_no_frame_ends_its_lane_and_nothing_else() {
+async fn malformed_frame_closes_only_its_stream() {
     let world = World::new(Options::default()).await;
     let peer = member(&world);
     let over = |max: usize| u32::try_from(max + 1).unwrap().to_be_bytes().to_vec();
-    // with whether the caller ends its side: the others are ended for what they say
+    // The flag says whether the caller closes its side. In the other cases the server closes
+    // because of the content.
     let cases = [
         ("a long greeting", over(CALLER_BYTES_MAX), false),
         ("no greeting", frame(b"\xc1"), false),
@@ -123,9 +124,10 @@ async fn what_is_no_frame_ends_its_lane_and_nothing_else() {
     world.end().await;
 }
 
-/// Bytes by hand: releases read each other's for as long as the protocol has this name.
+/// The bytes are written by hand, because releases must understand each other as long as the
+/// protocol keeps this name.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_version_of_the_lane_stays_as_it_is() {
+async fn protocol_version_1_is_stable() {
     let world = World::new(Options::default()).await;
     let peer = member(&world);
     let mut stream = peers::secure(peer.me(), peer.node(), &[b"mesh-append/1"]).await.unwrap();
@@ -140,7 +142,7 @@ async fn the_first_version_of_the_lane_stays_as_it_is() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_without_a_lane_follows_beside_one_that_has_it() {
+async fn members_with_and_without_streams_interoperate() {
     let mut world = World::new(Options { without_lane: true, ..Options::default() }).await;
     let answer = Lane::new(member(&world)).append(&message(), Instant::now() + LIMIT).await;
     assert!(matches!(answer, Ok(None)), "{answer:?}");
@@ -156,9 +158,9 @@ async fn a_member_without_a_lane_follows_beside_one_that_has_it() {
     world.end().await;
 }
 
-/// The leader gives its message up while the follower's disk stands still, and sends it again.
+/// The leader times out while the follower's disk is stalled, and resends the message.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_outlasts_a_lane_that_was_given_up() {
+async fn write_survives_a_timed_out_stream() {
     let world = World::of(2, Options::default()).await;
     let (leader, follower) = (world.leader().await, world.follower().await);
     let (slow, deadline) = (&world.machines[&follower].slow, Timing::Lan.append_deadline());

@@ -1,10 +1,10 @@
-//! What survives a restart, and what must not be started.
+//! Tests for what survives a restart, and for data directories that must not start.
 
 use super::*;
 use crate::wal::Wal;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restart_of_all_keeps_everything() {
+async fn full_cluster_restart_keeps_state() {
     let options = Options { checkpoint_every: 30, ..Options::default() };
     let mut world = World::of(3, options).await;
     for number in 0..50 {
@@ -47,7 +47,7 @@ async fn a_single_server_restarts_from_checkpoint_and_log() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_corrupt_checkpoint_is_made_up_for_by_an_older_one_and_the_log() {
+async fn corrupt_checkpoint_is_recovered_from_older_one_and_log() {
     let options = Options { checkpoint_every: 20, ..Options::default() };
     let mut world = World::new(options).await;
     for number in 0..110 {
@@ -90,7 +90,8 @@ async fn large_entries_do_not_stay_in_the_log() {
         }
         let write = CommandKind::CreateToken1(large(number));
         world.nodes[&1].propose(admin(), write).await.unwrap();
-        // slower than the log's size is looked at, or no bound of it could be told
+        // Write slowly relative to the compaction check, or the log size would have no predictable
+        // limit.
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let live = |node: &Node| node.metrics().log_bytes;
@@ -123,7 +124,7 @@ async fn a_server_without_its_log_does_not_start() {
         |error: &OpenError| matches!(error, OpenError::Identity(IdentityError::DiskLost { .. }));
     let error = world.boot(1, Start::Init).await.unwrap_err();
     assert!(lost(&error), "{error:?}");
-    // a segment that was never put in place is no log
+    // A segment that was never renamed into place does not count as a log.
     std::fs::create_dir(dir.join("wal")).unwrap();
     std::fs::write(dir.join("wal/0000000000000001.wal.tmp"), "MESHWAL").unwrap();
     let error = world.boot(1, Start::Resume).await.unwrap_err();
@@ -151,7 +152,7 @@ async fn a_directory_belongs_to_one_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_entry_that_cannot_be_read_stops_the_start() {
+async fn undecodable_entry_prevents_start() {
     let mut world = World::new(Options::default()).await;
     world.halt(1).await;
     let dir = world.machines[&1].dir.path().join("raft/wal");

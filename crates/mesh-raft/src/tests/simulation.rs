@@ -3,7 +3,7 @@
 //!
 //! Servers are as they ship, from [`Node`] down to the log's segments, but for TLS and sockets: their
 //! calls are carried by [`net`]. Faults, delays, losses and openraft's own chance come of the seed, and
-//! `SIM_SEED=7` replays one (docs/testing.md). That is nearly the same run, and not the same to the
+//! `SIM_SEED=7` replays one (docs/internals/testing.md). That is nearly the same run, and not the same to the
 //! bit: tokio draws too, and checkpoints are written by threads, for which the clock waits.
 //!
 //! Oracles: [`invariants`] and [`agent`] at each step, [`clients`] in the end.
@@ -43,16 +43,16 @@ use super::*;
 use crate::wal::Vfs;
 use crate::wal::sim::{On, Pace, Rng, Sim};
 
-/// How long faults go on, by the simulated clock.
+/// How long faults are injected, in simulated time.
 const STORM: Duration = Duration::from_secs(15);
 
-/// Runs in which clients are told less than that, each in the mean, prove nothing.
+/// The minimum average number of client responses per run. Runs with fewer prove nothing.
 const ANSWERS_MIN: usize = 50;
 
-/// A server that runs, and its process.
+/// A running server and its process.
 type Server = (Node, Host);
 
-/// What surrounds simulated servers.
+/// The environment of the simulated servers.
 pub(crate) struct Lab {
     net: Arc<Net>,
     ledger: Arc<Ledger>,
@@ -63,11 +63,11 @@ pub(crate) struct Lab {
     notes: Mutex<Vec<String>>,
 }
 
-/// What stays of a simulated server while it is down.
+/// The parts of a simulated server that persist while it is down.
 #[derive(Clone, Default)]
 struct Place {
     disk: Sim,
-    /// Milliseconds that a sync takes at most, beside the usual.
+    /// The maximum extra milliseconds that a sync takes.
     slow: Arc<AtomicU64>,
     may_fail: Arc<AtomicBool>,
 }
@@ -90,7 +90,7 @@ impl Lab {
         self.places.lock().unwrap().entry(id).or_default().clone()
     }
 
-    /// What a new process of this server gets.
+    /// Returns the disk and the network port for a new process of this server.
     pub(crate) fn parts(&self, id: u64) -> (Arc<dyn Vfs>, Port) {
         let (place, host) = (self.place(id), Host::default());
         place.may_fail.store(false, Ordering::Relaxed);
@@ -106,7 +106,7 @@ impl Lab {
         (disk, Port { net: Arc::clone(&self.net), id, host })
     }
 
-    /// Opens a node as a process of its own, and looks at what it does.
+    /// Opens a node as its own simulated process and starts checking its invariants.
     pub(crate) async fn boot(
         &self, port: Port, open: impl Future<Output = Result<Node, OpenError>>,
     ) -> Result<Node, OpenError> {
@@ -118,7 +118,8 @@ impl Lab {
         Ok(node)
     }
 
-    /// Ends a server's process where it stands; with `power`, its machine loses what was not synced.
+    /// Kills a server's process. With `power`, its machine also loses everything that was not
+    /// synced.
     fn kill(&self, world: &mut World, id: u64, power: Option<&mut Rng>) {
         let Some((_, host)) = self.running.lock().unwrap().remove(&id) else { return };
         host.kill();
@@ -129,7 +130,7 @@ impl Lab {
         }
     }
 
-    /// Has the server's disk refuse once, which it must not survive.
+    /// Makes the server's disk fail once, which must stop the server.
     fn fail(&self, id: u64, (on, errno): (On, i32)) {
         let place = self.place(id);
         place.may_fail.store(true, Ordering::Relaxed);
@@ -144,14 +145,14 @@ impl Lab {
         self.running.lock().unwrap().get(&id).cloned()
     }
 
-    /// Any server that runs.
+    /// Returns a random running server.
     fn any(&self, rng: &mut Rng) -> Option<Server> {
         let running = self.running.lock().unwrap();
         let at = rng.draw(running.len().max(1) as u64);
         running.values().nth(at as usize).cloned()
     }
 
-    /// Notes who leads, for ever.
+    /// Logs leader changes until it is aborted.
     async fn watch(&self) {
         let mut last = Vec::new();
         loop {
@@ -165,29 +166,29 @@ impl Lab {
         }
     }
 
-    /// For whoever looks for the reason of a failure.
+    /// Adds a line to the timeline that is printed on failure.
     fn note(&self, what: String) {
         let at = self.began.elapsed().as_millis();
         self.notes.lock().unwrap().push(format!("{at:>6} ms {what}"));
     }
 }
 
-/// What happened in a run that went well.
+/// The statistics of a successful run.
 #[derive(Debug, Default)]
 struct Run {
     answers: usize,
     terms: usize,
-    /// How often an agent asked a server that was behind it.
+    /// How often the agent queried a server that was behind it.
     behind: usize,
 }
 
-/// How long a fault is felt after it was mended: a message that was lost is waited for until its
-/// deadline, and the next one goes after openraft's pause of 200 ms.
+/// Returns how long a fault has effects after it is repaired: a lost message is awaited until its
+/// deadline, and the next one is sent after openraft's pause of 200 ms.
 fn aftermath(options: &Options) -> Duration {
     options.timing.append_deadline() + Duration::from_millis(200)
 }
 
-/// Has a cluster live through the faults of `seed`.
+/// Runs a cluster through the faults of `seed`.
 async fn live(seed: u64, servers: u64, options: Options, lab: Arc<Lab>) -> Result<Run, String> {
     let mut world = World::simulated(servers, options.clone(), Arc::clone(&lab)).await;
     lab.note("all run".to_owned());
@@ -225,7 +226,7 @@ async fn live(seed: u64, servers: u64, options: Options, lab: Arc<Lab>) -> Resul
     Ok(Run { answers, terms, behind })
 }
 
-/// A runtime whose clock jumps, with openraft's chance from `seed`.
+/// Returns a runtime with a simulated clock, and seeds openraft's randomness with `seed`.
 fn jumping(seed: u64) -> tokio::runtime::Runtime {
     runtime::seed(seed);
     let mut builder = tokio::runtime::Builder::new_current_thread();
@@ -239,7 +240,7 @@ fn simulate(seed: u64, servers: u64, options: &Options) -> Result<Run, String> {
     let run = live(seed, servers, options.clone(), Arc::clone(&lab));
     let ran = catch_unwind(AssertUnwindSafe(|| runtime.block_on(run)));
     let ran = ran.unwrap_or_else(|_| Err("a panic, above".to_owned()));
-    // what went wrong first says most
+    // The first invariant violation is the most informative.
     let ran = lab.ledger.judge().and(ran);
     ran.map_err(|wrong| {
         let notes = lab.notes.lock().unwrap().join("\n");
@@ -251,14 +252,14 @@ fn options() -> Options {
     Options { checkpoint_every: 40, ..Options::default() }
 }
 
-/// What `SIM_SEED` names: one seed, such as `7`, or some, such as `1-200`.
+/// Returns the seeds that `SIM_SEED` selects: one, such as `7`, or a range, such as `1-200`.
 fn asked() -> Option<RangeInclusive<u64>> {
     let asked = std::env::var("SIM_SEED").ok()?;
     let (first, last) = asked.split_once('-').unwrap_or((&asked, &asked));
     Some(first.parse().unwrap()..=last.parse().unwrap())
 }
 
-/// Simulates `seeds`, unless others are asked for.
+/// Simulates `seeds`, unless `SIM_SEED` selects others.
 fn sweep(servers: u64, seeds: RangeInclusive<u64>) {
     let (since, mut all, mut failed) = (std::time::Instant::now(), Run::default(), Vec::new());
     let seeds = asked().unwrap_or(seeds);
@@ -283,28 +284,28 @@ fn sweep(servers: u64, seeds: RangeInclusive<u64>) {
 }
 
 #[test]
-fn three_servers_keep_their_promises_whatever_befalls_them() {
+fn three_servers_keep_invariants_under_faults() {
     sweep(3, 1..=12);
 }
 
 #[test]
-fn five_servers_keep_their_promises_whatever_befalls_them() {
+fn five_servers_keep_invariants_under_faults() {
     sweep(5, 1..=3);
 }
 
-/// The fault of docs/decisions/0007, put back: a leader that is killed leads on in its term.
+/// Reintroduces the bug of docs/internals/decisions/0007-no-leader-restore.md, in which a killed leader resumes its term.
 #[test]
-fn the_simulation_finds_a_leader_that_leads_on_without_what_it_sent() {
+fn simulation_detects_leader_that_resumes_its_term() {
     let options = Options { leader_restore: true, ..options() };
-    // the first of these finds it as a rule, and about one in ten of the others
+    // The first of these seeds usually finds it, as does about one in ten of the others.
     let mut seeds = asked().unwrap_or(10..=200);
     let found = seeds.find_map(|seed| simulate(seed, 3, &options).err());
     println!("{}", found.expect("it was not found"));
 }
 
-/// Found by seed 3 of five servers, whose last reads were asked for too early.
+/// Seed 3 with five servers reaches this case if the final reads are issued too early.
 #[test]
-fn a_follower_whose_entries_were_lost_reads_nothing_old_and_is_sent_them_again() {
+fn follower_with_lost_entries_serves_no_stale_read_and_catches_up() {
     jumping(1).block_on(async {
         let lab = Lab::new(1);
         let world = World::simulated(3, options(), Arc::clone(&lab)).await;

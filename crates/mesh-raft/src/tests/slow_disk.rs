@@ -1,4 +1,4 @@
-//! Disks that take their time.
+//! Tests with slow disks.
 
 use std::io;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 use super::*;
 use crate::wal::{RealVfs, Vfs, VfsFile};
 
-/// A real disk whose syncs take so many milliseconds longer.
+/// A real disk whose syncs take the given number of extra milliseconds.
 pub(super) struct SlowVfs(pub(super) Arc<AtomicU64>);
 
 struct SlowFile(Box<dyn VfsFile>, Arc<AtomicU64>);
@@ -56,7 +56,7 @@ impl VfsFile for SlowFile {
     }
 }
 
-/// The median of so many writes, one after another, through the leader.
+/// Returns the median latency of 15 sequential writes through the leader.
 async fn median(node: &Node, first: usize) -> Duration {
     let mut took = Vec::new();
     for number in first..first + 15 {
@@ -68,10 +68,11 @@ async fn median(node: &Node, first: usize) -> Duration {
     took[took.len() / 2]
 }
 
-/// One slow disk of three, a follower's or the leader's own, holds up nobody: two others are a
-/// majority. One that stands still for longer than an election costs no leader.
+/// One slow disk out of three, on a follower or the leader, does not delay writes, because the
+/// other two form a majority. A disk that stalls for longer than an election timeout does not cause
+/// an election.
 #[tokio::test(flavor = "multi_thread")]
-async fn f_slowdisk() {
+async fn one_slow_disk_does_not_delay_writes() {
     const SLOW: u64 = 300;
     let world = World::of(3, Options::default()).await;
     let (leader, follower) = (world.leader().await, world.follower().await);

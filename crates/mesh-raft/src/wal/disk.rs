@@ -1,4 +1,4 @@
-//! The log on disk: recovery, and one batch after another. Knows no threads.
+//! The on-disk log: recovery and sequential batch writes. This module does no threading.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -11,49 +11,50 @@ use super::segment::{self, Scan, Segment};
 use super::vfs::{Vfs, VfsFile};
 use super::{Options, WalError};
 
-/// The open segments and the end of the last one. After any error it must not be used again.
+/// The log's segments and its write position. Must not be used again after an error.
 pub(super) struct Disk {
     vfs: Arc<dyn Vfs>,
     dir: PathBuf,
     segment_bytes: u64,
     zeroed_bytes: u64,
-    /// In order, without a hole; the last one is written to.
+    /// The segments, in order and without gaps. Writes go to the last one.
     segments: VecDeque<Segment>,
     file: Box<dyn VfsFile>,
-    /// Bytes of the last segment that are written, all of them synced.
+    /// The number of bytes written to the last segment. All of them are synced.
     end: u64,
-    /// Bytes of its file. Those behind `end` are zeros, which read as a torn end: so only the last
-    /// segment may have any.
+    /// The length of the last segment's file. The bytes after `end` are preallocated zeros. They
+    /// read as a torn tail, so only the last segment may have them.
     len: u64,
-    /// Bytes of all batches since it was opened.
+    /// The total size of the batches written since the log was opened.
     written: u64,
-    /// Bytes of the last segment before its first batch.
+    /// The offset of the first batch in the last segment.
     start: u64,
     next_batch: u64,
     /// Nothing was written after the last marker.
     sealed: bool,
-    /// What a next segment starts with: as of the last batch written.
+    /// The metadata that the next segment starts with, as of the last batch written.
     kept: Kept,
     _lock: Box<dyn Send + Sync>,
 }
 
-/// What recovery read of one directory.
+/// The result of replaying a log directory.
 struct Replay {
     image: Image,
     segments: VecDeque<Segment>,
-    /// The last segment's bytes and what to make of them.
+    /// The last segment's contents and scan result.
     tail: Option<(Vec<u8>, Scan)>,
 }
 
 impl Disk {
-    /// Opens the log in `dir`, or makes it, and replays it.
+    /// Opens or creates the log in `dir` and replays it.
     ///
-    /// Never edits a file in place: the whole part of the last segment is written anew and renamed
-    /// over. Without that, a log reopened after a failed write or sync would take for durable what
-    /// only the page cache holds, and no later sync would write it.
+    /// Recovery never edits a file in place: it copies the intact part of the last segment to a new
+    /// file and renames that over the original. Otherwise a log reopened after a failed write or
+    /// sync would treat data that is only in the page cache as durable, and no later sync would
+    /// write it.
     ///
     /// # Errors
-    /// Any [`WalError`] but `Hole`, `TooLarge`, `Stalled` and `Closed`.
+    /// Any `WalError` except `Hole`, `TooLarge`, `Stalled` and `Closed`.
     pub(super) fn open(
         vfs: Arc<dyn Vfs>, dir: &Path, options: &Options,
     ) -> Result<(Self, Image), WalError> {
@@ -98,10 +99,10 @@ impl Disk {
         Ok((disk, image))
     }
 
-    /// Writes `records` as one batch and returns once they are on disk.
+    /// Writes `records` as one batch and returns once they are durable.
     ///
     /// # Errors
-    /// [`WalError::Io`]: the log is over.
+    /// `WalError::Io`, after which the log is unusable.
     pub(super) fn commit<'a>(
         &mut self, records: impl IntoIterator<Item = &'a Record, IntoIter: Clone>,
     ) -> Result<(), WalError> {
@@ -120,7 +121,7 @@ impl Disk {
         }
         let end = self.end + bytes.len() as u64;
         if end > self.len {
-            // by its use, so that a quiet log takes no room that it does not need
+            // Preallocate in proportion to the bytes written, so that an idle log wastes no space.
             let room = self.segment_bytes.saturating_sub(end);
             let zeros = (self.written / 4).min(self.zeroed_bytes).min(room);
             bytes.resize(bytes.len() + zeros as usize, 0);
@@ -137,22 +138,23 @@ impl Disk {
         Ok(())
     }
 
-    /// Marks that all before is on disk, so that a later reader tells damage to it from a torn write.
+    /// Writes a marker to show that all earlier records are durable, so that recovery can
+    /// distinguish damage to them from a torn write.
     ///
     /// # Errors
-    /// [`WalError::Io`]: the log is over.
+    /// `WalError::Io`, after which the log is unusable.
     pub(super) fn seal(&mut self) -> Result<(), WalError> {
         if self.sealed { Ok(()) } else { self.commit([]) }
     }
 
-    /// Removes the front segments that hold nothing but purged entries, one durable step each, so
-    /// that a power cut never leaves a hole.
+    /// Removes leading segments that contain only purged entries. Each removal is synced
+    /// separately, so that a power loss cannot leave a gap.
     ///
     /// # Errors
-    /// [`WalError::Io`]: the log is over.
+    /// `WalError::Io`, after which the log is unusable.
     pub(super) fn drop_purged(&mut self) -> Result<(), WalError> {
-        // Before the first purge nothing goes, not even segments that hold votes alone: a log that
-        // starts late and was never purged is one that lost its front.
+        // Remove nothing before the first purge, not even segments that contain only votes.
+        // Recovery treats a log that was never purged and lacks its first segment as damaged.
         let Some(purged) = self.kept.purged_index() else {
             return Ok(());
         };
@@ -180,7 +182,7 @@ impl Disk {
         }
     }
 
-    /// Starts the next segment with what must outlive the earlier ones.
+    /// Starts a new segment with a copy of the metadata, so that earlier segments can be removed.
     fn roll(&mut self) -> Result<(), WalError> {
         let number = self.number() + 1;
         let mut bytes = segment::header(number, self.next_batch);
@@ -195,7 +197,7 @@ impl Disk {
     }
 }
 
-/// Takes the log in `dir` for whoever holds the guard.
+/// Locks the log in `dir` until the returned guard is dropped.
 pub(super) fn lock(vfs: &dyn Vfs, dir: &Path) -> Result<Box<dyn Send + Sync>, WalError> {
     let path = dir.join("LOCK");
     vfs.lock(&path).map_err(|error| match error.kind() {
@@ -204,7 +206,7 @@ pub(super) fn lock(vfs: &dyn Vfs, dir: &Path) -> Result<Box<dyn Send + Sync>, Wa
     })
 }
 
-/// Puts `bytes` in place as segment `number`: whole and durable, or not at all.
+/// Atomically and durably writes `bytes` as segment `number`.
 fn install(
     vfs: &dyn Vfs, dir: &Path, number: u64, bytes: &[u8],
 ) -> Result<Box<dyn VfsFile>, WalError> {
@@ -235,7 +237,8 @@ fn replay(vfs: &dyn Vfs, dir: &Path) -> Result<Replay, WalError> {
     Ok(replay)
 }
 
-/// The segments' numbers in order; what an interrupted roll left is removed.
+/// Returns the segment numbers in order, and removes temporary files left by an interrupted
+/// rollover.
 fn list_segments(vfs: &dyn Vfs, dir: &Path) -> Result<Vec<u64>, WalError> {
     let names = vfs.list(dir).map_err(|e| WalError::io("list", dir, e))?;
     for name in names.iter().filter(|name| name.ends_with(".wal.tmp")) {
@@ -253,7 +256,8 @@ fn list_segments(vfs: &dyn Vfs, dir: &Path) -> Result<Vec<u64>, WalError> {
 }
 
 impl Replay {
-    /// Applies one segment. `next_batch` is what the segment before it ended with.
+    /// Replays one segment. `next_batch` is the first batch number expected after the previous
+    /// segment.
     fn read_segment(
         &mut self, path: &Path, bytes: &[u8], number: u64, next_batch: Option<u64>,
     ) -> Result<Scan, WalError> {
@@ -261,8 +265,8 @@ impl Replay {
         let image = &mut self.image;
         let scan = segment::scan(path, bytes, number, |record| {
             if let Record::Entry { index, .. } = &record {
-                // Earlier segments may be gone, so a log that is empty may start anywhere here;
-                // `check_front` looks at the outcome.
+                // Earlier segments may have been removed, so an empty log may start at any index
+                // here. `check_front` validates the result.
                 match image.last_index() {
                     Some(last) if last.checked_add(1) != Some(*index) => {
                         return ControlFlow::Break(format!("entry {index} follows entry {last}"));
@@ -281,7 +285,7 @@ impl Replay {
         Ok(scan)
     }
 
-    /// Refuses a log whose front was lost rather than purged.
+    /// Rejects a log whose first entries were lost rather than purged.
     fn check_front(&self, dir: &Path) -> Result<(), WalError> {
         let first = self.image.entries.keys().next().copied();
         match (self.image.kept.purged_index(), first, self.segments.front()) {

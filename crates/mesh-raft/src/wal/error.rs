@@ -1,39 +1,40 @@
-//! What can go wrong with the log, in the operator's words.
+//! Errors of the write-ahead log, worded for operators.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Why the log could not be opened, written or read. Cheap to clone: one failure answers every waiter.
+/// An error opening, writing or reading the log. It is cheap to clone, because one failure is
+/// reported to every waiter.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WalError {
-    /// The file system refused. While the log runs this is final: nothing is retried.
+    /// A file system operation failed. On an open log this is fatal and is not retried.
     #[error("cannot {op} {path:?}")]
     Io {
-        /// What was tried, such as `append to`.
+        /// The operation that failed, such as `append to`.
         op: &'static str,
         /// The file or directory.
         path: PathBuf,
-        /// The system's answer; shared, since `io::Error` cannot be cloned.
+        /// The underlying error, in an `Arc` because `io::Error` is not `Clone`.
         #[source]
         source: Arc<io::Error>,
     },
-    /// Bytes that were once on disk have changed; a power cut does not do this.
+    /// Data that was already synced has changed, which a power loss cannot explain.
     #[error("segment {path:?} is corrupt, not torn: at byte {at} {what}; {REMEDY}")]
     Corrupt {
         /// The damaged segment.
         path: PathBuf,
-        /// Offset of the first bad byte's record.
+        /// The offset of the first damaged record.
         at: u64,
-        /// What was found there.
+        /// A description of the damage.
         what: String,
     },
-    /// A segment between others, or before the first entry still needed, is gone.
+    /// A segment is missing, either between two others or before the first entry still needed.
     #[error("segment {path:?} is missing; {REMEDY}")]
     Missing {
-        /// Where it should be.
+        /// The expected path of the segment.
         path: PathBuf,
     },
     /// Entries between the purged part and the first entry on disk are gone.
@@ -46,7 +47,7 @@ pub enum WalError {
         /// First entry that was not purged.
         expected: u64,
     },
-    /// Another release wrote this segment.
+    /// The segment was written in another format version.
     #[error("segment {path:?} has format version {found}, expected {expected}")]
     Version {
         /// The segment.
@@ -62,7 +63,7 @@ pub enum WalError {
         /// The log's directory.
         dir: PathBuf,
     },
-    /// An append would leave a hole or overwrite.
+    /// An append would leave a gap or overwrite an entry.
     #[error("entry has index {found}, expected {expected}")]
     Hole {
         /// The index given.
@@ -70,18 +71,18 @@ pub enum WalError {
         /// The only index that can be next.
         expected: u64,
     },
-    /// A record is over its bound.
+    /// A record exceeds the size limit.
     #[error("record has {len} bytes, expected at most {max}")]
     TooLarge {
-        /// Bytes given.
+        /// The size of the record in bytes.
         len: usize,
-        /// The bound.
+        /// The limit in bytes.
         max: usize,
     },
-    /// The disk made no progress in time. What was queued may still be written.
+    /// The disk made no progress before the timeout. Queued records may still be written.
     #[error("log made no progress for {0:?}")]
     Stalled(Duration),
-    /// The log was closed, or its writer ended.
+    /// The log was closed, or its writer thread exited.
     #[error("log is closed")]
     Closed,
 }
@@ -99,7 +100,8 @@ impl WalError {
         Self::Corrupt { path: path.to_owned(), at, what: what.into() }
     }
 
-    /// The nearest `io` kind, so that callers can tell a full disk from a broken one.
+    /// Returns the closest `io::ErrorKind`, so that callers can distinguish a full disk from a
+    /// broken one.
     pub fn kind(&self) -> io::ErrorKind {
         match self {
             Self::Io { source, .. } => source.kind(),

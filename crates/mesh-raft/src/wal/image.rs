@@ -1,4 +1,4 @@
-//! What the log says, in memory: the fold of its records.
+//! The in-memory state of the log, built by applying its records in order.
 
 use std::collections::BTreeMap;
 
@@ -7,9 +7,9 @@ use bytes::Bytes;
 use super::WalError;
 use super::record::{Mark, Record};
 
-/// The log's content. Entries are contiguous; the first is the one after `kept.purged`.
+/// The contents of the log. Entries are contiguous and start right after `kept.purged`.
 ///
-/// Holds every entry that was not purged: a checkpoint every so many entries bounds it.
+/// Every unpurged entry is held in memory. Periodic checkpoints limit their number.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Image {
     pub(super) kept: Kept,
@@ -18,7 +18,8 @@ pub(super) struct Image {
     pub(super) live_bytes: usize,
 }
 
-/// The part of the log that outlives every segment: each new segment starts with a copy.
+/// The vote, commit position and purge position. Each new segment starts with a copy, so that they
+/// survive the removal of old segments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Kept {
     pub(super) vote: Option<Bytes>,
@@ -44,7 +45,7 @@ impl Kept {
         self.purged.as_ref().map(|mark| mark.index)
     }
 
-    /// The records that bring an empty log to this.
+    /// Returns the records that restore this metadata in an empty log.
     pub(super) fn records(&self) -> impl Iterator<Item = Record> {
         let vote = self.vote.clone().map(Record::Vote);
         let purged = self.purged.clone().map(Record::Purge);
@@ -58,9 +59,10 @@ impl Image {
         self.entries.last_key_value().map(|(index, _)| *index)
     }
 
-    /// Whether an entry at `index` may come next.
+    /// Checks that an entry with `index` may be appended next.
     ///
-    /// A log that never held an entry starts anywhere; a purged one goes on where the purge ended.
+    /// A log that has never had an entry may start at any index. A purged log continues after the
+    /// purge position.
     pub(super) fn check_next(&self, index: u64) -> Result<(), WalError> {
         let before = self.last_index().max(self.kept.purged_index());
         match before.map(|before| before.saturating_add(1)) {
@@ -137,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_next_index_may_come() {
+    fn only_next_index_can_be_appended() {
         let mut image = Image::default();
         assert!(image.check_next(7).is_ok(), "an empty log starts anywhere");
         image.apply(&purge(4));

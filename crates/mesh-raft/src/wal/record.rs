@@ -1,17 +1,17 @@
-//! The bytes of one record: `len u32 | crc32c u32 | type u8 | body`, little-endian.
+//! The record format: `len u32 | crc32c u32 | type u8 | body`, little-endian.
 //!
-//! `len` counts type and body. The checksum covers the segment's number, the record's offset, `len`,
-//! type and body: bytes that are right in themselves but stand in the wrong place do not pass. An
-//! entry whose body quotes a record can therefore not pose as one.
+//! `len` counts the type and the body. The checksum covers the segment number, the record's offset,
+//! `len`, the type and the body, so a valid record at the wrong position is rejected. An encoded
+//! record inside an entry's body therefore cannot be mistaken for a real one.
 
 use bytes::Bytes;
 
 use super::WalError;
 
-/// Most bytes of one record's type and body. Raft entries stay far below.
+/// The maximum size of one record's type and body. Raft entries stay far below it.
 pub(super) const RECORD_MAX: usize = 16 << 20;
 
-/// A log id as the log keeps it: the index it needs, and its owner's bytes.
+/// A log id as the WAL stores it: the index, plus the caller's opaque encoding of the id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mark {
     /// The log index.
@@ -20,33 +20,34 @@ pub struct Mark {
     pub body: Bytes,
 }
 
-/// One step of the log's history.
+/// A single change to the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Record {
-    /// The vote is now this.
+    /// Sets the vote.
     Vote(Bytes),
     /// The entry at `index`.
     Entry { index: u64, body: Bytes },
-    /// The commit index is now this.
+    /// Sets the commit index.
     Committed(Option<Mark>),
-    /// Entries above this index (all, if none) are gone.
+    /// Removes the entries after this index, or all entries if it is `None`.
     TruncateAfter(Option<u64>),
-    /// Entries up to this one are gone.
+    /// Removes the entries up to and including this one.
     Purge(Mark),
-    /// A batch starts here, and **all before it is on disk**: it is written only after that sync.
+    /// Marks the start of a batch. It is written only after the previous sync, so it proves that
+    /// **all earlier records are durable**.
     Batch(u64),
 }
 
-/// Why bytes are not a record.
+/// The reason why a record could not be decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Damage {
-    /// Cut short or altered: a power cut may have done this.
+    /// The record is truncated or altered, possibly by a power loss.
     Frame(&'static str),
-    /// Whole and unaltered, but not ours: no power cut does this.
+    /// The checksum is valid but the contents are not, which a power loss cannot explain.
     Body(String),
 }
 
-/// Bytes before the body.
+/// The size of the record header.
 pub(super) const HEAD: usize = 9;
 
 /// `len` of a batch marker: its type and its number.
@@ -60,7 +61,7 @@ const PURGE: u8 = 5;
 const BATCH: u8 = 6;
 
 impl Record {
-    /// Bytes on disk.
+    /// Returns the encoded size in bytes.
     pub(super) fn len(&self) -> usize {
         HEAD + match self {
             Self::Vote(body) => body.len(),
@@ -71,13 +72,13 @@ impl Record {
         }
     }
 
-    /// Refuses a record over [`RECORD_MAX`], before it is queued.
+    /// Rejects a record larger than `RECORD_MAX`. Called before the record is queued.
     pub(super) fn check_len(&self) -> Result<(), WalError> {
         let (len, max) = (self.len() - HEAD, RECORD_MAX - 1);
         if len > max { Err(WalError::TooLarge { len, max }) } else { Ok(()) }
     }
 
-    /// Adds this record to `out`, whose first byte stands at `base` of segment `segment`.
+    /// Appends this record to `out`, which starts at offset `base` of segment `segment`.
     pub(super) fn encode(&self, segment: u64, base: u64, out: &mut Vec<u8>) {
         let start = out.len();
         let offset = base + start as u64;
@@ -97,7 +98,7 @@ impl Record {
         out[start + 4..start + 8].copy_from_slice(&sum.to_le_bytes());
     }
 
-    /// The record at `at` of a segment's bytes, and the offset after it.
+    /// Decodes the record at offset `at` of a segment. Also returns the offset of the next record.
     pub(super) fn decode(bytes: &[u8], at: usize, segment: u64) -> Result<(Self, usize), Damage> {
         let rest = bytes.get(at..).unwrap_or_default();
         let (Some(len), Some(sum)) = (read_u32(rest, 0), read_u32(rest, 4)) else {
@@ -135,9 +136,9 @@ impl Record {
     }
 }
 
-/// Offset of the first whole batch marker at or after `from`, whatever lies between.
+/// Returns the offset of the first intact batch marker at or after `from`, skipping any damage.
 ///
-/// Markers have one fixed length, so this is one pass.
+/// Markers have a fixed length, so the search takes a single pass.
 pub(super) fn find_batch(bytes: &[u8], from: usize, segment: u64) -> Option<usize> {
     let marker = HEAD + 8;
     let last = bytes.len().checked_sub(marker)?;
@@ -198,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_reads_back_and_has_its_stated_length() {
+    fn every_record_kind_round_trips_with_stated_length() {
         let (base, mut bytes) = (40, vec![0; 40]);
         for record in records() {
             let mut one = Vec::new();
@@ -216,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_is_refused_in_another_place_or_with_any_bit_changed() {
+    fn moved_or_altered_record_is_rejected() {
         let mut bytes = Vec::new();
         Record::Vote(Bytes::from_static(b"term 5")).encode(1, 0, &mut bytes);
         assert!(Record::decode(&bytes, 0, 1).is_ok());
@@ -234,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_record_of_unknown_type_is_not_called_torn() {
+    fn intact_record_of_unknown_type_is_not_torn() {
         let mut bytes = Vec::new();
         Record::Vote(Bytes::from_static(b"x")).encode(1, 0, &mut bytes);
         bytes[8] = 99;
@@ -244,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_marker_is_found_behind_garbage_but_not_inside_an_entry() {
+    fn marker_is_found_after_garbage_but_not_inside_entry() {
         let mut quoted = Vec::new();
         Record::Batch(9).encode(1, 0, &mut quoted);
         let mut bytes = vec![0xAA; 100];

@@ -1,8 +1,8 @@
-//! One segment file: its name, its header, and how its bytes read back.
+//! Segment files: their names, their header, and how they are read back.
 //!
-//! `header | vote, purge and commit as they were | batch | batch ...`, where a batch is a marker with
-//! its number and the records that were synced together. The part before the first batch is on
-//! disk before the file gets its name, so every earlier segment can be dropped.
+//! The layout is `header | vote, purge and commit positions | batch | batch ...`. A batch is a
+//! numbered marker followed by the records that were synced together. The part before the first
+//! batch is synced before the file gets its final name, so all earlier segments can be removed.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -10,33 +10,33 @@ use std::path::{Path, PathBuf};
 use super::WalError;
 use super::record::{Damage, Record, find_batch};
 
-/// Version of the format below; another one is refused.
+/// The segment format version. Any other version is rejected.
 const VERSION: u16 = 1;
 const MAGIC: [u8; 8] = *b"MESHWAL\0";
 
-/// Bytes of the header: magic, version, two of zero, segment number, first batch, crc32c.
+/// The size of the header: magic, version, two zero bytes, segment number, first batch, crc32c.
 pub(super) const HEADER: usize = 32;
 
-/// A segment's place in the log.
+/// A segment's position in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Segment {
     pub(super) number: u64,
-    /// The highest index of any entry in it, also of those truncated later.
+    /// The highest index of any entry in the segment, including entries that were later truncated.
     pub(super) max_index: Option<u64>,
 }
 
-/// How the end of a segment reads.
+/// The result of scanning a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Scan {
-    /// Bytes that are whole.
+    /// The length of the intact prefix.
     pub(super) end: usize,
     /// The number of the first batch, written or not.
     pub(super) first_batch: u64,
     /// The number the next batch gets.
     pub(super) next_batch: u64,
-    /// The last record is a marker, so all before it is known to be on disk.
+    /// Whether the last record is a marker, which proves that all earlier records are durable.
     pub(super) sealed: bool,
-    /// What stands at `end`, if the file goes on.
+    /// A description of the damage at `end`, if the file continues past it.
     pub(super) torn: Option<&'static str>,
 }
 
@@ -62,14 +62,15 @@ pub(super) fn header(number: u64, first_batch: u64) -> Vec<u8> {
     out
 }
 
-/// Reads the segment `number` and hands its records, markers left out, to `each`.
+/// Reads segment `number` and passes each record except batch markers to `each`.
 ///
-/// A damaged end is reported as torn only if no batch marker follows it: a marker proves that all
-/// before it was once on disk, so damage in front of one is corruption. Within one batch the disk
-/// may have kept any part, in any order. `each` says what is wrong with a record that makes no sense.
+/// A damaged tail is reported as torn only if no batch marker follows it. A marker proves that
+/// everything before it was synced, so damage before a marker is corruption. Within one batch, the
+/// disk may have persisted any parts in any order. `each` rejects an invalid record by breaking
+/// with the reason.
 ///
 /// # Errors
-/// [`WalError::Corrupt`], or [`WalError::Version`] for another release's file.
+/// `WalError::Corrupt`, or `WalError::Version` if the file has another format version.
 pub(super) fn scan(
     path: &Path, bytes: &[u8], number: u64, mut each: impl FnMut(Record) -> ControlFlow<String>,
 ) -> Result<Scan, WalError> {
@@ -105,7 +106,8 @@ pub(super) fn scan(
     Ok(scan)
 }
 
-/// The first batch's number. The header was synced before the file got its name, so it cannot tear.
+/// Validates the header and returns the first batch number. The header cannot be torn, because it
+/// is synced before the file gets its final name.
 fn read_header(path: &Path, bytes: &[u8], number: u64) -> Result<u64, WalError> {
     let Some(head) = bytes.first_chunk::<HEADER>() else {
         return Err(WalError::corrupt(path, 0, "the file is shorter than its header"));
@@ -154,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn names_parse_back_and_others_are_not_ours() {
+    fn only_segment_names_are_parsed() {
         assert_eq!(parse_name("000000000000002a.wal"), Some(42));
         assert_eq!(path(Path::new("/w"), 42), Path::new("/w/000000000000002a.wal"));
         for name in ["2a.wal", "000000000000002a.wal.tmp", "LOCK", "zz0000000000002a.wal", ".wal"] {
@@ -163,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_anywhere_in_the_last_batch_is_torn() {
+    fn truncated_last_batch_is_torn() {
         let bytes = segment(&[vote("carried"), Record::Batch(5), vote("a"), vote("b")]);
         let (whole, count) = scan_all(&bytes).unwrap();
         assert_eq!((whole.end, whole.next_batch, whole.sealed, count), (bytes.len(), 6, false, 3));
@@ -175,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_before_a_later_batch_is_corruption_and_after_the_last_marker_is_torn() {
+    fn damage_is_corruption_before_last_marker_and_torn_after() {
         let records =
             [vote("carried"), Record::Batch(5), vote("a"), Record::Batch(6), vote("b"), vote("c")];
         let bytes = segment(&records);
@@ -194,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_header_is_refused() {
+    fn bad_header_is_rejected() {
         let good = segment(&[]);
         let edit = |at: usize, to: u8| {
             let mut bytes = good.clone();
@@ -215,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_out_of_order_is_refused() {
+    fn out_of_order_batch_is_rejected() {
         let error = scan_all(&segment(&[Record::Batch(5), Record::Batch(7)])).unwrap_err();
         assert!(error.to_string().contains("starts batch 7, expected 6"), "{error}");
     }

@@ -1,4 +1,4 @@
-//! A disk that forgets: what was not synced may be lost, torn or kept in any order at a power cut.
+//! A simulated disk. On power loss, unsynced data may be lost, torn or persisted in any order.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,10 +14,10 @@ use super::vfs::{Vfs, VfsFile};
 use super::writer::Shared;
 use crate::tests::simulation::Host;
 
-/// A disk writes sectors whole or not at all.
+/// The sector size. Sector writes are atomic.
 const SECTOR: usize = 512;
 
-/// SplitMix64: the seed is the whole run.
+/// A SplitMix64 generator, so that a seed determines the whole run.
 #[derive(Clone, Debug)]
 pub(crate) struct Rng(pub(crate) u64);
 
@@ -30,13 +30,13 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// 0 to `below` - 1.
+    /// Returns a number in `0..below`.
     pub(crate) fn draw(&mut self, below: u64) -> u64 {
         self.next() % below
     }
 }
 
-/// Which calls a fault hits.
+/// The kind of operation that an injected fault applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum On {
     Write,
@@ -46,7 +46,7 @@ pub(crate) enum On {
     Remove,
 }
 
-/// The disk; clones share it.
+/// A handle to the simulated disk. Clones share the disk.
 #[derive(Clone, Default)]
 pub(crate) struct Sim(Arc<Mutex<Disk>>);
 
@@ -58,11 +58,11 @@ struct Disk {
     pending: Vec<NameOp>,
     locks: BTreeSet<PathBuf>,
     next_inode: u64,
-    /// Grows at each power cut: older handles are dead.
+    /// Incremented by each power loss or process restart, which invalidates older handles.
     life: u64,
-    /// Calls that change something, so far.
+    /// The number of mutating operations so far.
     calls: u64,
-    /// The power fails at this call.
+    /// The operation count at which the power fails.
     cut_at: Option<u64>,
     fault: Option<(On, i32)>,
     syncs: u64,
@@ -81,25 +81,25 @@ struct Inode {
     current: Vec<u8>,
     /// Sectors written since the last sync.
     dirty: BTreeSet<usize>,
-    /// Sectors a failed sync dropped: the cache has them, the disk perhaps not, and no later sync
-    /// will write them.
+    /// Sectors dropped by a failed sync. They are in the cache but possibly not on disk, and no
+    /// later sync will write them.
     lost: BTreeSet<usize>,
 }
 
-/// The disk as one process sees it: dead after a power cut, so that a writer of an earlier life
-/// cannot touch what the next one reads.
+/// One process's view of the disk. A power loss invalidates it, so that an old writer cannot change
+/// what the next process reads.
 pub(crate) struct Mount {
     sim: Sim,
     life: u64,
     pace: Option<Pace>,
 }
 
-/// Runs a log's writer as a task, by the runtime's clock.
+/// Runs a log's writer as a task instead of a thread, so that it follows the runtime's clock.
 #[derive(Clone)]
 #[allow(unreachable_pub, reason = "the trait that names it is public")]
 pub struct Pace {
     pub(crate) host: Host,
-    /// How long the next batch waits before it is written, and how long its sync takes then.
+    /// Returns the delay before the next batch is written and the duration of its sync.
     pub(crate) takes: Arc<dyn Fn() -> (Duration, Duration) + Send + Sync>,
 }
 
@@ -132,23 +132,23 @@ struct Handle {
 struct LockGuard(Sim, PathBuf, u64);
 
 impl Sim {
-    /// The power fails at the `calls`-th changing call from now.
+    /// Schedules a power loss at the `calls`-th mutating operation from now.
     pub(super) fn cut_in(&self, calls: u64) {
         let mut disk = self.disk();
         disk.cut_at = Some(disk.calls + calls);
     }
 
-    /// The next call of that kind fails with this OS error, once.
+    /// Makes the next operation of this kind fail once with the given OS error.
     pub(crate) fn fail_next(&self, on: On, errno: i32) {
         self.disk().fault = Some((on, errno));
     }
 
-    /// Syncs of file data tried so far.
+    /// Returns the number of file syncs attempted so far.
     pub(super) fn syncs(&self) -> u64 {
         self.disk().syncs
     }
 
-    /// The power fails and comes back: decides by `rng` what of the unsynced survived.
+    /// Simulates a power loss and reboot. `rng` decides which unsynced data survives.
     pub(crate) fn power_cycle(&self, rng: &mut Rng) {
         let mut disk = self.disk();
         let keep = [0, 100, 50, 90, 10][rng.draw(5) as usize];
@@ -170,7 +170,7 @@ impl Sim {
         disk.fault = None;
     }
 
-    /// The process ended, the machine did not: locks go, the cache stays.
+    /// Simulates a process restart without a reboot: locks are released and the page cache is kept.
     pub(crate) fn process_restart(&self) {
         let mut disk = self.disk();
         disk.locks.clear();
@@ -178,7 +178,7 @@ impl Sim {
         disk.fault = None;
     }
 
-    /// Changes a file's bytes behind the log's back.
+    /// Modifies a file directly, bypassing the log.
     pub(super) fn edit(&self, path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
         let mut disk = self.disk();
         let inode = disk.names[path];
@@ -198,12 +198,12 @@ impl Sim {
         self.0.lock().unwrap()
     }
 
-    /// The disk for a process started now.
+    /// Returns the view of the disk for a newly started process.
     pub(crate) fn mount(&self) -> Mount {
         Mount { sim: self.clone(), life: self.disk().life, pace: None }
     }
 
-    /// As `mount`, with the log's writer at this pace.
+    /// Like `mount`, but runs the log's writer with the given pacing.
     pub(crate) fn mount_at(&self, pace: Pace) -> Mount {
         Mount { pace: Some(pace), ..self.mount() }
     }
@@ -221,7 +221,7 @@ fn earlier_life() -> io::Error {
 }
 
 impl Disk {
-    /// Counts a changing call; fails if the power is off or a fault is due.
+    /// Counts a mutating operation. Fails if the power is off or an injected fault matches.
     fn call(&mut self, on: On) -> io::Result<()> {
         self.calls += 1;
         if self.cut_at.is_some_and(|at| self.calls >= at) {
@@ -290,7 +290,7 @@ impl Inode {
             if rng.draw(100) < keep {
                 self.durable[range.clone()].copy_from_slice(&self.current[range]);
             } else if rng.draw(4) == 0 {
-                // A block that was allocated but never written holds what it held before.
+                // A block that was allocated but never written still contains stale data.
                 let fresh = range.start.max(old).min(range.end)..range.end;
                 self.durable[fresh].fill_with(|| rng.next() as u8);
             }

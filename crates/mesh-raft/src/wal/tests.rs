@@ -1,4 +1,5 @@
-//! The log as a whole: against a model, through power cuts, with a failing disk, on real files.
+//! Tests of the whole log: against a model, with power losses, with a failing disk and on real
+//! files.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
 mod faults;
@@ -16,7 +17,7 @@ use bytes::Bytes;
 
 use super::{Done, Mark, Options, WalError};
 
-/// Small segments, so that a few records roll them.
+/// Returns options with small segments, so that a few records cause a rollover.
 fn small() -> Options {
     Options { segment_bytes: 2_000, commit_delay: Duration::ZERO, ..Options::default() }
 }
@@ -29,7 +30,7 @@ fn mark(index: u64) -> Mark {
     Mark { index, body: body(format!("id {index}")) }
 }
 
-/// A `done` and where its answer arrives.
+/// Returns a `Done` callback and a receiver for its result.
 fn answer() -> (Done, mpsc::Receiver<Result<(), WalError>>) {
     let (tx, rx) = mpsc::channel();
     (Box::new(move |outcome| tx.send(outcome).unwrap()), rx)

@@ -1,31 +1,34 @@
-//! The file system as the log sees it: few calls, so that a test can stand in for the disk.
+//! A minimal file system interface for the log, so that tests can simulate the disk.
 
 use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 
-/// All that the log asks of a disk.
+/// The file system operations that the log needs.
 ///
-/// Nothing is durable until [`VfsFile::sync`] (bytes) or [`Vfs::sync_dir`] (names) returned `Ok`.
+/// Nothing is durable until `VfsFile::sync` (for data) or `Vfs::sync_dir` (for names) has returned
+/// `Ok`.
 pub trait Vfs: Send + Sync + 'static {
-    /// Makes the directory, and its name durable, unless it is there.
+    /// Creates the directory if it does not exist, and makes its name durable.
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Takes the exclusive lock at `path`, held until the guard drops; `WouldBlock` if it is taken.
+    /// Takes an exclusive lock on `path` until the guard is dropped. Fails with `WouldBlock` if it
+    /// is already locked.
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Send + Sync>>;
-    /// The names in `dir`, in any order; names that are not UTF-8 are left out.
+    /// Lists the names in `dir` in any order, skipping names that are not UTF-8.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
-    /// The whole file.
+    /// Reads the whole file.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
-    /// Opens a new or emptied file for writing.
+    /// Creates or truncates a file and opens it for writing.
     fn create(&self, path: &Path) -> io::Result<Box<dyn VfsFile>>;
     /// Renames, replacing `to`.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Removes the name.
+    /// Unlinks the file.
     fn remove(&self, path: &Path) -> io::Result<()>;
     /// Makes the names in `dir` durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
-    /// How a simulation runs the log's writer, if not on a thread of its own.
+    /// Returns the pacing with which a simulation runs the log's writer, or `None` to run it on its
+    /// own thread.
     #[cfg(test)]
     fn pace(&self) -> Option<super::sim::Pace> {
         None
@@ -34,14 +37,15 @@ pub trait Vfs: Send + Sync + 'static {
 
 /// One open file.
 pub trait VfsFile: Send {
-    /// Writes all of `bytes` at `offset`; after an error any part of them may be there.
+    /// Writes all of `bytes` at `offset`. After an error, any part of them may have been written.
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()>;
-    /// Makes bytes and length durable. After an error, what was written since the last success is
-    /// unknown for ever: the kernel may have dropped it and a second call may still say `Ok`.
+    /// Makes the data and length durable. After an error, the fate of all writes since the last
+    /// successful sync is unknowable: the kernel may have dropped them, and a second call may still
+    /// return `Ok`.
     fn sync(&mut self) -> io::Result<()>;
 }
 
-/// The file system of this machine. Files are 0600, directories 0700.
+/// The local file system. Files are created with mode 0600 and directories with 0700.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealVfs;
 

@@ -1,5 +1,5 @@
-//! The one thread that writes: takes all that is queued, writes it as a batch, syncs once, answers
-//! in order. Its first error is its last.
+//! The writer thread. It writes the queued records as one batch, syncs once and runs the callbacks
+//! in order. It stops at the first error.
 
 use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -12,23 +12,25 @@ use super::image::Image;
 use super::record::Record;
 use super::{Options, WalError};
 
-/// Told once, on the writer's thread, that a record is on disk or never will be. Must not block.
+/// A callback that runs once, on the writer thread, when a record is durable or has failed. It must
+/// not block.
 pub type Done = Box<dyn FnOnce(Result<(), WalError>) + Send>;
 
-/// A record on its way to disk.
+/// A queued record and its callback.
 pub(super) struct Op {
     pub(super) record: Record,
     pub(super) done: Option<Done>,
 }
 
 impl Op {
-    /// The commit index may wait a little for company; everything else is urgent.
+    /// Returns whether the record must be written immediately. Only the commit index may wait to
+    /// share a sync.
     fn is_urgent(&self) -> bool {
         !matches!(self.record, Record::Committed(_))
     }
 }
 
-/// What the callers and the writer share.
+/// State shared between the callers and the writer thread.
 pub(super) struct Shared {
     pub(super) options: Options,
     state: Mutex<State>,
@@ -39,11 +41,12 @@ pub(super) struct Shared {
     pub(super) queued: watch::Sender<usize>,
 }
 
-/// One lock for memory and queue: their orders cannot differ.
+/// The in-memory log and the write queue. They share one lock, so that their order cannot differ.
 pub(super) struct State {
     pub(super) image: Image,
     pending: VecDeque<Op>,
-    /// When the oldest commit index in `pending` must be written, if nothing urgent came before.
+    /// The deadline for writing the oldest commit index in `pending`, unless an urgent record comes
+    /// first.
     due: Option<Instant>,
     urgent: usize,
     writer: Writer,
@@ -51,14 +54,15 @@ pub(super) struct State {
     failed: Option<WalError>,
 }
 
-/// What the writer does. To wake it costs as much as a write does, so nobody does without need.
+/// What the writer thread is doing. Waking it costs as much as a write, so callers do so only when
+/// necessary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Writer {
-    /// It looks at the queue when it is done.
+    /// The writer is busy and checks the queue when it finishes.
     Works,
-    /// It looks at the queue within [`Options::commit_delay`].
+    /// The writer checks the queue within `Options::commit_delay`.
     Lingers,
-    /// It looks at the queue when it is woken.
+    /// The writer checks the queue only when woken.
     Sleeps,
 }
 
@@ -82,7 +86,7 @@ impl Shared {
         }
     }
 
-    /// The state, unless the log is over.
+    /// Locks the state. Fails if the log has failed or is closed.
     pub(super) fn lock(&self) -> Result<MutexGuard<'_, State>, WalError> {
         let state = self.state();
         match &state.failed {
@@ -92,14 +96,15 @@ impl Shared {
         }
     }
 
-    /// Puts `ops` into memory and onto the queue, in one step with whatever was checked under `state`.
+    /// Applies `ops` in memory and queues them, atomically with any checks made while holding
+    /// `state`.
     pub(super) fn submit(&self, mut state: MutexGuard<'_, State>, ops: Vec<Op>) {
         let mut bytes = 0;
         for op in ops {
             bytes += op.record.len();
             state.push(op, &self.options);
         }
-        // Before the writer can see them, or it would subtract first.
+        // Add the bytes before the writer can see the records, or it could subtract them first.
         self.queued.send_modify(|queued| *queued += bytes);
         let wakes = state.needs_waking();
         drop(state);
@@ -108,21 +113,24 @@ impl Shared {
         }
     }
 
-    /// Lets the writer end once the queue is empty.
+    /// Makes the writer exit once the queue is empty.
     pub(super) fn close(&self) {
         self.state().closed = true;
         self.work.notify_one();
     }
 
-    /// Nothing under this lock panics half-way, so a poisoned state is still whole.
+    /// Locks the state, ignoring poisoning: no code under this lock panics in the middle of an
+    /// update.
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The next batch, at most `batch_bytes` unless one record is larger; none once closed and empty.
+    /// Waits for the next batch, which has at most `batch_bytes` unless a single record is larger.
+    /// Returns `None` once the log is closed and the queue is empty.
     fn take(&self) -> Option<Vec<Op>> {
         let mut state = self.state();
-        // entries are followed by their commit, which then finds the writer's clock set
+        // A commit index usually follows entries. Use a timed wait first, so that it needs no
+        // wakeup.
         let mut linger = Some(self.options.commit_delay);
         loop {
             let now = Instant::now();
@@ -144,7 +152,7 @@ impl Shared {
         }
     }
 
-    /// Answers for a batch that was written, or not; whether the log goes on.
+    /// Reports the result of a batch to its callbacks. Returns whether the log is still usable.
     pub(super) fn settle(
         &self, disk: &mut Disk, batch: Vec<Op>, written: Result<(), WalError>,
     ) -> bool {
@@ -162,21 +170,22 @@ impl Shared {
         true
     }
 
-    /// As `take`, but all that is queued, and nothing if nothing is.
+    /// Like `next_batch`, but does not wait. Returns an empty batch if nothing is queued.
     #[cfg(test)]
-    pub(super) fn take_now(&self) -> Vec<Op> {
+    pub(super) fn next_batch_now(&self) -> Vec<Op> {
         let mut state = self.state();
         state.writer = Writer::Works;
         if state.pending.is_empty() { Vec::new() } else { state.drain(self.options.batch_bytes) }
     }
 
-    /// Says that who called [`Self::take_now`] is done.
+    /// Marks the writer as idle after a batch from `next_batch_now`.
     #[cfg(test)]
-    pub(super) fn rest(&self) {
+    pub(super) fn mark_idle(&self) {
         self.state().writer = Writer::Sleeps;
     }
 
-    /// Ends the log: nothing more gets in, then `batch` and all that is queued are answered in order.
+    /// Fails the log: rejects new writes, then reports the error to `batch` and all queued writes
+    /// in order.
     fn fail(&self, error: &WalError, batch: Vec<Op>) {
         let mut state = self.state();
         state.failed.get_or_insert_with(|| error.clone());
@@ -201,7 +210,7 @@ impl State {
         self.pending.push_back(op);
     }
 
-    /// Whether something is being written, or about to be.
+    /// Returns whether a write is queued or in progress.
     pub(super) fn is_busy(&self) -> bool {
         self.writer == Writer::Works || self.urgent > 0
     }
@@ -255,7 +264,7 @@ fn answer(ops: impl IntoIterator<Item = Op>, outcome: &Result<(), WalError>) {
     }
 }
 
-/// A caller's `done` that panics must not leave others waiting for a thread that is gone.
+/// Fails the log if a `done` callback panics, so that other callers do not wait for a dead thread.
 struct FailOnPanic<'a>(&'a Shared);
 
 impl Drop for FailOnPanic<'_> {

@@ -1,33 +1,33 @@
-//! All TCP sockets of this network namespace at once.
+//! Lists all TCP sockets in this network namespace.
 
 use std::net::SocketAddr;
 
 use super::wire::{self, FAMILIES};
 use super::{Diag, DiagError, SocketInfo, TcpState};
 
-/// The most sockets that are listed: beyond it the rest is left out.
+/// Maximum number of sockets listed. Any more are omitted.
 pub const SOCKETS_MAX: usize = 100_000;
 
 /// The kernel fills datagrams of at most 32 KiB.
 const DATAGRAM_LEN_MAX: usize = 64 << 10;
 
-/// A socket with its two ends, as its owner sees them.
+/// A socket with its two addresses, as its owner sees them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Socket {
-    /// Where it is bound.
+    /// Its local address.
     pub local: SocketAddr,
-    /// Where it is connected to; port 0 for a listener.
+    /// Its peer's address, with port 0 for a listener.
     pub remote: SocketAddr,
-    /// What else is known of it.
+    /// Its state and owner.
     pub info: SocketInfo,
 }
 
 impl Diag {
-    /// Lists the TCP sockets that are in `state`, of both families. Blocks the thread: some
-    /// microseconds for each.
+    /// Lists the IPv4 and IPv6 TCP sockets that are in `state`. Blocks the thread for a few
+    /// microseconds per socket.
     ///
     /// # Errors
-    /// As [`Diag::lookup`].
+    /// The same as `lookup`.
     pub fn list(&mut self, state: TcpState) -> Result<Vec<Socket>, DiagError> {
         let mut found = Vec::new();
         let mut buffer = vec![0; DATAGRAM_LEN_MAX];

@@ -64,7 +64,7 @@ fn a_closed_client_is_not_established_or_has_no_owner() {
 }
 
 #[test]
-fn a_listener_is_not_taken_for_a_connection() {
+fn listener_is_not_mistaken_for_a_connection() {
     let mut diag = Diag::open().unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let here = listener.local_addr().unwrap();
@@ -91,7 +91,7 @@ fn all_sockets_are_listed_with_both_ends() {
 }
 
 #[test]
-fn a_question_costs_little() {
+fn lookup_is_cheap() {
     let mut diag = Diag::open().unwrap();
     let (_listener, client, accepted) = connect("127.0.0.1:0").unwrap();
     let (from, to) = (client.local_addr().unwrap(), accepted.local_addr().unwrap());
@@ -104,7 +104,7 @@ fn a_question_costs_little() {
     assert!(each < Duration::from_millis(5), "{each:?}: orders of magnitude over the usual");
 }
 
-/// A good answer, as the kernel would write it, with a cgroup id behind another attribute.
+/// Builds a valid kernel response, with a cgroup ID after another attribute.
 fn answer(sequence: u32) -> Vec<u8> {
     let mut socket = [0; SOCKET_LEN];
     (socket[0], socket[1]) = (2, 1);
@@ -115,7 +115,7 @@ fn answer(sequence: u32) -> Vec<u8> {
     socket[64..68].copy_from_slice(&1000_u32.to_ne_bytes());
     socket[68..72].copy_from_slice(&77_u32.to_ne_bytes());
     let mut body = socket.to_vec();
-    body.extend([5, 0, 8, 0, 0, 0, 0, 0]); // one byte of value, three of padding
+    body.extend([5, 0, 8, 0, 0, 0, 0, 0]); // One byte of value and three of padding.
     body.extend([12, 0, 21, 0]);
     body.extend(4242_u64.to_ne_bytes());
     message(20, sequence, &body)
@@ -136,7 +136,7 @@ fn question() -> Question {
 }
 
 #[test]
-fn answers_are_read_by_the_letter() {
+fn responses_are_parsed_exactly() {
     let found = Reply::Found(SocketInfo {
         state: TcpState::ESTABLISHED,
         uid: 1000,
@@ -154,7 +154,7 @@ fn answers_are_read_by_the_letter() {
 }
 
 #[test]
-fn refusals_are_told_from_absence() {
+fn errors_are_distinguished_from_missing_sockets() {
     let error = |code: i32| parse(&message(2, 7, &code.to_ne_bytes()), 7, &question());
     assert_eq!(error(-2).unwrap(), Reply::Missing);
     assert!(matches!(error(-1), Err(DiagError::Refused(e)) if e.raw_os_error() == Some(1)));
@@ -164,12 +164,12 @@ fn refusals_are_told_from_absence() {
 }
 
 #[test]
-fn no_bytes_make_the_parser_panic() {
+fn malformed_input_does_not_panic() {
     let good = answer(7);
     for len in 0..good.len() {
         let _ = parse(&good[..len], 7, &question());
         let _ = parse_list(&good[..len], 7, &mut Vec::new());
-        // Cut, but with a length that agrees.
+        // Truncated, but with a matching length field.
         let mut cut = good[..len].to_vec();
         if len >= 4 {
             cut[..4].copy_from_slice(&(len as u32).to_ne_bytes());

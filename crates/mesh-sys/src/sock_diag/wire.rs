@@ -1,15 +1,15 @@
-//! The netlink messages as bytes: `nlmsghdr`, `inet_diag_req_v2` and `inet_diag_msg`
-//! (linux/netlink.h, linux/inet_diag.h). Pure.
+//! Encodes and parses the netlink messages `nlmsghdr`, `inet_diag_req_v2` and `inet_diag_msg`
+//! (linux/netlink.h, linux/inet_diag.h). Does no I/O.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use super::{DiagError, SOCKETS_MAX, Socket, SocketInfo, TcpState};
 
-/// The longest answer read, in bytes; the kernel's are under 300.
+/// Maximum size of a response in bytes. The kernel's are under 300.
 pub(super) const ANSWER_LEN_MAX: usize = 4096;
 
-/// A question: one socket, by its addresses, of one family and never IPv4-mapped.
+/// A query for one socket by its addresses, which have the same family and are never IPv4-mapped.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Question {
     local: (IpAddr, u16),
@@ -18,12 +18,12 @@ pub(super) struct Question {
     scope: u32,
 }
 
-/// What a datagram says to our question.
+/// The result of matching a datagram against a query.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Reply {
     Found(SocketInfo),
     Missing,
-    /// Late, from an earlier question.
+    /// A late response to an earlier query.
     NotOurs,
 }
 
@@ -39,7 +39,7 @@ impl Question {
     }
 }
 
-/// The request for exactly the socket of `question`.
+/// Encodes the request for exactly the socket of `question`.
 pub(super) fn request(question: &Question, sequence: u32) -> [u8; REQUEST_LEN] {
     let family = if question.local.0.is_ipv4() { AF_INET } else { AF_INET6 };
     let mut bytes = [0; REQUEST_LEN];
@@ -52,20 +52,20 @@ pub(super) fn request(question: &Question, sequence: u32) -> [u8; REQUEST_LEN] {
     put(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
     put(&NLM_F_REQUEST.to_ne_bytes());
     put(&sequence.to_ne_bytes());
-    put(&0_u32.to_ne_bytes()); // our port: the kernel knows it
-    // No extension: the cgroup id comes unasked, and has no bit in this byte.
+    put(&0_u32.to_ne_bytes()); // The sender's port, which the kernel already knows.
+    // No extensions: the cgroup ID is always included and has no bit in this byte.
     put(&[family, IPPROTO_TCP, 0, 0]);
-    put(&u32::MAX.to_ne_bytes()); // states; an exact lookup ignores them
+    put(&u32::MAX.to_ne_bytes()); // The states, which an exact lookup ignores.
     put(&question.local.1.to_be_bytes());
     put(&question.remote.1.to_be_bytes());
     put(&address(question.local.0));
     put(&address(question.remote.0));
     put(&question.scope.to_ne_bytes());
-    put(&u64::MAX.to_ne_bytes()); // any cookie
+    put(&u64::MAX.to_ne_bytes()); // Match any cookie.
     bytes
 }
 
-/// The request for all sockets of `family` in `state`.
+/// Encodes the request for all sockets of `family` in `state`.
 pub(super) fn list_request(family: u8, state: TcpState, sequence: u32) -> [u8; REQUEST_LEN] {
     let any = (Ipv4Addr::UNSPECIFIED.into(), 0);
     let mut bytes = request(&Question { local: any, remote: any, scope: 0 }, sequence);
@@ -76,7 +76,8 @@ pub(super) fn list_request(family: u8, state: TcpState, sequence: u32) -> [u8; R
     bytes
 }
 
-/// Reads a part of the list asked for under `sequence` into `found`; whether that was the last one.
+/// Parses one datagram of the dump requested with `sequence` into `found`. Returns whether it was
+/// the last.
 pub(super) fn parse_list(
     datagram: &[u8], sequence: u32, found: &mut Vec<Socket>,
 ) -> Result<bool, DiagError> {
@@ -96,10 +97,10 @@ pub(super) fn parse_list(
     Ok(false)
 }
 
-/// A message's type, sequence and body, and what is behind it.
+/// A message's type, sequence number and body, and the remaining bytes.
 type Message<'a> = (u16, u32, &'a [u8], &'a [u8]);
 
-/// The first message.
+/// Splits off the first message.
 fn message(bytes: &[u8]) -> Result<Message<'_>, DiagError> {
     let header: [u8; HEADER_LEN] = field(bytes, 0)?;
     let len = u32::from_ne_bytes(field(&header, 0)?) as usize;
@@ -109,7 +110,7 @@ fn message(bytes: &[u8]) -> Result<Message<'_>, DiagError> {
     Ok((u16::from_ne_bytes(kind), u32::from_ne_bytes(sequence), body, behind))
 }
 
-/// Reads `datagram` as an answer to `question`, asked under `sequence`.
+/// Parses `datagram` as the response to `question`, which was sent with `sequence`.
 pub(super) fn parse(
     datagram: &[u8], sequence: u32, question: &Question,
 ) -> Result<Reply, DiagError> {
@@ -136,7 +137,7 @@ fn parse_body(kind: u16, body: &[u8], question: &Question) -> Result<Reply, Diag
     }
 }
 
-/// The error that the kernel names by a negative number.
+/// Converts the kernel's negative errno to an error.
 fn refused(code: i32) -> DiagError {
     let code = code.checked_neg().unwrap_or(i32::MAX);
     DiagError::Refused(io::Error::from_raw_os_error(code))
@@ -144,7 +145,7 @@ fn refused(code: i32) -> DiagError {
 
 fn parse_socket(body: &[u8], question: &Question) -> Result<Reply, DiagError> {
     let Socket { local, remote, info } = read_socket(body)?;
-    // Where no connection fits the kernel offers a listener of that address: not what was asked.
+    // If no connection matches, the kernel returns a listener on that address instead.
     let ends = ((local.ip(), local.port()), (remote.ip(), remote.port()));
     Ok(if ends == (question.local, question.remote) { Reply::Found(info) } else { Reply::Missing })
 }
@@ -166,7 +167,7 @@ fn read_socket(body: &[u8]) -> Result<Socket, DiagError> {
     Ok(Socket { local: end(8, 4)?, remote: end(24, 6)?, info })
 }
 
-/// The cgroup id among the attributes (`nlattr`: length, type, value, padded to 4 bytes).
+/// Finds the cgroup ID among the attributes (`nlattr`: length, type and value, padded to 4 bytes).
 fn parse_cgroup(mut attributes: &[u8]) -> Result<Option<u64>, DiagError> {
     while attributes.len() >= ATTRIBUTE_LEN {
         let len = usize::from(u16::from_ne_bytes(field(attributes, 0)?));

@@ -1,4 +1,5 @@
-//! [`Format`]: how a line looks. What callers send cannot end it, nor move a terminal's cursor.
+//! Access log line formats. Client-supplied text is escaped so that it cannot end a line or control
+//! a terminal.
 
 use std::fmt::{self, Write};
 use std::str::FromStr;
@@ -9,35 +10,35 @@ use mesh_core::time::Clock;
 use super::entry::{Entry, Known};
 use super::json::Json;
 
-/// How a line looks.
+/// The format of an access log line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// An object of JSON.
+    /// A JSON object.
     Json,
-    /// As somebody wrote it.
+    /// A user-defined template.
     Template(Vec<Part>),
 }
 
 /// A part of a template.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// As it stands there.
+    /// Literal text.
     Text(String),
-    /// What a call has of this.
+    /// The value of an attribute.
     Of(Attribute),
 }
 
-/// For people.
+/// The attributes in the default human-readable format.
 const USUAL: [&str; 9] = ["side", "src", "dst", "method", "path", "code", "took", "flags", "rule"];
 
 impl Format {
-    /// A line for people.
+    /// Returns the default human-readable format.
     pub(super) fn usual() -> Self {
         let text = USUAL.map(|name| format!("%{{{name}}}")).join(" ");
         text.parse().unwrap_or(Self::Json)
     }
 
-    /// Whether a line says this by its name.
+    /// Returns whether the template refers to `attribute`.
     pub(super) fn names(&self, attribute: Attribute) -> bool {
         match self {
             Self::Json => false,
@@ -45,7 +46,7 @@ impl Format {
         }
     }
 
-    /// Writes `entry` as one line, without its end.
+    /// Writes `entry` as one line, without a trailing newline.
     pub(super) fn write(&self, entry: Entry<'_>, line: &mut String) {
         match self {
             Self::Json => {
@@ -70,7 +71,7 @@ impl Format {
     }
 }
 
-/// What an attribute is called where its value stands without its unit.
+/// Returns the attribute's key for outputs whose values carry no unit.
 pub(super) fn key(attribute: Attribute) -> &'static str {
     match attribute.kind() {
         Kind::Span => "took_us",
@@ -89,8 +90,8 @@ pub(super) fn put_number(line: &mut String, number: u64) {
     put_short(line, itoa::Buffer::new().format(number));
 }
 
-/// [`String::push_str`] for what has a few bytes: the system's copy of a length that is not known
-/// takes several times as long for these.
+/// Like `String::push_str`, but optimized for short strings, for which a variable-length `memcpy`
+/// is several times slower.
 pub fn put_short(line: &mut String, text: &str) {
     let is_put = match text.len() {
         1 => put_ends::<1>(line, text),
@@ -104,8 +105,8 @@ pub fn put_short(line: &mut String, text: &str) {
     }
 }
 
-/// Appends `text`, of `N` bytes to twice as many, as its first `N` and its last `N` over them; nothing
-/// if one of these would cut a character.
+/// Appends `text`, which is `N` to `2 * N` bytes long, as two overlapping copies of `N` bytes.
+/// Returns `None` without writing if either copy would split a character.
 #[inline(always)]
 fn put_ends<const N: usize>(line: &mut String, text: &str) -> Option<()> {
     let rest = text.len().checked_sub(N)?;
@@ -117,14 +118,14 @@ fn put_ends<const N: usize>(line: &mut String, text: &str) -> Option<()> {
     Some(())
 }
 
-/// Writing to a string does not fail.
+/// Appends formatted text. Writing to a `String` cannot fail.
 pub(super) fn put(line: &mut String, text: fmt::Arguments<'_>) {
     let written = line.write_fmt(text);
     debug_assert!(written.is_ok());
 }
 
-/// Whether [`escape`] would leave `text` as it is, as nearly all are: told in a few steps, for no byte
-/// ends the search.
+/// Returns whether `escape` would leave `text` unchanged, which is almost always the case. The
+/// check has no early exit, so it takes only a few instructions.
 pub(super) fn is_plain(text: &str) -> bool {
     let (eights, rest) = text.as_bytes().as_chunks();
     let odd = eights.iter().fold(0, |odd, eight| odd | odd_of(u64::from_le_bytes(*eight)));
@@ -135,17 +136,17 @@ pub(super) fn is_plain(text: &str) -> bool {
 const EACH: u64 = 0x0101_0101_0101_0101;
 const SPACES: u64 = EACH * 0x20;
 
-/// Not 0 if one of these eight bytes is no character from space to tilde, a quote or a backslash.
+/// Returns non-zero if any of the eight bytes is a quote, a backslash or not printable ASCII.
 fn odd_of(eight: u64) -> u64 {
     let below = |eight: u64, bound: u64| eight.wrapping_sub(EACH * bound) & !eight;
     let is = |byte: u8| below(eight ^ (EACH * u64::from(byte)), 1);
-    // what is above a tilde has its highest bit set then
+    // Adding one sets the high bit of any byte above the tilde.
     let above = eight | eight.wrapping_add(EACH);
     (below(eight, 0x20) | above | is(b'"') | is(b'\\')) & (EACH * 0x80)
 }
 
-/// `text` as it may stand between quotes of JSON: without quotes, ends of lines, and whatever else
-/// makes a reader see something that is not there.
+/// Appends `text` as the contents of a JSON string, escaping quotes, line breaks and invisible
+/// characters that could mislead a reader.
 pub(super) fn escape(text: &str, line: &mut String) {
     for character in text.chars() {
         match character {
@@ -165,8 +166,8 @@ pub(super) fn escape(text: &str, line: &mut String) {
     }
 }
 
-/// Controls, also those of eight bits; ends of lines and paragraphs; what turns the direction of text;
-/// and what has no width.
+/// Returns whether `character` is a C0 or C1 control, a line or paragraph separator, a
+/// bidirectional control or a zero-width character.
 fn is_hidden(character: char) -> bool {
     character.is_control()
         || matches!(character,
@@ -175,7 +176,7 @@ fn is_hidden(character: char) -> bool {
             | '\u{e0000}'..='\u{e007f}')
 }
 
-/// Reads `json`, or a template such as `%{src} -> %{dst} %{code}`.
+/// Parses `json`, or a template such as `%{src} -> %{dst} %{code}`.
 impl FromStr for Format {
     type Err = String;
 
@@ -224,7 +225,7 @@ fn push(parts: &mut Vec<Part>, text: &str) {
     }
 }
 
-/// The column of the byte `at`, in characters from 1.
+/// Returns the 1-based character column of byte offset `at`.
 fn column(text: &str, at: usize) -> usize {
     text.get(..at).unwrap_or_default().chars().count() + 1
 }

@@ -1,30 +1,30 @@
-//! [`Frames`]: lines as a sink takes them, and how far they are written.
+//! Frames access log lines for a sink and tracks how much has been written.
 
 use mesh_core::name::NodeName;
 
 use super::entry::{Batch, Entry, Known};
 use super::format::{Format, escape, key, put};
 
-/// What stands around a line.
+/// The framing around each line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wrap {
-    /// The end of a line.
+    /// A trailing newline.
     Line,
     /// `<PRI>TAG[PID]: `, as syslog(3) writes it but without the optional timestamp. journald and
     /// rsyslog do not parse RFC 5424 on a local socket.
     SyslogLocal,
-    /// A message of syslog (RFC 5424).
+    /// A syslog message (RFC 5424).
     Syslog,
-    /// The same behind its length, for a stream (RFC 6587).
+    /// A length-prefixed syslog message, for streams (RFC 6587).
     SyslogStream,
-    /// Fields of the journal.
+    /// journald fields.
     Journal,
 }
 
-/// About what a line takes.
+/// The approximate size of a line.
 const LINE_BYTES: usize = 320;
 
-/// Makes frames.
+/// Converts batches into frames.
 #[derive(Debug)]
 pub(super) struct Framer {
     pub(super) format: Format,
@@ -32,7 +32,7 @@ pub(super) struct Framer {
     pub(super) node: NodeName,
 }
 
-/// Some lines, of which the first are written.
+/// Framed lines and the current write position.
 #[derive(Debug, Default)]
 pub(super) struct Frames {
     text: String,
@@ -44,7 +44,8 @@ pub(super) struct Frames {
 #[derive(Debug)]
 enum Ends {
     At(Vec<usize>),
-    /// They are so many lines, whose ends are looked for when somebody asks: mostly nobody does.
+    /// The number of newline-terminated lines. Their ends are only searched for on demand, which is
+    /// rare.
     Lines(usize),
 }
 
@@ -54,15 +55,15 @@ impl Default for Ends {
     }
 }
 
-/// By what name the lines are filed: of its own, so that one finds them apart from what the agent says
-/// of itself.
+/// The syslog identifier. It differs from the agent's so that access logs can be filtered
+/// separately.
 const PROGRAM: &str = "mesh-access";
 
-/// Of the facility `daemon`, informational.
+/// Facility `daemon`, severity informational.
 const PRIORITY: u8 = 3 * 8 + 6;
 
 impl Framer {
-    /// Makes frames of all calls in `batch`, and leaves it empty.
+    /// Frames all records in `batch` and leaves it empty.
     pub(super) fn frames(&self, batch: &mut Batch) -> Frames {
         if let Some((text, count)) = batch.take_lines() {
             return Frames { text, ends: Ends::Lines(count), written: 0 };
@@ -105,7 +106,7 @@ impl Framer {
                 for (attribute, value) in entry.all() {
                     put(text, format_args!("MESH_{}=", key(attribute).to_uppercase()));
                     match value {
-                        // no value has an end of a line in it
+                        // Escaping guarantees that no value contains a newline.
                         Known::Text(value) => escape(value, text),
                         Known::Number(value) => put(text, format_args!("{value}")),
                     }
@@ -117,24 +118,24 @@ impl Framer {
 }
 
 impl Frames {
-    /// What is not written yet.
+    /// Returns the unwritten bytes.
     pub(super) fn rest(&self) -> &[u8] {
         self.text.as_bytes().get(self.written..).unwrap_or_default()
     }
 
-    /// The same up to the end of the frame with which that comes to `bytes`: no line is cut, for
-    /// another process may append to the file too.
+    /// Returns about `bytes` unwritten bytes, rounded up to a frame boundary. Lines are never
+    /// split, because another process may append to the same file.
     pub(super) fn piece(&self, bytes: usize) -> &[u8] {
         let end = self.end_after((self.written + bytes).saturating_sub(1));
         self.text.as_bytes().get(self.written..end).unwrap_or_default()
     }
 
-    /// The same of the first frame that is not written whole.
+    /// Returns the unwritten part of the current frame.
     pub(super) fn next(&self) -> &[u8] {
         self.piece(1)
     }
 
-    /// The end of the frame that the byte `at` is of, or else of all.
+    /// Returns the end of the frame that contains byte `at`, or the end of the buffer.
     fn end_after(&self, at: usize) -> usize {
         let end = match &self.ends {
             Ends::At(ends) => ends.get(ends.partition_point(|end| *end <= at)).copied(),
@@ -154,12 +155,12 @@ impl Frames {
         self.written >= self.text.len()
     }
 
-    /// Its memory, for others.
+    /// Returns the buffer for reuse.
     pub(super) fn into_text(self) -> String {
         self.text
     }
 
-    /// How many lines are behind it.
+    /// Returns the number of fully written lines.
     pub(super) fn passed(&self) -> usize {
         match &self.ends {
             Ends::At(ends) => ends.partition_point(|end| *end <= self.written),
@@ -168,12 +169,13 @@ impl Frames {
         }
     }
 
-    /// That so many more bytes are written.
+    /// Marks `bytes` more bytes as written.
     pub(super) fn advance(&mut self, bytes: usize) {
         self.written += bytes;
     }
 
-    /// Goes back to the beginning of a frame that was begun: its other part is elsewhere.
+    /// Rewinds to the start of a partially written frame, whose first part went to a previous file
+    /// or connection.
     pub(super) fn again(&mut self) {
         let end = match &self.ends {
             Ends::At(ends) => self.passed().checked_sub(1).and_then(|last| ends.get(last)).copied(),
@@ -192,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_that_was_begun_elsewhere_begins_anew() {
+    fn partial_frame_is_rewound() {
         [Ends::At(vec![4, 8]), Ends::Lines(2)].into_iter().for_each(begins_anew);
     }
 

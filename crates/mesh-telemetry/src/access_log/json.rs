@@ -1,4 +1,4 @@
-//! [`Json`]: a call as one line of JSON.
+//! Formats an access log record as one line of JSON.
 
 use mesh_core::attribute::Attribute;
 use mesh_core::time::{Clock, UnixMillis};
@@ -7,11 +7,11 @@ use super::entry::{Seen, Take, is_name};
 use super::format::{escape, is_plain, put, put_number, put_short};
 use super::limits::TEXT_BYTES_MAX;
 
-/// A line that is being written, attribute by attribute.
+/// A JSON line that is written one attribute at a time.
 pub(super) struct Json<'l>(&'l mut String);
 
-/// What comes before the value of `attribute`: where that is a text, with its quote. Written out, for
-/// where the attribute is known it is put in place by a few instructions.
+/// Returns the text that precedes the value of `attribute`, including the opening quote for
+/// strings. The prefixes are spelled out so that a known attribute compiles to a few instructions.
 #[inline(always)]
 const fn begin(attribute: Attribute) -> &'static str {
     match attribute {
@@ -45,7 +45,7 @@ const fn begin(attribute: Attribute) -> &'static str {
 }
 
 impl<'l> Json<'l> {
-    /// Begins a line of what was `at` that time, which `clock` writes.
+    /// Starts a line with the timestamp `at`, formatted by `clock`.
     pub(super) fn begin((at, clock): (UnixMillis, &mut Clock), line: &'l mut String) -> Self {
         line.push_str("{\"time\":\"");
         clock.write(at, line);
@@ -53,17 +53,17 @@ impl<'l> Json<'l> {
         Self(line)
     }
 
-    /// Goes on where a line was begun elsewhere.
+    /// Continues a line that is started elsewhere.
     pub(super) fn within(line: &'l mut String) -> Self {
         Self(line)
     }
 
-    /// Adds what was written before.
+    /// Appends already formatted attributes.
     pub(super) fn push(&mut self, written: &str) {
         self.0.push_str(written);
     }
 
-    /// Adds what is known of `attribute`, unless that is no text at all.
+    /// Appends `attribute`, unless its value is an empty string.
     #[inline(always)]
     pub(super) fn put(&mut self, attribute: Attribute, seen: Seen<'_>) {
         match seen {
@@ -81,7 +81,7 @@ impl<'l> Json<'l> {
         }
     }
 
-    /// Adds what `write` appends, as it is.
+    /// Appends the output of `write` verbatim.
     #[inline(always)]
     fn name(&mut self, attribute: Attribute, write: impl FnOnce(&mut String)) {
         self.0.push_str(begin(attribute));
@@ -91,7 +91,8 @@ impl<'l> Json<'l> {
         self.0.push('"');
     }
 
-    /// Adds what `write` appends, within its bound and escaped. Out of the way of the usual line.
+    /// Appends the output of `write`, truncated and escaped. This is the slow path, so it is not
+    /// inlined.
     #[inline(never)]
     fn text(&mut self, attribute: Attribute, write: &dyn Fn(&mut String)) {
         let line = &mut *self.0;
@@ -122,7 +123,7 @@ impl Take for Json<'_> {
     }
 }
 
-/// Leaves as much of the text from `from` on as is told of one.
+/// Truncates the value that starts at `from` to `TEXT_BYTES_MAX` bytes, on a character boundary.
 pub(super) fn cut(text: &mut String, from: usize) {
     let mut end = from + TEXT_BYTES_MAX;
     if text.len() > end {
@@ -141,7 +142,7 @@ mod tests {
     use crate::access_log::format::key;
 
     #[test]
-    fn each_attribute_begins_with_its_key() {
+    fn prefix_matches_attribute_key() {
         for attribute in Attribute::ALL {
             let quote = match attribute.kind() {
                 Kind::Number | Kind::Span => "",

@@ -1,48 +1,48 @@
-//! The bounds of the access log.
+//! Access log limits.
 
 use std::time::Duration;
 
-/// Places that lines go to.
+/// Maximum number of sinks.
 pub(super) const SINKS_MAX: usize = 8;
-/// Bytes of such a place's name.
+/// Maximum length of a sink's name, in bytes.
 pub(super) const NAME_BYTES_MAX: usize = 32;
-/// Bytes of one text in a line: a path, a reason.
+/// Maximum length of one string in a line, such as a path or a reason, in bytes.
 pub(super) const TEXT_BYTES_MAX: usize = 1024;
-/// Calls that wait for one place; further ones have no line there.
+/// Maximum number of records queued for one sink. Further records are dropped.
 pub(super) const QUEUE_MAX: usize = 16_384;
-/// The same in bytes of what they say.
+/// Maximum number of bytes queued for one sink.
 pub(super) const QUEUE_BYTES_MAX: usize = 4 << 20;
-/// Of these bytes, what is kept at hand for further ones.
+/// Maximum buffer capacity that is retained for reuse.
 pub(super) const KEPT_BYTES_MAX: usize = 2 << 20;
-/// Bytes of lines that are moved into the queue together.
+/// Bytes of formatted lines that are moved into the queue at once.
 pub(super) const FRESH_BYTES_MAX: usize = 4 << 10;
-/// A file gets lines in pieces of about this size ...
+/// Approximate size of the chunks in which lines are written to a file.
 pub(super) const PIECE_BYTES: usize = 8 << 10;
-/// ... unless they are more than this, as of 4,000 calls a second ...
+/// Batches larger than this (about 4,000 requests per second) are written without chunking.
 pub(super) const PIECES_BYTES_MAX: usize = 512 << 10;
-/// ... or have taken longer than this.
+/// Once a chunked write has taken this long, the remainder is written at once.
 pub(super) const PIECES_WITHIN: Duration = Duration::from_millis(25);
-/// Bytes at the end of a file that are left in the kernel's cache.
+/// Bytes at the end of a file that are left in the page cache.
 pub(super) const CACHED_BYTES: u64 = 2 << 20;
-/// Records that a collector gets at once.
+/// Maximum number of records in one OTLP export request.
 pub(super) const RECORDS_MAX: usize = 256;
-/// How long lines are let come together, unless they fill a quarter of the queue ...
+/// How long lines are batched, unless they fill a quarter of the queue first.
 pub(super) const GATHER: Duration = Duration::from_millis(25);
-/// ... and for a file, which takes any number at once: to wake three threads for a batch costs as much as
-/// 200 lines do.
+/// The batching delay for files, which accept any number of lines at once. It is longer because
+/// waking three threads for a batch costs as much as 200 lines.
 pub(super) const GATHER_FILE: Duration = Duration::from_millis(500);
-/// Lines a second to the journal, unless the settings say otherwise: it takes ten thousand in half a
-/// minute of one unit, and then drops whatever comes, also what the agent says of itself.
+/// Default rate limit for the journal, in lines per second. journald accepts 10,000 messages per
+/// unit in 30 seconds and then drops everything, including the agent's own log.
 pub(super) const JOURNAL_RATE: u32 = 300;
-/// Lines a second that may be asked for.
+/// Maximum configurable rate, in lines per second.
 pub(super) const RATE_MAX: u32 = 1_000_000;
-/// For a socket to take something.
+/// Timeout for a socket operation.
 pub(super) const SEND_WITHIN: Duration = Duration::from_secs(5);
-/// After a place took nothing ...
+/// Delay before retrying a sink that failed.
 pub(super) const PAUSE: Duration = Duration::from_secs(1);
-/// ... and after a pipe was full.
+/// Delay before retrying a full pipe.
 pub(super) const PAUSE_FULL: Duration = Duration::from_millis(20);
-/// How often it is said that lines are dropped.
+/// Minimum interval between warnings about dropped lines.
 pub(super) const TELL_EVERY: Duration = Duration::from_secs(60);
-/// What waits when the agent ends has this long.
+/// Timeout for flushing queued lines on shutdown.
 pub(super) const FLUSH_WITHIN: Duration = Duration::from_secs(2);

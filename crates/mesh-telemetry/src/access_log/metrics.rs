@@ -1,4 +1,4 @@
-//! How many lines were written, and how many were not.
+//! Counters for written and dropped access log lines.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -13,7 +13,7 @@ pub struct AccessMetrics {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct Labels {
-    /// As agent.toml names it.
+    /// The sink's name in agent.toml.
     sink: String,
     outcome: &'static str,
 }
@@ -28,7 +28,7 @@ pub(super) struct Counts {
 }
 
 impl AccessMetrics {
-    /// Counters, entered in `registry`.
+    /// Creates the counters and registers them in `registry`.
     pub fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         let help = "Lines of the access log, by sink and what became of them";
@@ -49,7 +49,7 @@ impl AccessMetrics {
 }
 
 impl Counts {
-    /// Lines that there are not.
+    /// Returns the total number of dropped lines.
     pub(super) fn dropped(&self) -> u64 {
         self.over_rate.get() + self.queue_full.get() + self.refused.get()
     }

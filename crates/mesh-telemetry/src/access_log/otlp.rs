@@ -1,4 +1,5 @@
-//! Calls as log records of OTLP, called as spans call them (docs/traces.md).
+//! Encodes access log records as OTLP log records, with the same attribute names as spans
+//! (docs/how-to/tracing.md).
 
 use mesh_core::attribute::Attribute;
 use mesh_core::name::NodeName;
@@ -12,7 +13,7 @@ use prost::Message;
 use super::entry::{Entry, Known};
 use super::format::{Format, key};
 
-/// An export request with `entries` of `node`, each with a line of `format` as its text.
+/// Encodes an export request for `entries` from `node`. Each record's body is a line in `format`.
 pub(super) fn request(node: &NodeName, format: &Format, entries: &[Entry<'_>]) -> Vec<u8> {
     let attributes = vec![
         pair("service.name", Known::Text("mesh-agent")),
@@ -37,7 +38,7 @@ fn record(format: &Format, entry: Entry<'_>) -> LogRecord {
         entry.get(Attribute::Status).map(|status| pair("http.response.status_code", status));
     let told = entry.all().filter_map(|(attribute, value)| {
         let name = match attribute {
-            // what has a place of its own
+            // These attributes have dedicated OTLP fields.
             Attribute::Node | Attribute::Trace => return None,
             Attribute::Method => "http.request.method".to_owned(),
             Attribute::Path => "url.path".to_owned(),
@@ -59,7 +60,7 @@ fn record(format: &Format, entry: Entry<'_>) -> LogRecord {
     }
 }
 
-/// The bytes of hexadecimal digits; none if there is another character.
+/// Decodes hexadecimal digits. Returns an empty vector if any character is invalid.
 fn bytes(digits: &str) -> Vec<u8> {
     let byte = |at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
     (0..digits.len()).step_by(2).map(byte).collect::<Option<_>>().unwrap_or_default()
@@ -91,7 +92,7 @@ mod tests {
     use crate::trace::TraceId;
 
     #[test]
-    fn a_call_is_a_record_of_its_trace() {
+    fn request_becomes_log_record_with_trace_id() {
         let seen = Ended {
             side: "outbound",
             code: "503",

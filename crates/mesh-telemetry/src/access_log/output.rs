@@ -1,4 +1,5 @@
-//! [`Output`]: where lines go. It may be away, full or slow: then it says so, and is tried again.
+//! The destinations of access log lines. A destination that is unavailable, full or slow returns an
+//! error, and the writer retries.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Seek, Write};
@@ -17,28 +18,28 @@ use tokio::time::timeout;
 use super::frames::Frames;
 use super::limits::{CACHED_BYTES, PIECE_BYTES, PIECES_BYTES_MAX, PIECES_WITHIN, SEND_WITHIN};
 
-/// Where lines go, open or not.
+/// A destination, which may or may not be open.
 #[derive(Debug)]
 pub(super) enum Output {
     File(LogFile),
-    /// A socket of this host that takes messages.
+    /// A Unix datagram socket.
     Local(PathBuf, Option<UnixDatagram>),
     Udp(String, Option<UdpSocket>),
     Tcp(String, Option<TcpStream>),
 }
 
 impl Output {
-    /// Whether it takes any number of lines at once, as a file on a disk does.
+    /// Returns whether the output accepts any number of lines at once, as a regular file does.
     pub(super) fn takes_all(&self) -> bool {
         matches!(self, Self::File(file) if !file.is_pipe)
     }
 
-    /// Writes `frames`, or as many as go; the rest may be given to it again.
+    /// Writes as much of `frames` as possible. The caller may retry with the remainder.
     ///
-    /// Dropped before its end, it may lose what it was given.
+    /// Not cancel safe: dropping the future may lose the frames.
     ///
     /// # Errors
-    /// Why there is a rest.
+    /// Returns the error that prevented writing the remainder.
     pub(super) async fn send(&mut self, frames: &mut Frames) -> io::Result<()> {
         match self {
             Self::File(file) => write_file(file, frames).await,
@@ -112,7 +113,7 @@ async fn dial_udp(host: &str) -> io::Result<UdpSocket> {
     Err(last)
 }
 
-/// Disks may be slow, and no task may wait for one.
+/// Writes on the blocking pool, so that a slow disk never stalls a task.
 async fn write_file(file: &mut LogFile, frames: &mut Frames) -> io::Result<()> {
     let (mut own, mut all) = (mem::take(file), mem::take(frames));
     let writing = spawn_blocking(move || (own.write(&mut all), own, all));
@@ -121,14 +122,14 @@ async fn write_file(file: &mut LogFile, frames: &mut Frames) -> io::Result<()> {
     written
 }
 
-/// A file that grows, and may be moved away at any time.
+/// An append-only file that may be rotated at any time.
 #[derive(Debug, Default)]
 pub(super) struct LogFile {
     path: PathBuf,
     open: Option<File>,
-    /// It was a pipe or a device when it was opened last.
+    /// Whether the path was a pipe or a device when it was last opened.
     is_pipe: bool,
-    /// How long it was when the kernel was last told what it need not keep.
+    /// The file's length at the last `fadvise` call.
     advised: u64,
 }
 
@@ -139,7 +140,7 @@ impl LogFile {
 
     fn write(&mut self, frames: &mut Frames) -> io::Result<()> {
         if !self.is_there() {
-            // what was begun is in the other one
+            // The start of a partial line is in the previous file.
             frames.again();
             self.open = None;
             let file = self.open()?;
@@ -147,8 +148,8 @@ impl LogFile {
             self.open = Some(file);
         }
         let Some(file) = &mut self.open else { return Ok(()) };
-        // Calls that share the core pass between the pieces. Who has much to write, or has waited
-        // too long, writes the rest at once: lines would be lost otherwise.
+        // Yielding between chunks lets requests on the same core proceed. A large or slow batch is
+        // written at once, because lines would otherwise be dropped.
         let is_little = (PIECE_BYTES..=PIECES_BYTES_MAX).contains(&frames.rest().len());
         let (began, in_pieces) = (Instant::now(), is_little && !self.is_pipe);
         while !frames.is_done() {
@@ -171,23 +172,23 @@ impl LogFile {
         Ok(())
     }
 
-    /// Has the kernel keep only the file's end in memory, where its readers are. A busy log would push
-    /// the applications' files out, and each of its pages would be a cold one.
+    /// Evicts all but the end of the file, where its readers are, from the page cache. A busy log
+    /// would otherwise push out the applications' files and always write to cold pages.
     fn let_go(&mut self) {
-        // a pipe has no place
+        // A pipe has no file position.
         let Some(Ok(len)) = self.open.as_mut().map(Seek::stream_position) else { return };
         if len.abs_diff(self.advised) < CACHED_BYTES {
             return;
         }
         self.advised = len;
-        // each part several times: at first it is only written out
+        // Each range is advised several times, because the first call only starts writeback.
         let (from, to) = (len.saturating_sub(8 * CACHED_BYTES), len.saturating_sub(CACHED_BYTES));
         if let Some((file, bytes)) = self.open.as_ref().zip(NonZeroU64::new(to - from)) {
             let _only_advice = fadvise(file, from, Some(bytes), Advice::DontNeed);
         }
     }
 
-    /// Whether the path still leads to the file that is open.
+    /// Returns whether the path still refers to the open file.
     fn is_there(&self) -> bool {
         let Some(open) = &self.open else { return false };
         let same = |there: fs::Metadata| {
@@ -198,13 +199,13 @@ impl LogFile {
     }
 
     fn open(&self) -> io::Result<File> {
-        // one without a reader, or a full one, is told as an error
+        // Non-blocking mode turns a full pipe, or one without a reader, into an error.
         let flags = OFlags::NONBLOCK.bits().cast_signed();
         let mut options = OpenOptions::new();
         options.append(true).custom_flags(flags);
         match options.clone().create_new(true).open(&self.path) {
             Ok(file) => {
-                // whatever the process's mask takes away
+                // Set the mode explicitly, regardless of the umask.
                 file.set_permissions(Permissions::from_mode(MODE))?;
                 Ok(file)
             }
@@ -214,7 +215,7 @@ impl LogFile {
     }
 }
 
-/// Its group may read it.
+/// The mode of a new log file: group-readable.
 const MODE: u32 = 0o640;
 
 #[cfg(test)]
@@ -230,7 +231,7 @@ mod tests {
     use crate::access_log::testing::seen;
 
     #[test]
-    fn lines_are_written_in_pieces_that_end_with_one() {
+    fn chunks_end_on_line_boundaries() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         let mut batch = Batch::default();
@@ -247,7 +248,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_pipe_is_not_given_as_much_at_once_as_a_file() {
+    async fn pipe_is_not_treated_as_regular_file() {
         let dir = tempfile::tempdir().unwrap();
         let (file, pipe) = (dir.path().join("file"), dir.path().join("pipe"));
         mkfifoat(CWD, &pipe, Mode::RWXU).unwrap();

@@ -1,4 +1,4 @@
-//! [`Queue`]: the way of calls to whoever writes them. *Ephemeral*.
+//! The queue between the proxy's workers and a sink's writer. *Ephemeral*.
 
 use std::mem;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -8,20 +8,20 @@ use tokio::sync::Notify;
 
 use super::entry::{Batch, Ended, Keeps};
 
-/// See the module. Workers lock it for as long as it takes to copy what a line says; the writer to take
-/// all that is there.
+/// A bounded queue of access log records. A worker holds the lock while it copies one record, and
+/// the writer while it swaps out the whole batch.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     keeps: Keeps,
     waiting: Mutex<Batch>,
-    /// There is something where nothing was.
+    /// Notified when the queue becomes non-empty.
     came: Notify,
-    /// There is much.
+    /// Notified when the queue should be flushed.
     ripened: Notify,
 }
 
 impl Queue {
-    /// Of calls of which that is kept.
+    /// Creates a queue that stores records in the given form.
     pub(super) fn new(keeps: Keeps) -> Self {
         Self { keeps, ..Self::default() }
     }
@@ -30,7 +30,7 @@ impl Queue {
         self.keeps
     }
 
-    /// Leaves a call in it; says whether there was room.
+    /// Enqueues a record. Returns `false` if the queue is full.
     pub(super) fn put(&self, at: UnixMillis, call: &Ended<'_>) -> bool {
         let mut waiting = self.lock();
         if waiting.is_full() {
@@ -40,7 +40,7 @@ impl Queue {
         waiting.push(at, call, self.keeps);
         let (is_first, is_ripe) = (waiting.len() == 1, waiting.is_ripe());
         drop(waiting);
-        // further ones come while the writer is on its way
+        // Later records accumulate while the writer wakes up.
         if is_first {
             self.came.notify_one();
         }
@@ -50,24 +50,24 @@ impl Queue {
         true
     }
 
-    /// Waits until so many calls are there that they should be taken. Cancel safe.
+    /// Waits until enough records are queued that they should be flushed. Cancel safe.
     pub(super) async fn ripe(&self) {
         while !self.lock().is_ripe() {
             self.ripened.notified().await;
         }
     }
 
-    /// Waits until there are calls, and has them in place of what `batch` was. Cancel safe.
+    /// Waits for records and replaces the contents of `batch` with them. Cancel safe.
     pub(super) async fn take(&self, batch: &mut Batch) {
         batch.clear();
         while !self.try_take(batch) {
-            // at rest nothing is kept for later
+            // Release the buffers while idle.
             *batch = Batch::default();
             self.came.notified().await;
         }
     }
 
-    /// The same without waiting; says whether there were any.
+    /// Like `take`, but does not wait. Returns whether there were any records.
     pub(super) fn try_take(&self, batch: &mut Batch) -> bool {
         let mut waiting = self.lock();
         if waiting.is_empty() {
@@ -93,7 +93,7 @@ mod tests {
     use crate::access_log::testing::seen;
 
     #[test]
-    fn its_writer_is_woken_long_before_it_is_full() {
+    fn writer_wakes_well_before_queue_is_full() {
         let queue = Queue::new(Keeps::Line);
         let mut ripe = Box::pin(queue.ripe());
         let mut count = 0;

@@ -1,4 +1,4 @@
-//! What `access_log` in agent.toml says: one word, or a table for each sink.
+//! Parses the `access_log` setting in agent.toml, which is either a keyword or one table per sink.
 
 use std::path::PathBuf;
 
@@ -9,43 +9,43 @@ use mesh_net::settings::{Key, Kind, Named, Reader, is_host_port, within};
 use super::format::Format;
 use super::limits::{JOURNAL_RATE, NAME_BYTES_MAX, RATE_MAX, SINKS_MAX};
 
-/// One place that lines of the access log go to.
+/// The configuration of one access log sink.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sink {
-    /// For metrics, and what is said of it.
+    /// The name used in metrics and log messages.
     pub name: String,
-    /// Where it is.
+    /// The destination.
     pub to: Target,
-    /// Which calls it gets; `None`: all.
+    /// The filter. `None` matches every request.
     pub when: Option<Filter>,
-    /// How its lines look, if not as is usual there.
+    /// The line format. `None` uses the destination's default.
     pub format: Option<Format>,
-    /// Lines a second at most.
+    /// The maximum number of lines per second.
     pub rate: Option<u32>,
 }
 
-/// Where lines go.
+/// The destination of a sink.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// Among what the agent says of itself.
+    /// The agent's own log.
     Log,
-    /// The journal, as fields.
+    /// journald, with structured fields.
     Journal,
     /// A file.
     File(PathBuf),
-    /// The syslog of this host.
+    /// The local syslog daemon.
     Syslog,
-    /// Another socket of this host that takes its messages.
+    /// Another Unix socket that accepts syslog messages.
     Local(PathBuf),
-    /// A syslog elsewhere, as `host:port`, by UDP.
+    /// A remote syslog server at `host:port`, over UDP.
     Udp(String),
-    /// The same by TCP.
+    /// A remote syslog server at `host:port`, over TCP.
     Tcp(String),
-    /// The collector that the settings name.
+    /// The configured OTLP collector.
     Otlp(Collector),
 }
 
-/// The keys of a sink.
+/// The keys of a sink's table.
 pub const KEYS: [Key; 4] = [
     Key::new("to", Kind::Text, "\"journal\"", "Where its lines go"),
     Key::new("when", Kind::Text, "\"status >= 500 or took > 250ms\"", "Which calls it gets"),
@@ -54,13 +54,13 @@ pub const KEYS: [Key; 4] = [
 ];
 
 impl Sink {
-    /// Calls that failed or were refused, in the agent's own log.
+    /// Returns the default sink, which writes failed and denied requests to the agent's own log.
     pub fn usual() -> Self {
         let (name, when) = ("log".to_owned(), Some(Filter::failed()));
         Self { name, to: Target::Log, when, format: None, rate: Some(JOURNAL_RATE) }
     }
 
-    /// The sinks that one word stands for.
+    /// Returns the sinks for the keyword form of the setting.
     fn of_word(word: &str) -> Option<Vec<Self>> {
         match word {
             "off" => Some(Vec::new()),
@@ -72,7 +72,7 @@ impl Sink {
 }
 
 impl Target {
-    /// Reads all but `otlp`.
+    /// Parses any destination except `otlp`.
     fn parse(text: &str) -> Option<Self> {
         let path = |path: &str| path.starts_with('/').then(|| PathBuf::from(path));
         let host = |host: &str| is_host_port(host).then(|| host.to_owned());
@@ -90,8 +90,8 @@ impl Target {
         }
     }
 
-    /// Whether the journal gets it, which drops what comes faster by itself, and then also what the
-    /// agent says of itself.
+    /// Returns whether the lines end up in journald, whose own rate limit would also drop the
+    /// agent's log messages.
     fn is_journal(&self) -> bool {
         match self {
             Self::Log | Self::Journal => true,
@@ -105,7 +105,7 @@ impl Target {
     }
 }
 
-/// The sinks that the settings name; some may go to `collector`.
+/// Reads the configured sinks. `collector` is the destination of `otlp` sinks.
 pub fn read(reader: &mut Reader<'_>, collector: Option<&Collector>) -> Option<Vec<Sink>> {
     let tables = reader.tables("access_log");
     if tables.is_empty() {
@@ -119,7 +119,7 @@ pub fn read(reader: &mut Reader<'_>, collector: Option<&Collector>) -> Option<Ve
         let many = format!("access_log has {} tables, expected {SINKS_MAX} at most", tables.len());
         return reader.refuse_in(beyond, None, many);
     }
-    // all of them are looked at, so that all that is wrong is told
+    // Parse every table, so that all errors are reported together.
     let sinks: Vec<_> = tables.iter().map(|table| sink(reader, table, collector)).collect();
     sinks.into_iter().collect()
 }

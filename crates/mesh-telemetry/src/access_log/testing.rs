@@ -1,4 +1,4 @@
-//! A log whose lines tests take themselves.
+//! An access log whose lines tests can inspect.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -13,7 +13,7 @@ use super::entry::{Batch, Ended, Entry, Known, Sizes};
 use super::queue::Queue;
 use super::{AccessLog, AccessMetrics, Door};
 
-/// A call to `path` that went well.
+/// Returns the record of a successful request to `path`.
 pub fn seen(path: &str) -> Ended<'_> {
     Ended {
         node: "web-7",
@@ -39,17 +39,17 @@ pub fn seen(path: &str) -> Ended<'_> {
     }
 }
 
-/// What a line says, by attribute.
+/// The values of a line, by attribute.
 pub type Line = BTreeMap<&'static str, String>;
 
-/// A log and what it got.
+/// An access log that captures its lines.
 pub struct Kept {
     log: Arc<AccessLog>,
     queue: Arc<Queue>,
 }
 
 impl Kept {
-    /// Of calls that `when` wants.
+    /// Creates a log that captures the requests matching the filter `when`.
     pub fn new(when: &str) -> Self {
         let counts = AccessMetrics::register(&mut Registry::default()).of("kept");
         let queue = Arc::<Queue>::default();
@@ -63,7 +63,7 @@ impl Kept {
         Arc::clone(&self.log)
     }
 
-    /// What came since the last time.
+    /// Returns the lines logged since the previous call.
     pub fn take(&self) -> Vec<Line> {
         let mut batch = Batch::default();
         self.queue.try_take(&mut batch);

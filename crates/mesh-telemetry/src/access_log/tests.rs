@@ -18,7 +18,7 @@ fn sink(name: &str, to: Target) -> Sink {
     Sink { name: name.to_owned(), to, when: None, format: None, rate: None }
 }
 
-/// A log that is written by tasks of its own until it is ended.
+/// An access log whose writer tasks run until it is stopped.
 struct Written {
     log: Arc<AccessLog>,
     stop: CancellationToken,
@@ -58,15 +58,15 @@ fn lines(path: &Path) -> Vec<serde_json::Value> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sink_that_is_dead_or_slow_blocks_nothing() {
+async fn dead_or_slow_sink_does_not_block() {
     let home = tempfile::tempdir().unwrap();
     let (good, pipe, socket) =
         (home.path().join("good"), home.path().join("pipe"), home.path().join("socket"));
     mknodat(CWD, &pipe, FileType::Fifo, Mode::from_raw_mode(0o600), 0).unwrap();
-    // opened for both, it is a reader that takes nothing
+    // Opened read-write, this acts as a reader that never reads.
     let reader = fs::OpenOptions::new().read(true).write(true).open(&pipe).unwrap();
     let _unread = UnixDatagram::bind(&socket).unwrap();
-    // the kernel accepts for it, and nobody reads
+    // The kernel accepts the connection, but nothing reads from it.
     let stalled = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let log = Written::start(&[
         sink("good", Target::File(good.clone())),
@@ -95,7 +95,7 @@ async fn a_sink_that_is_dead_or_slow_blocks_nothing() {
         let sum = counts.written.get() + counts.queue_full.get();
         assert!(counts.queue_full.get() > 0 && sum < calls, "{dead}: {counts:?}");
     }
-    // once somebody reads, the rest comes, each line whole
+    // Once the pipe is read, the remaining lines arrive intact.
     let before = log.counts(1).written.get();
     let read = std::thread::spawn(move || {
         let lines = BufReader::new(reader).lines().take(2_000);
@@ -113,7 +113,7 @@ async fn a_sink_that_is_dead_or_slow_blocks_nothing() {
 }
 
 #[tokio::test]
-async fn a_file_that_is_moved_away_is_followed_by_another() {
+async fn rotated_file_is_reopened() {
     let home = tempfile::tempdir().unwrap();
     let (path, moved) = (home.path().join("access.log"), home.path().join("access.log.1"));
     let log = Written::start(&[sink("file", Target::File(path.clone()))]);
@@ -123,7 +123,7 @@ async fn a_file_that_is_moved_away_is_followed_by_another() {
     fs::rename(&path, &moved).unwrap();
     log.log.see(&seen("/two"));
     until("there is another", || lines(&path).len() == 1).await;
-    // as `copytruncate` of logrotate does
+    // This is what logrotate's `copytruncate` does.
     fs::File::options().write(true).open(&path).unwrap().set_len(0).unwrap();
     log.log.see(&seen("/three"));
     log.end().await;
@@ -134,7 +134,7 @@ async fn a_file_that_is_moved_away_is_followed_by_another() {
 }
 
 #[tokio::test]
-async fn what_waits_at_the_end_is_written() {
+async fn queued_lines_are_flushed_on_shutdown() {
     let home = tempfile::tempdir().unwrap();
     let path = home.path().join("access.log");
     let log = Written::start(&[sink("file", Target::File(path.clone()))]);
@@ -146,7 +146,7 @@ async fn what_waits_at_the_end_is_written() {
 }
 
 #[tokio::test]
-async fn each_sink_has_its_own_calls_and_rate() {
+async fn each_sink_has_its_own_filter_and_rate() {
     let home = tempfile::tempdir().unwrap();
     let at = |name: &str| home.path().join(name);
     let slow = Sink {
@@ -161,14 +161,14 @@ async fn each_sink_has_its_own_calls_and_rate() {
     }
     until("both are written", || lines(&at("slow")).len() == 50).await;
     let counts = log.counts(1).clone();
-    // the second may end meanwhile
+    // The loop may cross a second boundary.
     assert!((80..=90).contains(&counts.over_rate.get()), "{counts:?}");
     log.end().await;
     assert_eq!(lines(&at("few")).len() as u64, 100 - counts.over_rate.get());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn syslog_gets_messages_by_each_way() {
+async fn syslog_works_over_unix_udp_and_tcp() {
     let home = tempfile::tempdir().unwrap();
     let local = UnixDatagram::bind(home.path().join("log")).unwrap();
     let udp = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -207,7 +207,7 @@ async fn syslog_gets_messages_by_each_way() {
 }
 
 #[tokio::test]
-async fn records_that_a_collector_rejects_are_counted_as_refused() {
+async fn records_rejected_by_collector_count_as_refused() {
     use opentelemetry_proto::tonic::collector::logs::v1 as logs;
     use prost::Message as _;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

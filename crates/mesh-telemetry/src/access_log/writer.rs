@@ -1,4 +1,4 @@
-//! [`Writer`]: makes lines of what calls left in a queue, and writes them to one sink.
+//! The per-sink task that takes records from the queue, formats them and writes them out.
 
 use std::io::ErrorKind;
 use std::mem;
@@ -28,7 +28,7 @@ use super::output::{LogFile, Output};
 use super::queue::Queue;
 use super::settings::{Sink, Target};
 
-/// Writes to one sink.
+/// Writes queued records to one sink.
 #[derive(Debug)]
 pub struct Writer {
     queue: Arc<Queue>,
@@ -36,35 +36,35 @@ pub struct Writer {
     teller: Teller,
 }
 
-/// How lines get there.
+/// How lines are delivered to the sink.
 #[derive(Debug)]
 enum Way {
-    /// Among what the agent says of itself.
+    /// Through the agent's own log.
     Log,
     Framed(Framer, Output),
-    /// As records of OTLP.
+    /// As OTLP log records.
     Records(NodeName, Format, Box<Exporter>),
 }
 
-/// Says what is wrong with a sink, now and then.
+/// Logs rate-limited warnings about a sink's failures and dropped lines.
 #[derive(Debug)]
 struct Teller {
     sink: String,
     counts: Counts,
-    /// How many were dropped when it was said last.
+    /// The total number of dropped lines at the last warning.
     told: u64,
     next: Instant,
     failed: Option<String>,
 }
 
-/// Writes to all sinks until `stop`, and then what is left, if that goes soon.
+/// Runs all writers until `stop` is cancelled, then flushes their queues within a timeout.
 pub async fn run(writers: Vec<Writer>, stop: CancellationToken) {
     let late = async {
         stop.cancelled().await;
         sleep(FLUSH_WITHIN).await;
     };
     let all = join_all(writers.into_iter().map(|writer| writer.work(&stop)));
-    // Cancel safe: whoever is cut off here writes to something that does not take it.
+    // Cancel safe: a writer is only cut off here if its sink is not accepting data.
     tokio::select! {
         _ended = all => {}
         () = late => {}
@@ -72,7 +72,7 @@ pub async fn run(writers: Vec<Writer>, stop: CancellationToken) {
 }
 
 impl Way {
-    /// What it needs of a call.
+    /// Returns the form in which this sink needs its records to be queued.
     fn keeps(&self) -> Keeps {
         match self {
             Self::Framed(Framer { format: Format::Json, wrap: Wrap::Line, .. }, _) => Keeps::Line,
@@ -118,7 +118,7 @@ impl Writer {
         Self { queue: Arc::new(Queue::new(way.keeps())), way, teller }
     }
 
-    /// Where calls are left for it.
+    /// Returns the queue that this writer drains.
     pub(super) fn queue(&self) -> Arc<Queue> {
         Arc::clone(&self.queue)
     }
@@ -126,7 +126,7 @@ impl Writer {
     async fn work(mut self, stop: &CancellationToken) {
         let mut batch = Batch::default();
         loop {
-            // Cancel safe: `take` loses none.
+            // Cancel safe: `take` loses no records.
             tokio::select! {
                 biased;
                 () = self.queue.take(&mut batch) => {
@@ -140,10 +140,10 @@ impl Writer {
         }
     }
 
-    /// Lets lines come together, so that busy callers need not wake this task for each.
+    /// Waits for more lines to accumulate, so that busy workers do not wake this task for each one.
     async fn gather(&self, stop: &CancellationToken) {
         let is_file = matches!(&self.way, Way::Framed(_, output) if output.takes_all());
-        // Cancel safe, all.
+        // All branches are cancel safe.
         tokio::select! {
             () = sleep(if is_file { GATHER_FILE } else { GATHER }) => {}
             () = self.queue.ripe() => {}
@@ -151,12 +151,12 @@ impl Writer {
         }
     }
 
-    /// Writes all of it, and leaves it empty.
+    /// Writes the whole batch and leaves it empty.
     async fn write(&mut self, batch: &mut Batch) {
         let count = batch.len() as u64;
         match &mut self.way {
             Way::Log => {
-                // whoever reads that may be slow, too
+                // Logging can block if the log's reader is slow.
                 let entries = mem::take(batch);
                 let said = spawn_blocking(move || entries.entries().for_each(say));
                 if said.await.is_ok() {
@@ -181,8 +181,8 @@ impl Writer {
     }
 }
 
-/// Writes all of `frames`, however long that takes. Meanwhile the queue fills, and then calls leave
-/// nothing in it.
+/// Writes all of `frames`, retrying indefinitely. If the queue fills up meanwhile, new records are
+/// dropped.
 async fn send(output: &mut Output, frames: &mut Frames, teller: &mut Teller) {
     let mut counted = 0;
     while !frames.is_done() {
@@ -192,12 +192,12 @@ async fn send(output: &mut Output, frames: &mut Frames, teller: &mut Teller) {
         counted = passed;
         let Err(why) = sent else { continue };
         let pause = match why.kind() {
-            // who reads from a pipe is only slower
+            // The pipe's reader is only slow, so retry soon.
             ErrorKind::WouldBlock => PAUSE_FULL,
             _ => PAUSE,
         };
         if why.raw_os_error() == Some(Errno::MSGSIZE.raw_os_error()) {
-            // it will be as long the next time
+            // Skip the message, because a retry would be too long as well.
             frames.advance(frames.next().len());
             teller.counts.refused.inc();
             counted += 1;
@@ -208,7 +208,7 @@ async fn send(output: &mut Output, frames: &mut Frames, teller: &mut Teller) {
     }
 }
 
-/// Has a collector take `count` records, however long that takes, unless it wants none of them.
+/// Exports `count` records, retrying until the collector accepts them or fails permanently.
 async fn deliver(exporter: &Exporter, body: Bytes, count: u64, teller: &mut Teller) {
     loop {
         let why = match told(exporter.export(LOGS, body.clone()), teller).await {
@@ -230,11 +230,11 @@ async fn deliver(exporter: &Exporter, body: Bytes, count: u64, teller: &mut Tell
     }
 }
 
-/// Awaits `work`, and meanwhile says what is to be said.
+/// Awaits `work`, logging any warnings that become due meanwhile.
 async fn told<T>(work: impl Future<Output = T>, teller: &mut Teller) -> T {
     let mut work = pin!(work);
     loop {
-        // Cancel safe: the work goes on.
+        // Cancel safe: `work` is pinned and resumes.
         tokio::select! {
             done = &mut work => return done,
             () = teller.due() => teller.tell(),
@@ -243,7 +243,8 @@ async fn told<T>(work: impl Future<Output = T>, teller: &mut Teller) -> T {
 }
 
 impl Teller {
-    /// Until it may say something again, and has to.
+    /// Waits until the next warning may be logged, or for one interval if there is nothing to
+    /// report.
     async fn due(&self) {
         match self.has_more() {
             true => sleep_until(self.next).await,
@@ -301,8 +302,8 @@ fn say(entry: Entry<'_>) {
     );
 }
 
-/// Where systemd-journald takes messages with fields.
+/// The systemd-journald socket for structured messages.
 const JOURNAL: &str = "/run/systemd/journal/socket";
 
-/// Where the syslog of this host takes messages.
+/// The local syslog socket.
 const SYSLOG: &str = "/dev/log";

@@ -1,4 +1,4 @@
-//! [`Context`]: `traceparent` and `tracestate`, as W3C Trace Context level 2 has them.
+//! The `traceparent` and `tracestate` headers of W3C Trace Context level 2.
 
 use std::fmt;
 use std::num::{NonZeroU64, NonZeroU128};
@@ -8,15 +8,16 @@ use mesh_http::message::{Fields, name};
 
 use super::Ids;
 
-/// Members of a `tracestate`, and characters of a member's key and value, as the standard has them.
+/// Maximum number of `tracestate` members, and below the length of a member's key and value, from
+/// W3C Trace Context.
 const MEMBERS_MAX: usize = 32;
 const MEMBER_CHARS_MAX: usize = 256;
 
-/// Which calls belong together.
+/// Identifies a trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct TraceId(pub(super) NonZeroU128);
 
-/// One step of a trace.
+/// Identifies one span of a trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct SpanId(pub(super) NonZeroU64);
 
@@ -25,7 +26,7 @@ impl TraceId {
         self.0.get().to_be_bytes()
     }
 
-    /// The inverse of [`Self::digits`].
+    /// Parses the output of `digits`.
     pub fn parse(digits: &[u8]) -> Option<Self> {
         NonZeroU128::new(number(Some(digits).filter(|digits| digits.len() == 32)?)?).map(Self)
     }
@@ -35,14 +36,14 @@ impl TraceId {
         Self(NonZeroU128::new(id).unwrap_or(NonZeroU128::MIN))
     }
 
-    /// 32 hexadecimal digits.
+    /// Returns the id as 32 hexadecimal digits.
     pub fn digits(self) -> [u8; 32] {
         let mut digits = [0; 32];
         write_hex(&mut digits, self.0.get());
         digits
     }
 
-    /// A number that is drawn evenly: the same wherever it is asked for.
+    /// Returns a uniformly distributed number derived from the id. It is the same on every host.
     pub(super) fn draw(self) -> u64 {
         split_mix(self.0.get() as u64)
     }
@@ -54,68 +55,68 @@ impl SpanId {
     }
 }
 
-/// Its [digits](Self::digits).
+/// Formats the id as 32 hexadecimal digits.
 impl fmt::Display for TraceId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(str::from_utf8(&self.digits()).unwrap_or_default())
     }
 }
 
-/// 16 hexadecimal digits.
+/// Formats the id as 16 hexadecimal digits.
 impl fmt::Display for SpanId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", self.0)
     }
 }
 
-/// What a call carries of its trace.
+/// The trace context that a request carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Context {
-    /// The same on all hops.
+    /// The trace id, which is the same on all hops.
     pub trace: TraceId,
-    /// The step that what is next belongs to.
+    /// The parent of the next span.
     pub span: SpanId,
     flags: u8,
-    /// It began here.
+    /// Whether the trace started on this hop.
     is_new: bool,
 }
 
-/// Whoever began the trace had it recorded.
+/// The flag that the trace's originator sets if it is recording.
 const SAMPLED: u8 = 1;
-/// The last 7 bytes of the trace's id are random.
+/// The flag that marks the last 7 bytes of the trace id as random.
 const RANDOM: u8 = 1 << 1;
-/// `00-`, 32 digits, `-`, 16 digits, `-`, 2 digits.
+/// The length of a `traceparent` value: `00-`, 32 digits, `-`, 16 digits, `-`, 2 digits.
 const LEN: usize = 55;
 
 impl Context {
-    /// Whether somebody records the trace.
+    /// Returns whether the sampled flag is set.
     pub fn is_sampled(self) -> bool {
         self.flags & SAMPLED != 0
     }
 
-    /// The context that `fields` carry, or a new one if they have no valid one.
+    /// Returns the context in `fields`, or a new one if they have no valid one.
     pub fn enter(fields: &Fields, ids: &Ids) -> Self {
         Self::of(fields).unwrap_or_else(|| Self::begin(ids.trace(), ids))
     }
 
-    /// The context in the one `traceparent` of `fields`.
+    /// Parses the `traceparent` in `fields`, of which there must be exactly one.
     pub fn of(fields: &Fields) -> Option<Self> {
         let mut parents = fields.get_all(name::TRACEPARENT);
         Self::parse(parents.next()?).filter(|_| parents.next().is_none())
     }
 
-    /// The context of a `trace` that begins in the mesh. It lacks the random flag: OpenTelemetry for Go
-    /// before 1.42 rejects a `traceparent` that has both flags.
+    /// Creates the context of a `trace` that starts in the mesh. The random flag is not set,
+    /// because OpenTelemetry for Go before 1.42 rejects a `traceparent` that has both flags.
     pub fn begin(trace: TraceId, ids: &Ids) -> Self {
         Self { trace, span: ids.span(), flags: 0, is_new: true }
     }
 
-    /// Whether the request came without a valid `traceparent`.
+    /// Returns whether the request arrived without a valid `traceparent`.
     pub fn is_new(self) -> bool {
         self.is_new
     }
 
-    /// The step that this hop's belongs to, unless the trace began here.
+    /// Returns the parent of this hop's span, unless the trace started here.
     pub(super) fn parent(self) -> Option<SpanId> {
         (!self.is_new).then_some(self.span)
     }
@@ -124,15 +125,15 @@ impl Context {
         self.flags
     }
 
-    /// The context of what is next, where this hop is recorded as `span`.
+    /// Returns the context for the next hop, when this hop is recorded as `span`.
     pub fn within(self, span: SpanId) -> Self {
         Self { span, flags: self.flags | SAMPLED, ..self }
     }
 
-    /// Writes it into `fields`. Only a recorded hop does this, because an application that sees "not
-    /// sampled" stops its own tracing.
+    /// Writes the context into `fields`. Only a recorded hop does this, because an application that
+    /// sees "not sampled" stops its own tracing.
     pub fn put(self, fields: &mut Fields) {
-        // §3.3: a state without a valid parent is discarded, and so is one that is malformed.
+        // §3.3: a `tracestate` is discarded if it is malformed or has no valid `traceparent`.
         if fields.contains(name::TRACESTATE)
             && (self.is_new || !is_state(fields.get_all(name::TRACESTATE)))
         {
@@ -141,7 +142,7 @@ impl Context {
         fields.set(name::TRACEPARENT, &self.text());
     }
 
-    /// §3.2: of a later version than ours, what ours has too.
+    /// Parses a `traceparent`. For a later version, only the fields of version 00 are read (§3.2).
     fn parse(value: &[u8]) -> Option<Self> {
         let (known, more) = value.split_at_checked(LEN)?;
         let [v0, v1, b'-', rest @ ..] = known else { return None };
@@ -169,9 +170,9 @@ impl Context {
     }
 }
 
-/// `digits` in lower case, as the format wants them; 32 at most.
+/// Parses up to 32 hexadecimal digits, which the format requires to be lower case.
 fn number(digits: &[u8]) -> Option<u128> {
-    // every call is read: two halves of 64 bits take half of the time that one of 128 does
+    // This runs for every request, and two 64-bit halves take half as long as one 128-bit number.
     let (high, low) = digits.split_at(digits.len().saturating_sub(16));
     let (mut number, mut wrong) = (0, 0);
     for half in [high, low] {
@@ -186,7 +187,7 @@ fn number(digits: &[u8]) -> Option<u128> {
     (wrong < 0x10).then_some(number)
 }
 
-/// What each digit is worth; more than that for what is none.
+/// The value of each hexadecimal digit, and a value above 15 for any other byte.
 const VALUES: [u8; 256] = {
     let mut values = [0xf0; 256];
     let mut at = 0;
@@ -198,7 +199,8 @@ const VALUES: [u8; 256] = {
 };
 const DIGITS: &[u8; 16] = b"0123456789abcdef";
 
-/// Writes the last digits of `number` into all of `out`, whose length is a multiple of 8.
+/// Fills `out`, whose length must be a multiple of 8, with the lowest hexadecimal digits of
+/// `number`.
 fn write_hex(out: &mut [u8], mut number: u128) {
     for eight in out.rchunks_exact_mut(8) {
         eight.copy_from_slice(&digits_of(number as u32));
@@ -206,10 +208,10 @@ fn write_hex(out: &mut [u8], mut number: u128) {
     }
 }
 
-/// The digits of `number`, all at once: they stand in every request.
+/// Converts `number` to 8 hexadecimal digits in parallel, because this runs for every request.
 fn digits_of(number: u32) -> [u8; 8] {
     const EACH: u64 = 0x0101_0101_0101_0101;
-    // each into a byte of its own, by halves
+    // Spread each nibble into its own byte by repeated halving.
     let spread = |wide: u64, bits: u32, mask: u64| (wide | wide << bits) & mask;
     let halves = spread(number.into(), 16, 0x0000_ffff_0000_ffff);
     let digits = spread(spread(halves, 8, 0x00ff_00ff_00ff_00ff), 4, EACH * 0x0f);
@@ -218,13 +220,13 @@ fn digits_of(number: u32) -> [u8; 8] {
     text.to_be_bytes()
 }
 
-/// Whether `values` are one list of members, none of whose keys stands there twice (§3.3.1).
+/// Returns whether `values` form one valid list of members without duplicate keys (§3.3.1).
 fn is_state<'a>(values: impl Iterator<Item = &'a [u8]>) -> bool {
     let mut keys = [b"".as_slice(); MEMBERS_MAX];
     let mut count = 0;
     for member in values.flat_map(|value| value.split(|byte| *byte == b',')) {
         let member = member.trim_ascii();
-        // empty ones are allowed, for some senders leave them
+        // Empty members are allowed, because some senders produce them.
         if member.is_empty() {
             continue;
         }
@@ -261,7 +263,7 @@ mod tests {
     const SPAN: &str = "b7ad6b7169203331";
 
     #[test]
-    fn a_context_is_read_as_the_standard_has_it() {
+    fn traceparent_is_parsed_per_the_standard() {
         let cases = [
             ("sampled", format!("00-{TRACE}-{SPAN}-01"), Some("01")),
             ("not sampled", format!("00-{TRACE}-{SPAN}-00"), Some("00")),
@@ -322,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_that_is_none_goes_and_its_parent_stays() {
+    fn invalid_tracestate_is_dropped_and_traceparent_kept() {
         let parent = format!("00-{TRACE}-{SPAN}-00");
         let members =
             |count: usize| (0..count).map(|n| format!("k{n}=v")).collect::<Vec<_>>().join(",");

@@ -1,4 +1,4 @@
-//! Spans in an export request of OTLP.
+//! Encodes spans as an OTLP export request.
 
 use std::collections::BTreeMap;
 
@@ -12,9 +12,10 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 
 use super::Span;
 
-/// An export request with `spans` of `node`, each below the service whose side it is.
+/// Encodes an export request with the `spans` of `node`, grouped by the service that each was
+/// recorded for.
 ///
-/// Messages of protobuf that follow each other are read as one, with the repeated fields of both.
+/// Concatenated protobuf messages are parsed as one message, with the repeated fields of both.
 pub(super) fn request(node: &NodeName, spans: &[Span]) -> Vec<u8> {
     let mut services: BTreeMap<&[u8], Vec<u8>> = BTreeMap::new();
     for (service, span) in spans.iter().map(Span::parts) {
@@ -32,20 +33,20 @@ pub(super) fn request(node: &NodeName, spans: &[Span]) -> Vec<u8> {
     request
 }
 
-/// The numbers of `ExportTraceServiceRequest.resource_spans`, `ResourceSpans.scope_spans` and
+/// The field numbers of `ExportTraceServiceRequest.resource_spans`, `ResourceSpans.scope_spans` and
 /// `ScopeSpans.spans`.
 const RESOURCE_SPANS: u32 = 1;
 const SCOPE_SPANS: u32 = 2;
 const SPANS: u32 = 2;
 
-/// Adds `message` as a `field` of the one in `to`.
+/// Appends `message` as field number `field` to the message in `to`.
 fn append(field: u32, message: &[u8], to: &mut Vec<u8>) {
     encode_key(field, WireType::LengthDelimited, to);
     encode_varint(message.len() as u64, to);
     to.extend_from_slice(message);
 }
 
-/// `ScopeSpans` without spans.
+/// Encodes a `ScopeSpans` message without any spans.
 fn scope() -> Vec<u8> {
     let scope = InstrumentationScope {
         name: "mesh-agent".to_owned(),

@@ -1,4 +1,4 @@
-//! [`Ids`]: new traces and spans get theirs here.
+//! Generates ids for new traces and spans.
 
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
@@ -9,8 +9,8 @@ use mesh_core::hash::{GOLDEN, split_mix};
 
 use super::context::{SpanId, TraceId};
 
-/// One worker's generator: random, but not secret. 128 bits of its seed are the kernel's, so that no
-/// two workers of a fleet ever give the same.
+/// One worker's id generator, which is random but not cryptographically secure. It is seeded with
+/// 128 bits from the kernel, so that no two workers in a fleet generate the same ids.
 #[derive(Debug)]
 pub struct Ids {
     high: AtomicU64,
@@ -19,14 +19,15 @@ pub struct Ids {
 
 impl Default for Ids {
     fn default() -> Self {
-        // keyed by the kernel's randomness, and unlike reading that itself it cannot fail
+        // `RandomState` is keyed with the kernel's randomness and, unlike reading that directly,
+        // cannot fail.
         let seed = || AtomicU64::new(RandomState::new().hash_one(std::process::id()));
         Self { high: seed(), low: seed() }
     }
 }
 
 impl Ids {
-    /// A number that no other worker gives.
+    /// Returns a number that no other worker generates.
     pub fn unique(&self) -> u128 {
         u128::from(draw(&self.high)) << 64 | u128::from(draw(&self.low))
     }

@@ -1,4 +1,4 @@
-//! [`Slow`]: the slowest calls of each minute, by who called whom.
+//! Keeps the slowest requests of each minute, by source and destination.
 
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
@@ -9,16 +9,17 @@ use hashbrown::{DefaultHashBuilder, HashTable};
 use mesh_core::query::SlowCall;
 use tokio::time::Instant;
 
-/// Slowest calls that are kept of each caller, service and minute ...
+/// The number of slowest requests retained per caller, service and minute.
 const SLOWEST_MAX: usize = 3;
 
-/// ... for so many pairs in each worker's minute ...
+/// Maximum number of caller and service pairs per worker and minute.
 const PAIRS_MAX: usize = 512;
 
-/// ... and of all minutes together, of some 400 bytes each.
+/// Maximum number of slow requests retained overall. Each takes about 400 bytes.
 const SLOW_KEPT_MAX: usize = 4_096;
 
-/// Those of one worker in this minute; what was before, all workers share. State kind: *ephemeral*.
+/// One worker's slowest requests of the current minute. Earlier minutes are shared by all workers.
+/// The state is ephemeral.
 #[derive(Debug)]
 pub struct Slow {
     began: Instant,
@@ -27,7 +28,7 @@ pub struct Slow {
     past: Arc<Past>,
 }
 
-/// Those of former minutes, oldest first.
+/// The slowest requests of earlier minutes, oldest first.
 #[derive(Debug, Default)]
 pub struct Past(Mutex<VecDeque<SlowCall>>);
 
@@ -49,7 +50,7 @@ impl Pair {
         self.src == src && self.dst == dst
     }
 
-    /// How long a call has to take to be among them.
+    /// Returns the duration that a request must exceed to be among the slowest.
     fn least_us(&self) -> u64 {
         let least = self.calls.iter().map(|call| call.took_us).min().unwrap_or_default();
         if self.calls.len() < SLOWEST_MAX { 0 } else { least }
@@ -62,7 +63,8 @@ impl Slow {
         Self { began: Instant::now(), minute, hasher, past: Arc::clone(past) }
     }
 
-    /// Whether a call of `src` to `dst` that `took` so long until `now` is among the slowest.
+    /// Returns whether a request from `src` to `dst` that lasted `took` and ended at `now` would be
+    /// among the slowest.
     pub fn wants(&self, (src, dst): (&str, &str), took: Duration, now: Instant) -> bool {
         let minute = self.minute(now);
         let hash = self.hasher.hash_one((src, dst));
@@ -72,7 +74,7 @@ impl Slow {
         }
     }
 
-    /// Keeps a call that ended `now`, if it is among the slowest.
+    /// Stores a request that ended at `now`, if it is among the slowest.
     pub fn keep(&self, call: SlowCall, now: Instant) {
         let mut minute = self.minute(now);
         let (src, dst) = (call.src.as_str(), call.dst.as_str());
@@ -94,19 +96,19 @@ impl Slow {
         }
     }
 
-    /// Those of this worker's last minute that `wanted` takes.
+    /// Returns the requests of this worker's latest minute that match `wanted`.
     pub fn seen(&self, wanted: impl Fn(&SlowCall) -> bool) -> Vec<SlowCall> {
         let minute = self.minute.lock().unwrap_or_else(PoisonError::into_inner);
         let calls = minute.pairs.iter().flat_map(|pair| &pair.calls);
         calls.filter(|call| wanted(call)).cloned().collect()
     }
 
-    /// Those of former minutes, of all workers.
+    /// Returns the history of earlier minutes, shared by all workers.
     pub fn past(&self) -> &Past {
         &self.past
     }
 
-    /// The minute that `now` is in; what came before it is past.
+    /// Returns the minute that contains `now`, after moving any earlier one to the history.
     fn minute(&self, now: Instant) -> MutexGuard<'_, Minute> {
         let number = now.saturating_duration_since(self.began).as_secs() / 60;
         let mut minute = self.minute.lock().unwrap_or_else(PoisonError::into_inner);
@@ -127,7 +129,7 @@ impl Past {
         past.drain(..over);
     }
 
-    /// Those that `wanted` takes.
+    /// Returns the requests that match `wanted`.
     pub fn seen(&self, wanted: impl Fn(&SlowCall) -> bool) -> Vec<SlowCall> {
         let past = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         past.iter().filter(|call| wanted(call)).cloned().collect()
@@ -183,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn many_pairs_and_minutes_stay_within_their_bounds() {
+    fn pair_and_history_limits_hold() {
         let past = Arc::<Past>::default();
         let slow = Slow::new(&past);
         for minute in 0..2 * (SLOW_KEPT_MAX / PAIRS_MAX) as u64 {

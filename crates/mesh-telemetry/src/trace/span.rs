@@ -1,6 +1,7 @@
-//! [`Span`]: one hop of a call, as it is recorded: OTLP's message `Span`, written field by field.
+//! One recorded hop of a request: an OTLP `Span` message, encoded field by field.
 //!
-//! It is one piece of memory from the start. A message that is built first takes sixty.
+//! A span is a single allocation from the start, whereas building the message first would take
+//! about sixty.
 
 use std::time::Duration;
 
@@ -13,40 +14,40 @@ use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 use super::encode::pair;
 use super::{Context, SpanId};
 
-/// One hop of a call.
+/// One recorded hop of a request.
 #[derive(Clone, Debug)]
 pub struct Span {
-    /// The name of the service whose side it is, then the message.
+    /// The name of the service that the span belongs to, followed by the encoded message.
     bytes: Vec<u8>,
     service_len: usize,
     began_ns: u64,
 }
 
-/// What every span has.
+/// The fields that every span has.
 #[derive(Clone, Copy, Debug)]
 pub struct Extent<'a> {
-    /// The context that the hop found.
+    /// The context that the hop received.
     pub context: Context,
-    /// Its own id.
+    /// The span's own id.
     pub id: SpanId,
     /// Whether this is the callee's side.
     pub(crate) is_server: bool,
-    /// The service whose side it is.
+    /// The service that the span belongs to.
     pub service: &'a str,
-    /// When it began, in nanoseconds since 1970.
+    /// The start time, as Unix time in nanoseconds.
     pub began_ns: u64,
-    /// Until the end of the answer.
+    /// The duration until the end of the response.
     pub took: Duration,
 }
 
-/// A try after which the call was sent again.
+/// An attempt that was retried.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Retried {
-    /// When it had failed, since the call's beginning.
+    /// When the attempt failed, relative to the start of the request.
     pub after: Duration,
-    /// What came of it, in a word.
+    /// The attempt's outcome, as one word.
     pub reason: &'static str,
-    /// The host, and the instance there.
+    /// The node and the instance.
     pub endpoint: (String, String),
 }
 
@@ -54,10 +55,10 @@ pub struct Retried {
 /// sampling decision is made after the context.
 const SAMPLED: u32 = 1;
 
-/// Most spans fit, and glibc keeps pieces of this size at hand.
+/// The initial capacity. Most spans fit, and glibc caches free chunks of this size.
 const SPAN_SIZE: usize = 1_000;
 
-/// The numbers of fields in `trace.proto` and `common.proto`.
+/// The field numbers in `trace.proto` and `common.proto`.
 mod field {
     pub(super) const TRACE_ID: u32 = 1;
     pub(super) const SPAN_ID: u32 = 2;
@@ -68,16 +69,16 @@ mod field {
     pub(super) const END: u32 = 8;
     pub(super) const ATTRIBUTES: u32 = 9;
     pub(super) const FLAGS: u32 = 16;
-    /// Of `KeyValue`.
+    /// Fields of `KeyValue`.
     pub(super) const KEY: u32 = 1;
     pub(super) const VALUE: u32 = 2;
-    /// Of `AnyValue`.
+    /// Fields of `AnyValue`.
     pub(super) const STRING: u32 = 1;
     pub(super) const INT: u32 = 3;
 }
 
 impl Span {
-    /// One without a name and attributes.
+    /// Creates a span without a name or attributes.
     pub fn new(extent: &Extent<'_>) -> Self {
         let Extent { context, id, is_server, service, began_ns, took } = *extent;
         let mut bytes = Vec::with_capacity(SPAN_SIZE);
@@ -99,26 +100,27 @@ impl Span {
         span
     }
 
-    /// Names it by what calls of its kind have in common: these texts, one after the other.
+    /// Sets the span's name to the concatenation of `parts`. Similar requests should get the same
+    /// name.
     pub fn name(&mut self, parts: &[&str]) {
         self.begin(field::NAME, parts.iter().map(|part| part.len()).sum());
         parts.iter().for_each(|part| self.bytes.extend_from_slice(part.as_bytes()));
     }
 
-    /// Adds an attribute (docs/traces.md) that is a text.
+    /// Adds a string attribute (docs/how-to/tracing.md).
     pub fn text(&mut self, key: &str, text: &str) {
         self.begin_attribute(key, field_len(text.len()));
         self.put(field::STRING, text.as_bytes());
     }
 
-    /// Adds one that is a number.
+    /// Adds an integer attribute.
     pub fn number(&mut self, key: &str, number: u64) {
         let number = number.min(i64::MAX.cast_unsigned());
         self.begin_attribute(key, 1 + encoded_len_varint(number));
         self.put_number(field::INT, number);
     }
 
-    /// Adds a try that was made again.
+    /// Adds an event for an attempt that was retried.
     pub fn retried(&mut self, retried: &Retried) {
         let (node, instance) = &retried.endpoint;
         let event = Event {
@@ -134,18 +136,18 @@ impl Span {
         self.merge(&otlp::Span { events: vec![event], ..otlp::Span::default() });
     }
 
-    /// Says why it failed.
+    /// Sets the error status with `message`.
     pub fn failed(&mut self, message: String) {
         let status = Some(Status { message, code: StatusCode::Error.into() });
         self.merge(&otlp::Span { status, ..otlp::Span::default() });
     }
 
-    /// The name of the service whose side it is, and the message.
+    /// Returns the name of the span's service and the encoded message.
     pub(super) fn parts(&self) -> (&[u8], &[u8]) {
         self.bytes.split_at(self.service_len)
     }
 
-    /// Messages of protobuf that follow each other are read as one.
+    /// Appends the fields of `more`. Concatenated protobuf messages are parsed as one.
     fn merge(&mut self, more: &otlp::Span) {
         more.encode_raw(&mut self.bytes);
     }
@@ -154,7 +156,7 @@ impl Span {
         self.began_ns.saturating_add(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX))
     }
 
-    /// All of an attribute before its value, which has `value_len` bytes.
+    /// Writes an attribute up to its value, which has `value_len` bytes.
     fn begin_attribute(&mut self, key: &str, value_len: usize) {
         self.begin(field::ATTRIBUTES, field_len(key.len()) + field_len(value_len));
         self.put(field::KEY, key.as_bytes());
@@ -177,7 +179,7 @@ impl Span {
     }
 }
 
-/// Bytes of a field with a number below 16 that holds `len` bytes.
+/// Returns the encoded size of a field with a number below 16 and `len` bytes of content.
 fn field_len(len: usize) -> usize {
     1 + encoded_len_varint(len as u64) + len
 }
@@ -189,7 +191,7 @@ pub mod testing {
 
     use super::*;
 
-    /// A span as a collector reads it.
+    /// A span as a collector decodes it.
     #[derive(Debug)]
     pub struct Read {
         pub service: String,
@@ -203,7 +205,7 @@ pub mod testing {
             Self { service, span: otlp::Span::decode(message).unwrap() }
         }
 
-        /// What it says by `key`; empty if nothing.
+        /// Returns the attribute `key` as a string, or an empty string if it is absent.
         pub fn said(&self, key: &str) -> String {
             let found = self.span.attributes.iter().find(|pair| pair.key == key);
             match found.and_then(|pair| pair.value.clone()?.value) {
@@ -238,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn opentelemetry_reads_what_was_written() {
+    fn opentelemetry_decodes_the_encoded_span() {
         let parent = format!("00-{}-{}-01", "0a".repeat(16), "0b".repeat(8));
         let fields: Fields = [("traceparent", &*parent)].into_iter().collect();
         let ids = Ids::default();
@@ -247,7 +249,8 @@ mod tests {
         let extent = Extent { context, id, is_server: true, service: "web", began_ns: 7, took };
         let mut span = Span::new(&extent);
         span.name(&["GET", " ", "/a"]);
-        // each of the three lengths around a text grows by a byte somewhere here
+        // Somewhere in this range, each of the three nested lengths around a string grows by a
+        // byte.
         let texts: Vec<String> = (0..140).chain([20_000]).map(|len| "x".repeat(len)).collect();
         texts.iter().for_each(|text| span.text("key", text));
         let endpoint = ("n2".to_owned(), "orders-1".to_owned());

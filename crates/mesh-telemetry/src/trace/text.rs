@@ -1,16 +1,17 @@
-//! Texts of recorded calls, made without growing.
+//! Preallocated strings for recorded requests.
 //!
-//! What grows is moved to a piece of memory that glibc had not at hand, and that piece is the first that it
-//! gives out next. A few of those for one call in a hundred scatter the memory of all calls over the heap.
+//! A string that grows is moved to a chunk that glibc did not have cached, and that chunk is the
+//! first that glibc hands out next. A few such moves for one request in a hundred are enough to
+//! scatter the memory of all requests over the heap.
 
 use std::fmt::{Display, Write as _};
 
-/// An empty text in which most have room.
+/// Returns an empty string with enough capacity for most values.
 pub fn room() -> String {
     String::with_capacity(200)
 }
 
-/// As `to_string`.
+/// Like `to_string`, but preallocated.
 pub fn of(shown: impl Display) -> String {
     let mut text = room();
     let _infallible = write!(text, "{shown}");

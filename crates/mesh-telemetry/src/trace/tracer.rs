@@ -1,4 +1,4 @@
-//! [`Tracer`]: which hops are recorded, and what takes them to a collector.
+//! Decides which hops are recorded, and exports their spans to a collector.
 
 use std::sync::Arc;
 
@@ -16,23 +16,24 @@ use tokio_util::sync::CancellationToken;
 use super::{Context, Ids, Span, SpanId, encode};
 use crate::per_second_limit::Rate;
 
-/// Hops a second that are recorded because their caller has the trace recorded.
+/// Maximum spans per second that are recorded because the caller set the sampled flag.
 const ASKED_PER_SECOND_MAX: u32 = 500;
 
-/// Spans that wait to be sent, of some 1,500 bytes each.
+/// Maximum number of spans waiting for export. Each takes about 1,500 bytes.
 const WAITING_MAX: usize = 4_096;
 
-/// Shared by all workers. State kind: *ephemeral*.
+/// Makes sampling decisions and queues spans for export. It is shared by all workers, and its state
+/// is ephemeral.
 #[derive(Debug)]
 pub struct Tracer {
-    /// `None` if there is no collector: then nothing is recorded.
+    /// `None` if there is no collector, in which case nothing is recorded.
     spans: Option<mpsc::Sender<Span>>,
     asked: Rate,
     began: Instant,
     metrics: SpanMetrics,
 }
 
-/// What goes to a collector.
+/// The queue of spans and the collector that they are sent to.
 #[derive(Debug)]
 pub struct Outgoing {
     spans: mpsc::Receiver<Span>,
@@ -55,13 +56,13 @@ impl SpanMetrics {
 }
 
 impl Tracer {
-    /// One that records nothing.
+    /// Creates a tracer that records nothing.
     pub fn off() -> Arc<Self> {
         let (asked, metrics) = (Rate::new(ASKED_PER_SECOND_MAX), SpanMetrics::default());
         Arc::new(Self { spans: None, asked, began: Instant::now(), metrics })
     }
 
-    /// One that records for `collector`, if there is one.
+    /// Creates a tracer that records for `collector`, if there is one.
     pub fn new(
         collector: Option<Collector>, registry: &mut Registry,
     ) -> (Arc<Self>, Option<Outgoing>) {
@@ -74,7 +75,7 @@ impl Tracer {
         (Arc::new(Self { spans, asked, began: Instant::now(), metrics }), Some(outgoing))
     }
 
-    /// One that records for a test.
+    /// Creates a tracer that records into a channel, for tests.
     #[cfg(any(test, feature = "testing"))]
     pub fn kept() -> (Arc<Self>, mpsc::Receiver<Span>) {
         let (to, spans) = mpsc::channel(WAITING_MAX);
@@ -82,8 +83,8 @@ impl Tracer {
         (Arc::new(Self { spans: Some(to), asked, began: Instant::now(), metrics }), spans)
     }
 
-    /// The span of a hop, if it is recorded. Where the trace began here, `share` says how many are;
-    /// otherwise whoever began it has decided, as long as that does not come too often.
+    /// Returns a span id if the hop is recorded. For a trace that starts here, `share` gives the
+    /// sampling rate. Otherwise the trace's originator has decided, subject to a per-second limit.
     pub fn begin(
         &self, context: Context, ids: &Ids, share: impl FnOnce() -> Option<Percent>,
     ) -> Option<SpanId> {
@@ -103,7 +104,7 @@ impl Tracer {
         may
     }
 
-    /// A hop ended. Never waits: what finds no room is lost.
+    /// Queues the span of a finished hop. Never waits: the span is dropped if the queue is full.
     pub fn tell(&self, span: Span) {
         let Some(spans) = &self.spans else { return };
         let is_taken = spans.try_reserve().map(|place| place.send(span)).is_ok();
@@ -112,7 +113,7 @@ impl Tracer {
 }
 
 impl Outgoing {
-    /// Sends spans of `node` until `stop`.
+    /// Exports the spans of `node` until `stop` is cancelled.
     pub async fn run(self, node: NodeName, stop: CancellationToken) {
         let Self { spans, collector, metrics } = self;
         let encode = |spans: Vec<Span>| encode::request(&node, &spans);
@@ -149,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn who_began_a_trace_decides_whether_it_is_recorded() {
+    fn trace_originator_decides_sampling() {
         let (ids, (tracer, _outgoing)) = (Ids::default(), tracer());
         let all = Some(Percent::ALL);
         for (name, flags, share, is_recorded) in [
@@ -165,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn policy_records_its_share_of_traces() {
+    fn policy_sets_the_sampling_rate() {
         let (ids, (tracer, _outgoing)) = (Ids::default(), tracer());
         let share = Some("10".parse().unwrap());
         let begin = |_: &u32| tracer.begin(context(None, &ids), &ids, || share).is_some();
@@ -174,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn who_tells_of_a_hop_never_waits() {
+    fn full_queue_drops_spans_without_waiting() {
         let (ids, (tracer, spans)) = (Ids::default(), Tracer::kept());
         let context = context(Some("01"), &ids);
         let (id, took) = (ids.span(), Duration::ZERO);
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn no_caller_has_more_recorded_than_the_bound() {
+    fn caller_requested_spans_are_rate_limited() {
         let (ids, (tracer, _outgoing)) = (Ids::default(), tracer());
         let asked = context(Some("01"), &ids);
         let most = ASKED_PER_SECOND_MAX as usize;

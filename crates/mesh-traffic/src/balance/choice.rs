@@ -1,6 +1,6 @@
-//! Choices by chance, by cost and in turn, each honouring shares.
+//! Random, cost-based and round-robin choices, all weighted by shares.
 //!
-//! A *share* is from 0 to 1, and the largest of all candidates is 1.
+//! A *share* is between 0 and 1, and the largest among the candidates is 1.
 //!
 //! Source: Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing" (1996).
 
@@ -8,39 +8,39 @@ use mesh_core::hash::GOLDEN;
 
 use super::unit;
 
-/// So many times the cost is more than chance.
+/// A cost ratio above this is considered more than noise.
 const MUCH: f64 = 2.0;
 
-/// What one more call to a candidate costs.
+/// The cost of one more request to a candidate.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Cost {
-    /// How long a call there takes, in any unit.
+    /// The latency of one request, in any unit.
     pub each: f64,
-    /// How many are under way there, by its share.
+    /// The number of requests in flight, divided by the candidate's share.
     pub load: f64,
 }
 
 impl Cost {
-    /// Of a candidate that nobody wants.
+    /// The highest possible cost.
     pub const MOST: Self = Self { each: f64::MAX, load: 0.0 };
 
-    /// How long one more call is expected to wait.
+    /// Returns the expected wait for one more request.
     pub fn total(self) -> f64 {
         self.each * (self.load + 1.0)
     }
 
-    /// Whether a call had better go here than to `other`.
+    /// Returns whether a request should go here rather than to `other`.
     fn is_below(self, other: Self) -> bool {
-        // calls that come one after another find as little under way at both: who was a little
-        // faster once would get them all
+        // Sequential requests see the same load on both. Without a margin, a candidate that was
+        // once slightly faster would get all of them.
         let alike = self.load.total_cmp(&other.load).is_eq();
         let least = if alike { MUCH } else { 1.0 };
         self.total() * least < other.total()
     }
 }
 
-/// Two different indices below `len` from `draw`, any number; the same one twice if `len` is 1.
-/// `None` if there is nothing to choose from.
+/// Derives two different indexes below `len` from the random number `draw`. Returns the same index
+/// twice if `len` is 1, and `None` if it is 0.
 pub fn two(len: usize, draw: u64) -> Option<(usize, usize)> {
     match len {
         0 => None,
@@ -54,15 +54,16 @@ pub fn two(len: usize, draw: u64) -> Option<(usize, usize)> {
     }
 }
 
-/// The cheaper of two random candidates, or the first if they cost about the same. `cost` is asked
-/// for those two only.
+/// Returns the cheaper of two random candidates, or the first if they cost about the same. `cost`
+/// is only called for those two.
 pub fn cheaper(len: usize, draw: u64, cost: impl Fn(usize) -> Cost) -> Option<usize> {
     let (a, b) = two(len, draw)?;
     Some(if a != b && cost(b).is_below(cost(a)) { b } else { a })
 }
 
-/// [`cheaper`] for candidates of different shares: the one [`at`] `point`, unless another is much
-/// cheaper. So each gets what it is due as long as all do about equally well.
+/// Like `cheaper`, for candidates with different shares. Returns the candidate at `point`, unless a
+/// second random one is much cheaper. Each therefore gets its share as long as all perform about
+/// equally.
 pub fn cheaper_by_share(
     len: usize, (point, draw): (f64, u64), share: impl Fn(usize) -> f64,
     cost: impl Fn(usize) -> Cost,
@@ -74,7 +75,8 @@ pub fn cheaper_by_share(
     Some(if cost(second).total() * MUCH < cost(first).total() { second } else { first })
 }
 
-/// The candidate at `point` (0 to below 1) when all lie side by side, each as wide as its share.
+/// Returns the candidate at `point` in `[0, 1)`, when all are laid out side by side with widths
+/// proportional to their shares.
 pub fn at(len: usize, point: f64, share: impl Fn(usize) -> f64) -> Option<usize> {
     let total: f64 = (0..len).map(&share).sum();
     let mut left = point * total;
@@ -87,8 +89,9 @@ pub fn at(len: usize, point: f64, share: impl Fn(usize) -> f64) -> Option<usize>
     len.checked_sub(1)
 }
 
-/// Where turn number `turn` lies for [`at`]: steps of the golden ratio, which come to every part in
-/// proportion to its width soon, and to none twice in a row that others are owed.
+/// Returns the point for round-robin turn number `turn`, for use with `at`. Golden-ratio steps
+/// quickly visit every candidate in proportion to its share, and do not repeat one while others are
+/// due.
 pub fn turn(turn: u64) -> f64 {
     unit(turn.wrapping_mul(GOLDEN))
 }
@@ -102,7 +105,7 @@ mod tests {
 
     const EVEN: fn(usize) -> f64 = |_| 1.0;
 
-    /// Parts of 10,000 choices in permille, rounded.
+    /// Returns each candidate's fraction of 10,000 choices.
     fn shares(choose: impl Fn(u64) -> Option<usize>, len: usize) -> Vec<f64> {
         let mut seen = vec![0.0; len];
         (0..10_000).for_each(|n| seen[choose(n).unwrap()] += 1.0 / 10_000.0);
@@ -115,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_under_way_decides_where_both_are_about_as_fast() {
+    fn load_decides_between_equally_fast_candidates() {
         let cost = |(each, load)| Cost { each, load };
         for (name, a, b, want) in [
             ("as much at both", (1.9, 0.0), (1.0, 0.0), false),
@@ -130,14 +133,14 @@ mod tests {
     }
 
     #[test]
-    fn over_many_draws_the_fast_one_gets_more() {
+    fn faster_candidate_gets_more() {
         let cost = |at| Cost { each: if at == 0 { 1.0 } else { 10.0 }, load: 0.0 };
         let seen = shares(|n| cheaper(3, split_mix(n), cost), 3);
         assert!((0.6..0.74).contains(&seen[0]), "{seen:?}");
     }
 
     #[test]
-    fn who_is_slow_gets_nothing_however_heavy() {
+    fn slow_candidate_gets_nothing_despite_its_weight() {
         let slow = |at: usize| if at == 0 { 10.0 } else { 1.0 };
         assert!((0..10_000).all(|n| pick(n, &[1.0, 0.1], slow) == Some(1)));
     }
@@ -152,7 +155,8 @@ mod tests {
             for (got, weight) in in_turn.iter().zip(weights) {
                 assert!((got - weight / total).abs() < 0.002, "{weights:?}: {in_turn:?}");
             }
-            // costs by chance: what a steady load looks like; and none at all
+            // Use random costs, which model a steady load, and then equal costs, which model no
+            // load.
             let cost = |n: u64| move |at: usize| 1.0 + unit(split_mix(n << 8 | at as u64));
             let balanced = shares(|n| pick(n, weights, cost(n)), weights.len());
             let idle = shares(|n| pick(n, weights, |_| 1.0), weights.len());
@@ -173,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_and_one_are_edges() {
+    fn zero_and_one_candidates() {
         assert_eq!(two(0, 7), None);
         assert_eq!(two(1, 7), Some((0, 0)));
         let cost = |_| Cost::MOST;

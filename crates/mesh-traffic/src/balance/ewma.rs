@@ -1,22 +1,24 @@
-//! Peak EWMA: what a call to an endpoint is expected to wait.
+//! Peak EWMA: the expected latency of a request to an endpoint.
 //!
-//! The peak-sensitive moving average as used by Finagle and Linkerd. A failure counts as a slow
-//! answer, so that an endpoint that fails fast does not attract traffic.
+//! This is the peak-sensitive moving average that Finagle and Linkerd use. A failure counts as a
+//! slow response, so that an endpoint that fails fast does not attract traffic.
 
 use super::choice::Cost;
 
 /// Time for an old observation to lose all but 1/e of its weight, in nanoseconds.
 pub const DECAY_NS: u64 = 10_000_000_000;
-/// What was not observed again for this long fades, in nanoseconds ...
+/// How long an average goes without observations before it starts to fade, in nanoseconds.
 pub const FADES_AFTER_NS: u64 = 1_000_000_000;
-/// ... to 1/e in this time: one that failed once is tried again within a quarter of a minute.
+/// The time in which a fading average drops to 1/e, in nanoseconds. An endpoint that failed once is
+/// thus tried again within about 15 seconds.
 pub const FADE_NS: u64 = 2_000_000_000;
-/// The latency assumed of an endpoint never used, in nanoseconds: low, so that it is tried.
+/// The latency assumed for an unused endpoint, in nanoseconds. It is low so that the endpoint gets
+/// tried.
 pub const INITIAL_NS: u64 = 1_000_000;
-/// The latency a failure counts as, in nanoseconds.
+/// The latency that a failure counts as, in nanoseconds.
 pub const FAILURE_NS: u64 = 2_000_000_000;
 
-/// What is known of one endpoint's latency.
+/// The latency estimate of one endpoint.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Ewma {
     /// The moving average, in nanoseconds.
@@ -26,12 +28,13 @@ pub struct Ewma {
 }
 
 impl Ewma {
-    /// Of an endpoint never used.
+    /// Creates the estimate for an unused endpoint.
     pub fn new(now_ns: u64) -> Self {
         Self { average_ns: INITIAL_NS as f64, at_ns: now_ns }
     }
 
-    /// After one more observation: a peak counts at once, what is lower moves the average slowly.
+    /// Adds an observation. A peak takes effect immediately, while a lower value moves the average
+    /// slowly.
     #[must_use]
     pub fn observe(self, latency_ns: u64, now_ns: u64) -> Self {
         let (latency, known) = (latency_ns as f64, self.decayed(now_ns));
@@ -44,7 +47,7 @@ impl Ewma {
         Self { average_ns, at_ns: now_ns.max(self.at_ns) }
     }
 
-    /// After a call that ended without an answer, and would have taken longer than `latency_ns`.
+    /// Adds a request that ended without a response, for which `latency_ns` is only a lower bound.
     #[must_use]
     pub fn observe_least(self, latency_ns: u64, now_ns: u64) -> Self {
         match latency_ns as f64 > self.decayed(now_ns) {
@@ -53,18 +56,19 @@ impl Ewma {
         }
     }
 
-    /// The average as of `now_ns`: what is not observed again fades towards the initial value.
+    /// Returns the average as of `now_ns`. Without new observations, it fades toward the initial
+    /// value.
     pub fn decayed(self, now_ns: u64) -> f64 {
         let silent = now_ns.saturating_sub(self.at_ns).saturating_sub(FADES_AFTER_NS);
         let weight = decay(silent, FADE_NS);
-        // never upwards: one that rests is no slower for that
+        // Never fade upward, because being idle does not make an endpoint slower.
         self.average_ns * weight + self.average_ns.min(INITIAL_NS as f64) * (1.0 - weight)
     }
 
-    /// What one more call beside `load` others costs. Of an endpoint that is due less than a whole
-    /// share, the caller counts each of its calls as more.
+    /// Returns the cost of one more request on top of `load` others. For an endpoint with less than
+    /// a full share, the caller scales up `load`.
     pub fn cost(self, load: f64, now_ns: u64) -> Cost {
-        // nobody counts as faster than one that was never used, which would stay so for ever
+        // No endpoint counts as faster than an unused one, which would otherwise never be used.
         Cost { each: self.decayed(now_ns).max(INITIAL_NS as f64), load }
     }
 }
@@ -92,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn one_failure_keeps_calls_away_for_seconds_not_minutes() {
+    fn one_failure_deters_requests_for_seconds_not_minutes() {
         let failed = Ewma::new(0).observe(FAILURE_NS, 0);
         assert!(failed.decayed(5 * SECOND) > 100_000_000.0);
         assert!(failed.decayed(17 * SECOND) < 2_000_000.0);

@@ -1,15 +1,16 @@
-//! Near endpoints first, and the two rules about having too few.
+//! Zone-aware routing, and the two rules for having too few endpoints: spillover and the panic
+//! threshold.
 
-/// The part of the calls that stays in the zone, 0 to 1: all while `usable` of the zone's `all`
-/// endpoints are at least `spill_percent`, below it in proportion. So those that are left never get
-/// more than 100 / `spill_percent` of their usual load.
+/// Returns the fraction of requests that stays in the zone, from 0 to 1. All stay while `usable` is
+/// at least `spill_percent` of the zone's `all` endpoints, and proportionally fewer below that. The
+/// remaining endpoints thus never get more than 100 / `spill_percent` times their usual load.
 pub fn staying(usable: usize, all: usize, spill_percent: u32) -> f64 {
     let enough = all as f64 * f64::from(spill_percent) / 100.0;
     if usable == 0 { 0.0 } else { (usable as f64 / enough).min(1.0) }
 }
 
-/// Whether `trusted` of `all` endpoints are so few that all are used, for the rest would be
-/// overloaded.
+/// Returns whether panic mode applies: `trusted` is such a small share of `all` that every endpoint
+/// is used, because the trusted ones would be overloaded.
 pub fn panics(trusted: usize, all: usize, panic_percent: u32) -> bool {
     (trusted as u64) * 100 < (all as u64) * u64::from(panic_percent)
 }
@@ -19,7 +20,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calls_leave_the_zone_only_when_they_must() {
+    fn requests_only_leave_the_zone_below_the_spill_threshold() {
         let cases = [
             ("all are there", 10, 10, 70, 1.0),
             ("just enough", 7, 10, 70, 1.0),

@@ -1,18 +1,20 @@
-//! Maglev hashing: a table of slots, which each member walks in an order of its own. A slot is that
-//! of who comes to it first, so one who comes or goes moves no slot between two others.
+//! Maglev hashing. Each member walks a table of slots in its own order, and a slot belongs to the
+//! member that reaches it first. Adding or removing a member therefore moves no slot between two
+//! others.
 //!
 //! Source: Eisenbud et al., "Maglev: A Fast and Reliable Software Network Load Balancer" (NSDI
-//! 2016), section 3.4. There a member walks on until it has a slot in each turn, which makes shares
-//! exact and moves other slots too: docs/decisions/0021-maglev.md.
+//! 2016), section 3.4. In the paper, a member keeps walking until it gets a slot in each round,
+//! which makes shares exact but moves other slots too: docs/internals/decisions/0021-maglev.md.
 
 use super::split_mix;
 use super::table::{Placed, Table};
 use crate::balance::MEMBERS_MAX;
 
-/// Slots of a table, of two bytes each. A prime, so that every step comes to all of them.
+/// The number of slots in a table, each of two bytes. It is prime, so that every step size visits
+/// all slots.
 pub const SLOTS: usize = 65_537;
 
-/// The table of `members`.
+/// Builds the Maglev table for `members`.
 pub fn fill(members: &[Placed]) -> Table {
     let members = members.get(..MEMBERS_MAX).unwrap_or(members);
     let total: f64 = members.iter().map(|member| f64::from(member.weight)).sum();
@@ -21,7 +23,7 @@ pub fn fill(members: &[Placed]) -> Table {
     }
     let mut walkers: Vec<Walker> = members.iter().map(Walker::of).collect();
     let (mut slots, mut reached) = (vec![0; SLOTS], vec![f64::INFINITY; SLOTS]);
-    // How long they walk changes the work, and never who is first.
+    // How far they walk per round affects the amount of work, but never which member is first.
     let mut until = FIRST_VISITS / total;
     while reached.contains(&f64::INFINITY) {
         for (walker, number) in walkers.iter_mut().zip(0..) {
@@ -36,13 +38,13 @@ pub fn fill(members: &[Placed]) -> Table {
     Table { slots: slots.into(), ends: None }
 }
 
-/// One member on its way through all slots.
+/// One member's walk through all slots.
 struct Walker {
     at: usize,
     skip: usize,
-    /// Slots that it has not come to.
+    /// The number of slots that it has not visited yet.
     left: u32,
-    /// When it came to the last one.
+    /// When it reached its most recent slot.
     time: f64,
     weight: f64,
 }
@@ -58,13 +60,14 @@ impl Walker {
         }
     }
 
-    /// Its next slot and when it comes there, unless that is after `until`.
+    /// Returns the next slot and the time at which it is reached, unless that is after `until`.
     ///
-    /// It slows down as fewer are left. So the time at which it comes to any one is exponential with
-    /// its weight as the rate, and it is the first as often as its weight says. Sums and quotients
-    /// are the same on every processor (IEEE 754), which a logarithm would not be.
+    /// The walk slows down as fewer slots remain. The time to reach any given slot is therefore
+    /// exponentially distributed with the weight as its rate, and a member is first in proportion
+    /// to its weight. Sums and quotients are identical on every processor (IEEE 754), whereas a
+    /// logarithm would not be.
     fn step(&mut self, until: f64) -> Option<(usize, f64)> {
-        // infinite once none is left
+        // This is infinite once no slot is left.
         let time = self.time + 1.0 / (f64::from(self.left) * self.weight);
         if time > until {
             return None;
@@ -76,7 +79,7 @@ impl Walker {
     }
 }
 
-/// After so many visits to each slot in the mean, two tables of three are full.
+/// After this many visits per slot on average, two out of three tables are full.
 const FIRST_VISITS: f64 = 12.0;
 const FURTHER_VISITS: f64 = 2.0;
 
@@ -107,7 +110,7 @@ mod tests {
         }
     }
 
-    /// The figures of docs/policy.md.
+    /// Checks the figures in docs/reference/policy.md.
     #[test]
     fn shares_are_nearly_even() {
         for (count, off_max) in [(2, 0.001), (10, 0.01), (50, 0.025), (200, 0.05), (1_000, 0.1)] {
@@ -124,7 +127,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(12))]
 
         #[test]
-        fn no_slot_moves_between_two_that_stay(
+        fn no_slot_moves_between_remaining_members(
             all in prop::collection::vec((any::<u64>(), 1..=1_000_u32), 2..40),
             comes in any::<prop::sample::Index>(),
         ) {

@@ -1,34 +1,37 @@
-//! Consistent hashing on a ring: one who comes takes keys from others, and nothing else moves. But if
-//! all weigh less than usual, a new heaviest one changes how many points each of the others has.
+//! Consistent hashing on a ring. A new member takes keys from the others, and no other key moves.
+//! The exception is when all weights are below the default: a new heaviest member then changes the
+//! number of points of all others.
 //!
-//! Source: Karger et al., "Consistent Hashing and Random Trees" (1997). Shares are as even as the
-//! points are many; Maglev's are more even.
+//! Source: Karger et al., "Consistent Hashing and Random Trees" (1997). More points make the shares
+//! more even; Maglev's are more even still.
 
 use super::split_mix;
 use super::table::{Placed, Table};
 use crate::balance::MEMBERS_MAX;
 
-/// Points of one ring, of ten bytes each; beyond it each endpoint has fewer, and one at least.
+/// Maximum number of points in a ring, at ten bytes each. Beyond it each endpoint gets fewer, but
+/// at least one.
 const POINTS_MAX: u64 = 65_536;
 
-/// Points on the ring of a member that has the usual weight; or of the heaviest, if all have less.
+/// The number of points for a member with the default weight, or for the heaviest member if all
+/// weigh less.
 const POINTS: u64 = 160;
 
-/// The usual weight.
+/// The default weight.
 const USUAL: u32 = 100;
 
-/// The ring of `members`.
+/// Builds the ring for `members`.
 pub fn place(members: &[Placed]) -> Table {
     let members = members.get(..MEMBERS_MAX).unwrap_or(members);
     let heaviest = members.iter().map(|member| member.weight).max().unwrap_or(USUAL);
-    // by a point or two each their shares would be anything but even
+    // Scale light members up, because shares would be very uneven with only a point or two each.
     let unit = u64::from(heaviest.clamp(1, USUAL));
     let wanted = |member: &Placed| u64::from(member.weight) * POINTS / unit;
     let total = members.iter().map(wanted).sum::<u64>().max(POINTS_MAX);
     let mut points: Vec<(u64, u16)> = Vec::new();
     for (member, number) in members.iter().zip(0..) {
         let count = (wanted(member) * POINTS_MAX / total).max(1);
-        // the first points of each are the same however many there are
+        // A member's first points are the same however many it has.
         points.extend((0..count).map(|point| (split_mix(member.hash ^ split_mix(point)), number)));
     }
     points.sort_unstable();
@@ -42,7 +45,7 @@ mod tests {
     use crate::balance::table::tests::members;
 
     #[test]
-    fn a_ring_has_a_bound_and_a_place_for_everyone() {
+    fn ring_is_bounded_and_includes_every_member() {
         let ring = place(&members(0..2_000));
         assert!(ring.slots.len() <= POINTS_MAX as usize, "{}", ring.slots.len());
         assert!((0..2_000).all(|number| ring.slots.contains(&number)));

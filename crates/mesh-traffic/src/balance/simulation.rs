@@ -1,4 +1,4 @@
-//! Calls to endpoints that differ, or do not, with the clock as a number.
+//! Load balancing simulations with equal and unequal endpoints, on a simulated clock.
 
 use super::choice::{cheaper, cheaper_by_share, turn};
 use super::ewma::{Ewma, FAILURE_NS};
@@ -7,17 +7,17 @@ use super::split_mix;
 
 const MS: u64 = 1_000_000;
 
-/// One endpoint: how long it takes, whether it fails, and what callers know.
+/// One simulated endpoint: its latency, whether it fails, and the callers' estimate of it.
 struct Endpoint {
     takes_ns: u64,
     fails: bool,
     ewma: Ewma,
-    /// When its calls in flight end, and when each began.
+    /// The end and start times of its requests in flight.
     flights: Vec<(u64, u64)>,
 }
 
-/// The part of the calls that the last of `endpoints` gets of each second, a call every
-/// millisecond.
+/// Returns, for each second, the fraction of requests that the last of `endpoints` gets, at one
+/// request per millisecond.
 fn shares_of_the_last(endpoints: &[(u64, bool)], seconds: u64) -> Vec<f64> {
     let new = |(takes_ms, fails): &(u64, bool)| Endpoint {
         takes_ns: takes_ms * MS,
@@ -70,8 +70,8 @@ fn a_slow_endpoint_gets_under_a_tenth_of_its_share_within_five_seconds() {
     }
 }
 
-/// The part of `calls` that the first of two endpoints gets, which are alike: each call comes
-/// `pause_ns` after the answer to the one before, and takes what `takes` makes of a draw.
+/// Returns the fraction of `calls` that the first of two identical endpoints gets. Each request
+/// starts `pause_ns` after the previous response, and `takes` maps a random number to its latency.
 fn share_of_the_first(seed: u64, calls: u64, pause_ns: u64, takes: fn(u64) -> u64) -> f64 {
     let (mut ewmas, mut now, mut first) = ([Ewma::new(0); 2], 0, 0);
     for call in 0..calls {
@@ -87,7 +87,7 @@ fn share_of_the_first(seed: u64, calls: u64, pause_ns: u64, takes: fn(u64) -> u6
 }
 
 #[test]
-fn two_equal_endpoints_share_calls_that_come_one_after_another() {
+fn equal_endpoints_share_sequential_requests() {
     type Kind = (&'static str, fn(u64) -> u64);
     let kinds: [Kind; 4] = [
         ("fast", |draw| MS / 5 + draw % (MS / 10)),
@@ -111,10 +111,10 @@ fn two_equal_endpoints_share_calls_that_come_one_after_another() {
     }
 }
 
-/// One of four comes and goes as the seed says, and the clock jumps while it is away: each time that it is
-/// back it begins with little, has what the ramp gives it second by second, and all once that is over.
+/// One of four endpoints flaps according to the seed, and the clock jumps while it is away. Each
+/// time it returns, its share follows the slow-start ramp second by second, up to its full share.
 #[test]
-fn who_flaps_gets_what_its_slow_start_gives_and_no_more() {
+fn flapping_endpoint_follows_the_slow_start_ramp() {
     const WINDOW: u64 = 10_000 * MS;
     for seed in 0..20_u64 {
         let (mut ewmas, mut now, mut call) = ([Ewma::new(0); 4], 0, seed << 32);

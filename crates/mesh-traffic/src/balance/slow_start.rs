@@ -1,10 +1,10 @@
-//! Slow start: an endpoint that is new, or back, is given its share little by little.
+//! Slow start: a new or recovered endpoint receives its share of traffic gradually.
 
-/// What it gets at once.
+/// The initial fraction of the share.
 const LEAST: f64 = 0.1;
 
-/// The part of its share that an endpoint gets `age_ns` after it came, within a slow start of
-/// `window_ns`: from a tenth up to all, evenly.
+/// Returns the fraction of its share that an endpoint gets `age_ns` into a slow start of
+/// `window_ns`. It rises linearly to 1, and is never below a tenth.
 pub fn ramp(age_ns: u64, window_ns: u64) -> f64 {
     if age_ns >= window_ns {
         return 1.0;

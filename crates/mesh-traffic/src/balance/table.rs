@@ -1,25 +1,25 @@
-//! Where keys belong: a ring, or a table that Maglev filled.
+//! The lookup table for consistent hashing, built as a ring or by Maglev.
 
-/// One that keys may belong to.
+/// A member that keys can be assigned to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Placed {
-    /// Of its name: the same wherever it is asked for.
+    /// The hash of the member's name, which is the same on every host.
     pub hash: u64,
-    /// Its share, from 1.
+    /// The member's weight, at least 1.
     pub weight: u32,
 }
 
-/// Whom each key prefers, and next best. It depends on nothing but the members.
+/// Maps each key to members in order of preference. It depends only on the members.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Table {
-    /// Who has each slot.
+    /// The member that owns each slot.
     pub(super) slots: Box<[u16]>,
-    /// Where each slot of a ring ends, in order; without these all slots are alike.
+    /// For a ring, the end of each slot in ascending order. Otherwise all slots have the same size.
     pub(super) ends: Option<Box<[u64]>>,
 }
 
 impl Table {
-    /// The first whom `key` prefers and who is `ready`.
+    /// Returns the first member in the preference order of `key` that is `ready`.
     pub fn pick(&self, key: u64, ready: impl Fn(usize) -> bool) -> Option<usize> {
         let len = self.slots.len();
         let first = match &self.ends {
@@ -41,7 +41,8 @@ pub(super) mod tests {
         names.map(named).collect()
     }
 
-    /// The parts of 100,000 keys that `after` gives to another member, and that go to the last one.
+    /// Returns the fraction of 100,000 keys that `after` assigns to another member than `before`,
+    /// and the fraction that it assigns to member `last`.
     fn moved_by(before: &Table, after: &Table, last: usize) -> (f64, f64) {
         let (mut moved, mut to_last) = (0, 0);
         for key in (0..100_000).map(split_mix) {
@@ -53,7 +54,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn one_endpoint_more_moves_its_share_of_the_keys() {
+    fn adding_a_member_only_moves_its_share_of_keys() {
         for count in [2, 5, 10, 50] {
             let (few, more) = (members(0..count), members(0..count + 1));
             let share = 1.0 / f64::from(count + 1);
@@ -62,7 +63,7 @@ pub(super) mod tests {
             println!("maglev, {count} and one: {moved:.4} moved, {share:.4} are its share");
             assert!((to_last - share).abs() < 0.005, "{count}: {to_last} are its own");
             assert_eq!(moved, to_last, "{count}: nothing moves but what the new one gets");
-            // the shares of a ring are uneven
+            // A ring's shares are less even.
             let (moved, to_last) = moved_by(&ring::place(&few), &ring::place(&more), last);
             println!("ring, {count} and one: {moved:.4} moved, {share:.4} are its share");
             assert_eq!(moved, to_last, "{count}");
@@ -71,7 +72,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn keys_of_one_that_is_out_are_spread_over_the_others() {
+    fn keys_of_unready_member_spread_over_the_others() {
         let members = members(0..10);
         for table in [maglev::fill(&members), ring::place(&members)] {
             let mut taken = [0; 10];
@@ -90,7 +91,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn an_empty_table_has_nobody() {
+    fn empty_table_picks_nothing() {
         for table in [maglev::fill(&[]), ring::place(&[])] {
             assert_eq!(table.pick(7, |_| true), None);
         }

@@ -8,7 +8,7 @@ fn policy() -> Outlier {
     Outlier { eject_ms, max_eject_ms, interval_ms, ..Outlier::default() }
 }
 
-/// One step of one endpoint among four.
+/// Runs one step for one endpoint of a service that has four.
 fn once(policy: &Outlier, record: Record, now_ms: u64, seen: Seen) -> Record {
     let mut all = [(record, seen)];
     step(policy, now_ms, 4, &mut all);
@@ -26,7 +26,7 @@ const QUIET: Seen = Seen {
 };
 
 #[test]
-fn each_limit_ejects_when_it_is_reached() {
+fn each_threshold_ejects_when_reached() {
     let rate = Outlier { success_percent: 80, success_calls: 10, ..policy() };
     let off = Outlier { consecutive_5xx: 0, ..policy() };
     let cases = [
@@ -49,7 +49,7 @@ fn each_limit_ejects_when_it_is_reached() {
 }
 
 #[test]
-fn it_is_out_for_longer_each_time_and_one_call_brings_it_back() {
+fn ejection_time_grows_and_one_probe_restores() {
     let failing = Seen { unanswered: 3, ..QUIET };
     let trial = |good| Seen { trial: Some(good), ..QUIET };
     let out = |record: Record| match record.standing() {
@@ -70,7 +70,7 @@ fn it_is_out_for_longer_each_time_and_one_call_brings_it_back() {
     record = once(&policy(), record, now, QUIET);
     record = once(&policy(), record, now, trial(true));
     assert_eq!(record.standing(), Standing::In);
-    // what was is forgotten, interval by interval
+    // The ejection count decays by one per interval.
     for _ in 0..5 {
         now += 10_000;
         record = once(&policy(), record, now, QUIET);
@@ -79,7 +79,7 @@ fn it_is_out_for_longer_each_time_and_one_call_brings_it_back() {
 }
 
 #[test]
-fn a_trial_nobody_waited_for_is_made_again() {
+fn abandoned_probe_is_repeated() {
     let record = Record { standing: Standing::Trial { until_ms: 50 }, ..Record::default() };
     assert_eq!(once(&policy(), record, 49, QUIET), record);
     let again = Standing::Trial { until_ms: 10_050 };
@@ -87,7 +87,7 @@ fn a_trial_nobody_waited_for_is_made_again() {
 }
 
 #[test]
-fn no_more_are_out_than_may_be() {
+fn ejections_respect_max_ejected_percent() {
     let failing = Seen { unanswered: 9, ..QUIET };
     let cases = [
         (4, 50, 2),
@@ -95,7 +95,7 @@ fn no_more_are_out_than_may_be() {
         (1, 50, 0),
         (3, 100, 3),
         (9, 0, 0),
-        // less than one is one, unless there is no other
+        // A cap below one is rounded up to one, unless there is only one endpoint.
         (3, 30, 1),
         (2, 1, 1),
         (1, 99, 0),
@@ -112,24 +112,24 @@ fn no_more_are_out_than_may_be() {
 }
 
 proptest! {
-    /// Endpoints that flap as the seed says: the cap holds at every step, and all come back once
-    /// they are well.
+    /// With randomly flapping endpoints, the ejection cap holds at every step, and all endpoints
+    /// are restored once they recover.
     #[test]
-    fn any_fate_keeps_the_cap_and_ends_well(seed: u64, usable in 1_usize..9) {
+    fn flapping_endpoints_respect_the_cap_and_recover(seed: u64, usable in 1_usize..9) {
         let policy = Outlier { success_percent: 50, success_calls: 5, ..policy() };
         let most = usable * policy.max_ejected_percent as usize / 100;
         let mut all = vec![(Record::default(), QUIET); usable];
         let mut draw = seed;
         let mut now = 0;
         for round in 0..600 {
-            // the clock may stand still, or jump
+            // The clock may stand still or jump.
             now += match split_mix(draw) % 20 { 0 => 0, 1 => 5_000, step => step * 10 };
             for (record, seen) in &mut all {
                 draw = split_mix(draw);
                 let well = round >= 300 || draw % 3 == 0;
                 *seen = match (record.standing(), well) {
                     (Standing::In, true) => Seen { calls: 1, good: 1, ..QUIET },
-                    // some fail all the time, others now and then
+                    // Some endpoints fail every request, others only some.
                     (Standing::In, false) if draw.is_multiple_of(2) => {
                         Seen { unanswered: 3, calls: 3, ..QUIET }
                     }

@@ -1,4 +1,4 @@
-//! What an apply changes, and what in it was perhaps not meant.
+//! Computes the diff of a policy apply, and warnings about likely mistakes in it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use mesh_core::state::MeshState;
 
 pub(super) const DIFF_WARNINGS_MAX: usize = 50;
 
-/// Ids of objects, in order.
+/// The sorted IDs of the added, changed and removed policy objects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Diff {
     pub(super) added: Vec<String>,
@@ -16,8 +16,8 @@ pub(super) struct Diff {
     pub(super) removed: Vec<String>,
 }
 
-/// How `after` differs from `before`. An object that only moved within or between files is the
-/// same.
+/// Returns how `after` differs from `before`. An object that only moved within or between files
+/// counts as unchanged.
 pub(super) fn diff<'a>(
     before: impl Iterator<Item = &'a PolicyFile>, after: impl Iterator<Item = &'a PolicyFile>,
 ) -> Diff {
@@ -35,8 +35,8 @@ fn texts<'a>(files: impl Iterator<Item = &'a PolicyFile>) -> BTreeMap<String, St
         .collect()
 }
 
-/// What the files say that was perhaps not meant: names that nobody has, headers that nobody sees,
-/// and settings that nothing goes by.
+/// Returns warnings about likely mistakes in the files: unknown names, matches on headers that are
+/// stripped, and settings that have no effect.
 pub(super) fn warnings(state: &MeshState, files: &[PolicyFile]) -> Vec<String> {
     let declared: BTreeSet<&ServiceName> = files
         .iter()
@@ -77,7 +77,7 @@ pub(super) fn warnings(state: &MeshState, files: &[PolicyFile]) -> Vec<String> {
     strangers.chain(in_vain).take(DIFF_WARNINGS_MAX).collect()
 }
 
-/// What can be misspelt without being wrong.
+/// A name in policy that can be misspelled without making the policy invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Named<'a> {
     Service(&'a ServiceName),
@@ -85,7 +85,7 @@ enum Named<'a> {
     Datacenter(&'a Datacenter),
 }
 
-/// What an object names, apart from a service that it declares itself.
+/// Returns the names that an object refers to, other than a service that it declares itself.
 fn named(object: &PolicyObject) -> BTreeSet<Named<'_>> {
     match object {
         PolicyObject::Service(policy) => {
@@ -107,7 +107,7 @@ fn named(object: &PolicyObject) -> BTreeSet<Named<'_>> {
     }
 }
 
-/// What the text of a caller names.
+/// Returns the names that a caller pattern refers to.
 fn caller(source: &Source) -> impl Iterator<Item = Named<'_>> {
     let (service, dc, node) = match source {
         Source::Service { service, dc } => (Some(service), dc.as_ref(), None),
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn moves_are_no_changes() {
+    fn moved_objects_are_unchanged() {
         let rule = "[[allow.orders]]\nname = \"a\"\nfrom = [\"web\"]\n";
         let other = "[[allow.orders]]\nname = \"a\"\nfrom = [\"job\"]\n";
         let before = [file("a.toml", rule)];
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_services_are_warned_of() {
+    fn unknown_services_produce_warnings() {
         let files = [file("a.toml", "[service.orders]\n\n[[allow.orders]]\nfrom = [\"wbe\"]\n")];
         let warnings = warnings(&MeshState::default(), &files);
         assert_eq!(warnings.len(), 1);
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn callers_are_looked_for_wherever_they_stand() {
+    fn unknown_callers_are_found_in_rules_routes_and_faults() {
         let service = "[service.a]\nprotocol = \"http\"\n";
         let route = format!("{service}[[service.a.route]]\nto = [{{}}]\n");
         let fault =
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_nothing_is_warned_of() {
+    fn ineffective_settings_produce_warnings() {
         let limit = "[[limit.a]]\nrate = \"1/s\"\nkey = [\"header:x-forwarded-for\"]\n";
         let files = [file("a.toml", limit), file("b.toml", "[service.a]\ntimeout = \"5s\"\n")];
         let warnings = warnings(&MeshState::default(), &files);

@@ -1,4 +1,4 @@
-//! Versions of policy: shown, brought back, and confirmed.
+//! Handlers that list, roll back and confirm policy versions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::api::error::Failure;
 use crate::api::nodes::check_text;
 use crate::api::request::{Call, Query};
 
-/// The newest versions below the one asked for.
+/// Returns the newest versions below the one in the query.
 pub(in crate::api) fn page(state: &MeshState, query: &Query) -> PolicyHistory {
     let policy = &state.policy;
     let below = query.before.unwrap_or(u64::MAX);
@@ -52,7 +52,7 @@ pub(in crate::api) fn page(state: &MeshState, query: &Query) -> PolicyHistory {
     PolicyHistory { version: policy.version, confirm_until, versions }
 }
 
-/// The files of one version.
+/// Returns the files of one version.
 pub(in crate::api) fn texts(state: &MeshState, version: u64) -> Result<VersionTexts, Failure> {
     let owned = |(name, text): (&str, &str)| (name.to_owned(), text.to_owned());
     Ok(VersionTexts { version, files: texts_at(state, version)?.into_iter().map(owned).collect() })
@@ -63,15 +63,15 @@ fn texts_at(state: &MeshState, version: u64) -> Result<Texts<'_>, Failure> {
     texts.ok_or_else(|| Failure::not_found("policy version", format!("v{version}")))
 }
 
-/// Puts the files of an earlier version in force: those that differ, so that who may write them may
-/// do this.
+/// Restores the files of an earlier version. Only files that differ are written, so the caller
+/// needs permission only for those.
 pub(in crate::api) async fn rollback(call: &Call) -> Result<Answer, Failure> {
     let request: RollbackRequest = call.json()?;
     check_text("message", &request.message, MESSAGE_BYTES_MAX)?;
     let state = newest(call).await?;
     let RollbackRequest { version, expected, dry_run, message, confirm_seconds } = request;
     let message = if message.is_empty() { format!("back to v{version}") } else { message };
-    // whatever came in between was not meant to go
+    // Pin the version, so that a concurrent change is not undone by accident.
     let expected = Some(expected.unwrap_or(state.policy.version));
     let change = move |state: &MeshState| {
         let (now, then) = (state.texts(), texts_at(state, version)?);
@@ -91,7 +91,7 @@ pub(in crate::api) async fn rollback(call: &Call) -> Result<Answer, Failure> {
     put(call, state, (dry_run, confirm_seconds), change).await
 }
 
-/// Keeps what is on trial, or takes it back.
+/// Confirms the version that is pending confirmation, or rolls it back.
 pub(in crate::api) async fn confirm(call: &Call) -> Result<Answer, Failure> {
     let ConfirmRequest { version, keep } = call.json()?;
     let state = newest(call).await?;

@@ -1,5 +1,5 @@
-//! Whether agents can be told what policy says: a resource above the bound of a message reaches none
-//! of them, and they would go on with the one before.
+//! Checks that compiled policy fits in a stream message. A resource above the message size limit
+//! would reach no agent, and agents would keep using the previous version.
 
 use mesh_core::command::{ApplyPolicy1, Command, CommandKind, Outcome};
 use mesh_core::compile;
@@ -12,8 +12,9 @@ use mesh_net::{msgpack, stream};
 use super::Change;
 use crate::api::error::{Failure, Kind};
 
-/// Refuses a change after which the routes or the access of a service fit in no message, unless they
-/// did not before either, and do not grow: so that they can be made smaller in steps.
+/// Rejects a change that makes the routes or access resource of a service too large for a message.
+/// A resource that was already too large is allowed if it does not grow, so that it can be shrunk
+/// in steps.
 pub(super) fn check(state: &MeshState, change: &Change, by: &Principal) -> Result<(), Failure> {
     let apply = ApplyPolicy1 {
         expected: None,
@@ -26,7 +27,7 @@ pub(super) fn check(state: &MeshState, change: &Change, by: &Principal) -> Resul
     let mut next = state.clone();
     let command = Command { at: state.clock, by: by.clone(), kind };
     if let Outcome::Rejected(_) = next.apply(state.revision.index + 1, &command) {
-        // the servers say why, once it is proposed
+        // The reason is reported when the command is actually proposed.
         return Ok(());
     }
     let services = next.policy.services.iter();
@@ -46,13 +47,13 @@ pub(super) fn check(state: &MeshState, change: &Change, by: &Principal) -> Resul
     Ok(())
 }
 
-/// What agents are told of `key`, as bytes.
+/// Returns the encoded resource that agents receive for `key`.
 fn told(state: &MeshState, key: &ResourceKey) -> Result<Option<Vec<u8>>, Failure> {
     let body = compile::resource(state, key).map(|resource| msgpack::to_vec(&resource));
     body.transpose().map_err(|error| Failure::internal(&error))
 }
 
-/// Whether `next` is neither smaller than what was told `before` nor the same.
+/// Returns whether `next` is neither smaller than `before` nor identical to it.
 fn grows(before: Option<Vec<u8>>, next: &[u8]) -> bool {
     before.is_none_or(|before| next.len() >= before.len() && next != before)
 }
@@ -69,12 +70,12 @@ mod tests {
     use crate::testing::{World, admin, file, files};
 
     #[test]
-    fn what_agents_cannot_be_told_is_refused() {
+    fn resource_too_large_for_agents_is_rejected() {
         let sources = (0..SOURCES_PER_RULE_MAX).map(|number| format!("\"s{number:062}\""));
         let sources = sources.collect::<Vec<_>>().join(", ");
         let rule =
             |number: usize| format!("[[deny.web]]\nname = \"r-{number}\"\nfrom = [{sources}]\n");
-        // 15 rules are just below the bound of a file
+        // 15 rules are just below the file size limit.
         let some = |number: usize| {
             let rules: String = (number * 15..(number + 1) * 15).map(rule).collect();
             file(&format!("{number}.toml"), &rules)
@@ -94,7 +95,7 @@ mod tests {
         let refused = put(&world.state, 0..5, &[]).unwrap_err();
         assert_eq!((refused.kind, refused.code), (Kind::TooLarge, "too_large"));
         assert!(refused.message.contains("service web has"), "{refused:?}");
-        // as it may be since before there was a bound
+        // Write an oversized policy directly, as a state that predates the limit may contain.
         world.done(&admin(), files((0..6).map(some).collect(), &[]));
         assert_eq!(put(&world.state, 0..0, &["5.toml"]), Ok(()), "a step towards the bound");
         assert!(put(&world.state, 6..7, &[]).is_err(), "and none away from it");

@@ -1,4 +1,5 @@
-//! What callers may try: to hold what is others', to linger, to have a harmful backup restored.
+//! Tests with hostile callers that exhaust shared resources, hold on to connections, or restore a
+//! malicious backup.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +32,7 @@ async fn until(what: &str, mut check: impl AsyncFnMut() -> bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_use_up_no_blocking_query_of_others() {
+async fn anonymous_clients_cannot_exhaust_blocking_queries() {
     let world = World::new().await;
     let waits = ReadOptions {
         consistency: Consistency::Default,
@@ -50,7 +51,7 @@ async fn strangers_use_up_no_blocking_query_of_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_leave_room_for_agents() {
+async fn anonymous_clients_cannot_exhaust_connections() {
     let dir = tempfile::tempdir().unwrap();
     init(init_options(dir.path())).await.unwrap();
     let mut config = config(dir.path());
@@ -73,7 +74,7 @@ async fn strangers_leave_room_for_agents() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_that_reads_nothing_does_not_outlive_its_node() {
+async fn stalled_stream_closes_when_node_is_removed() {
     let world = World::new().await;
     let node = world.enrol("web-7", &["orders"]).await;
     node.register(&["orders"]).await.unwrap();
@@ -102,7 +103,7 @@ async fn an_agent_that_reads_nothing_does_not_outlive_its_node() {
     let hello = stream::encode(&ToServer::Hello(hello)).unwrap();
     let incoming = futures_util::stream::iter([Ok(hello)]).chain(futures_util::stream::pending());
     let caller = Caller { node: "web-7".parse().unwrap(), peer, level: 0 };
-    // More messages than wait for an agent at most: the server's writer is stuck.
+    // There are more messages than the agent's queue holds, so the server's writer blocks.
     let unread = distribution::open(&world.server.distributor, caller, incoming);
     let connected = async || {
         world.admin.agents(ReadOptions::default()).await.unwrap().value.iter().any(|a| a.connected)
@@ -134,7 +135,7 @@ async fn a_removed_node_gets_no_certificate() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_made_to_harm_is_refused() {
+async fn malicious_backup_is_rejected() {
     let world = World::new().await;
     let state = MeshState::clone(&world.server.node.state());
     let with_ca = |change: &dyn Fn(&mut mesh_core::trust::CertAuthority)| {
@@ -173,12 +174,12 @@ async fn a_backup_made_to_harm_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_of_a_mesh_that_was_lost_is_believed_again() {
+async fn restored_mesh_is_trusted_by_old_clients() {
     let lost = World::new().await;
     let mut backup = Vec::new();
     lost.admin.save_snapshot(&mut backup).await.unwrap();
     let ca_pem = lost.ca_pem.clone();
-    // A new mesh of the same name, with the same key-encryption key, and a CA of its own.
+    // Create a new mesh with the same name and key-encryption key, but its own CA.
     let dir = tempfile::tempdir().unwrap();
     std::fs::copy(lost.dir.path().join("kek"), dir.path().join("kek")).unwrap();
     lost.stop().await;

@@ -1,4 +1,4 @@
-//! The mode of the mesh, as admins change it.
+//! Tests for changing the mesh-wide access mode.
 
 use axum::http::StatusCode;
 use mesh_core::api::{SetAccessAnswer, TokenPurpose};
@@ -19,7 +19,7 @@ async fn put(world: &World, role: Role, body: &'static str) -> (StatusCode, Valu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn admins_change_the_mode_and_learn_whom_it_shuts_off() {
+async fn admin_sets_mode_and_sees_services_without_allow_rules() {
     const TRY: &str = r#"{ "mode": "audit", "dry_run": true }"#;
     const SET: &str = r#"{ "mode": "audit", "dry_run": false }"#;
     let world = World::new().await;
@@ -29,7 +29,7 @@ async fn admins_change_the_mode_and_learn_whom_it_shuts_off() {
     for role in [operator, Role::Viewer] {
         assert_eq!(put(&world, role, SET).await.0, StatusCode::FORBIDDEN);
     }
-    // what was tried changes nothing
+    // A dry run changes nothing.
     let cases = [
         (TRY, AccessMode::Enforce, AccessMode::Enforce),
         (SET, AccessMode::Audit, AccessMode::Audit),

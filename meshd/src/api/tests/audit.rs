@@ -1,4 +1,4 @@
-//! What callers change stands in the audit log, with who they are and the request's id.
+//! Tests that changes appear in the audit log with the caller and the request ID.
 
 use axum::http::StatusCode;
 use mesh_core::api::{AuditAnswer, REQUEST_ID_HEADER};
@@ -20,7 +20,7 @@ async fn log_of_nodes(client: &Client) -> AuditAnswer {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s_audit_a_change_tells_who_asked_by_which_request() {
+async fn audit_entry_records_caller_and_request() {
     let world = World::new().await;
     let node = world.enrol("web-7", &["web"]).await;
     node.register(&["web"]).await.unwrap();
@@ -45,7 +45,7 @@ async fn s_audit_a_change_tells_who_asked_by_which_request() {
     let last = &log.entries[3];
     assert!(last.before.ends_with("may host web"), "{last:?}");
     assert!(last.after.ends_with("may host web,orders"), "{last:?}");
-    // a viewer reads it, and it outlives the process
+    // A viewer can read the log, and it survives a restart.
     let viewer = world.with_role(Role::Viewer).await;
     assert_eq!(self::log(&viewer).await.entries[..4], log.entries);
     let world = world.restart().await;
@@ -54,7 +54,7 @@ async fn s_audit_a_change_tells_who_asked_by_which_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s_audit_the_id_of_the_answer_is_that_of_the_entry() {
+async fn audit_entry_has_the_response_request_id() {
     let world = World::new().await;
     let token = std::fs::read_to_string(world.dir.path().join("admin.token")).unwrap();
     let shown = Shown { token: Some(token.trim().to_owned()), ..Shown::default() };
@@ -64,7 +64,7 @@ async fn s_audit_the_id_of_the_answer_is_that_of_the_entry() {
     let id: RequestId = headers[REQUEST_ID_HEADER].to_str().unwrap().parse().unwrap();
     let entry = log(&world.admin).await.entries.pop().unwrap();
     assert_eq!((entry.what.as_str(), entry.request), ("revoke", Some(id)));
-    // what is refused changes nothing, and is in the server's own log
+    // A rejected request changes nothing and appears only in the server's own log.
     let count = log(&world.admin).await.head.number;
     let (status, ..) = ask(&world, &Shown::default(), "POST", "/v1/revocations", body).await;
     assert_eq!(status, StatusCode::UNAUTHORIZED);
@@ -73,7 +73,7 @@ async fn s_audit_the_id_of_the_answer_is_that_of_the_entry() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_log_comes_in_pages_and_can_be_waited_for() {
+async fn audit_log_supports_paging_and_blocking_queries() {
     let world = World::new().await;
     for name in ["a", "b", "c"] {
         world.node_token(&[name]).await;

@@ -1,4 +1,4 @@
-//! Rotating the CA through the API of a server that runs.
+//! Tests for CA rotation through the API of a running server.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ async fn status(world: &World) -> CaStatus {
     world.admin.ca(ReadOptions::default()).await.unwrap().value
 }
 
-/// Waits until `done` of the CA.
+/// Waits until the CA status satisfies `done`.
 async fn until(world: &World, what: &str, done: impl Fn(&CaStatus) -> bool) -> CaStatus {
     let look = async {
         loop {
@@ -40,7 +40,7 @@ fn phase(status: &CaStatus) -> Option<&str> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rotation_waits_names_whom_and_goes_on_when_told() {
+async fn rotation_lists_pending_nodes_and_can_be_forced() {
     let world = World::new().await;
     let node = world.enrol("web-7", &["web"]).await;
     let before = status(&world).await;
@@ -67,7 +67,7 @@ async fn a_rotation_waits_names_whom_and_goes_on_when_told() {
     let other_rotation = CaStepRequest { number: 7, step: CaStepAsked::Force };
     let refused = world.admin.step_ca(&other_rotation).await.unwrap_err();
     assert!(refused.has_code("ca_rotation"), "{refused}");
-    // an operator does not want to wait: who is missing is kept on record
+    // An operator forces the rotation, and the missing nodes are recorded.
     let force = CaStepRequest { number: 1, step: CaStepAsked::Force };
     world.admin.step_ca(&force).await.unwrap();
     let active = until(&world, "active", |s| self::phase(s) == Some("active")).await;
@@ -78,7 +78,7 @@ async fn a_rotation_waits_names_whom_and_goes_on_when_told() {
     assert!(rotation.until.is_some());
     let abort = CaStepRequest { number: 1, step: CaStepAsked::Abort };
     assert!(world.admin.step_ca(&abort).await.unwrap_err().has_code("ca_rotation"));
-    // a client that knows the old anchor only verifies the server's new certificate
+    // A client that only knows the old root CA can verify the server's new certificate.
     let renewed = async {
         loop {
             let old_only = world.client().build().unwrap();
@@ -93,14 +93,14 @@ async fn a_rotation_waits_names_whom_and_goes_on_when_told() {
     let leaf = node.client.renew(&RenewRequest { csr_pem }).await.unwrap();
     let svid = Svid::from_pem(&leaf.chain_pem, &node.key).unwrap();
     assert_eq!(svid.chain.len(), 3, "with the cross-certificate");
-    // a token made now names the new anchor, one made before the old one: both do
+    // A new token pins the new root CA and an earlier token pins the old one. Both work.
     world.with_role(Role::Viewer).await.status().await.unwrap();
     world.node_token(&["*"]).await;
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rotation_goes_on_after_a_restart_and_can_be_undone() {
+async fn rotation_survives_restart_and_can_be_aborted() {
     let world = World::new().await;
     world.enrol("web-7", &["web"]).await;
     world.admin.rotate_ca(&RotateRequest { scope: Scope::Root, compromised: false }).await.unwrap();
@@ -113,7 +113,7 @@ async fn a_rotation_goes_on_after_a_restart_and_can_be_undone() {
     let aborted = status(&world).await;
     assert_eq!((aborted.rotation, aborted.rotations), (None, 1));
     assert_eq!(aborted.anchor, before.anchor);
-    // without nodes nobody is waited for
+    // Without nodes, the rotation has nothing to wait for.
     world.admin.remove_node(&"web-7".parse().unwrap()).await.unwrap();
     world
         .admin
@@ -129,7 +129,7 @@ async fn a_rotation_goes_on_after_a_restart_and_can_be_undone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_anchor_is_requested_and_brought_back_signed() {
+async fn externally_signed_root_is_imported() {
     let world = World::new().await;
     let early = world.admin.import_ca(&ImportRequest { cert_pem: world.ca_pem.clone() }).await;
     assert!(early.unwrap_err().has_code("ca_rotation"), "nothing was requested");
@@ -150,7 +150,7 @@ async fn an_anchor_is_requested_and_brought_back_signed() {
     let active = until(&world, "active", |s| phase(s) == Some("active")).await;
     assert!(active.anchor.issuer.contains("Corporate Root"), "{}", active.anchor.issuer);
     assert_eq!(active.request, None);
-    // a pin of the new anchor is enough, although it is not signed by itself
+    // Pinning the new root CA is enough, even though it is not self-signed.
     let pin = hex::decode(&active.anchor.fingerprint).unwrap().try_into().unwrap();
     let pinned = async {
         loop {
@@ -165,12 +165,12 @@ async fn an_anchor_is_requested_and_brought_back_signed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_compromised_ca_is_replaced_at_once_and_a_node_renews_by_its_key() {
+async fn compromised_ca_is_replaced_at_once_and_node_renews_by_key() {
     let world = World::new().await;
     let node = world.enrol("web-7", &["web"]).await;
     node.register(&["web"]).await.unwrap();
     let before = status(&world).await;
-    // a connection that was open before, with a certificate that whoever has the keys made
+    // Simulate an existing connection whose certificate was forged with the stolen keys.
     let known = peer_identity(Some(&node.svid.current().chain)).unwrap().unwrap();
     let SpiffeId { trust_domain, subject: _ } = &known.id;
     let id =
@@ -188,13 +188,13 @@ async fn a_compromised_ca_is_replaced_at_once_and_a_node_renews_by_its_key() {
     assert_ne!(after.anchor, before.anchor);
     let bundle = world.admin.bundle(ReadOptions::default()).await.unwrap().value;
     assert_eq!(bundle.fingerprints, [after.anchor.fingerprint]);
-    // on a new connection, when this server goes by it too
+    // Retry on new connections until this server uses the new CA too.
     let renewed = async {
         loop {
             let csr_pem = csr::csr_for(&node.key).unwrap();
             let old = world.client().identity(node.svid.clone()).build().unwrap();
             match old.renew(&RenewRequest { csr_pem }).await {
-                // the server knows by now who is denied, too
+                // The server must also have loaded the new deny list.
                 Ok(leaf) if leaf.roots_pem == bundle.roots_pem && who() == Principal::Anonymous => {
                     return leaf;
                 }
@@ -217,7 +217,7 @@ async fn a_compromised_ca_is_replaced_at_once_and_a_node_renews_by_its_key() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn in_the_middle_of_a_rotation_both_cas_are_replaced() {
+async fn compromise_during_rotation_replaces_both_cas() {
     for middle in ["staged", "active"] {
         let world = World::new().await;
         let node = world.enrol("web-7", &["web"]).await;

@@ -1,4 +1,5 @@
-//! Who gets a certificate: tokens once, keys from then on, services by policy.
+//! Tests for certificate issuance: a token works once, the key is used from then on, and node
+//! policy governs services.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use crate::api::auth::by_certificate;
 use crate::ca::CsrKey;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_token_enrols_once() {
+async fn join_token_is_single_use() {
     let world = World::new().await;
     let token = world.node_token(&["*"]).await;
     let both = tokio::join!(world.enrol_with(&token, "a"), world.enrol_with(&token, "a"));
@@ -24,7 +25,7 @@ async fn a_token_enrols_once() {
     assert!(first != second, "exactly one wins: {first} {second}");
     let late = world.enrol_with(&token, "b").await.err().unwrap();
     assert!(late.has_code("token_used"), "{late}");
-    // The winner may repeat itself, should its answer get lost: same key, same name.
+    // The winner may repeat the request with the same key and name, in case the response was lost.
     let token = world.node_token(&["*"]).await;
     let (_, csr_pem) = csr::generate().unwrap();
     let request = EnrolRequest {
@@ -45,7 +46,7 @@ async fn a_token_enrols_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn guessing_is_bounded() {
+async fn token_guessing_is_rate_limited() {
     let world = World::new().await;
     let mut token = world.node_token(&["*"]).await;
     let right = token.secret;
@@ -76,7 +77,7 @@ async fn certificates_are_bound_to_node_key_and_policy() {
     let svid = Svid::from_pem(&leaf.chain_pem, &service_key).unwrap();
     assert_eq!(svid.id.to_string(), "spiffe://test.mesh.internal/ns/default/dc/dc1/svc/web");
     assert!(node.client.issue(&ask("orders")).await.unwrap_err().has_code("not_registered"));
-    // Renewal is for the enrolled key and no other.
+    // Only the enrolled key can renew.
     let csr_pem = csr::csr_for(&node.key).unwrap();
     let renewed = node.client.renew(&RenewRequest { csr_pem }).await.unwrap();
     assert_eq!(renewed.id, node.svid.current().id);
@@ -87,7 +88,7 @@ async fn certificates_are_bound_to_node_key_and_policy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_gets_so_many_certificates_in_a_minute() {
+async fn certificates_per_node_are_rate_limited() {
     let world = World::new().await;
     let node = world.enrol("web-7", &["web"]).await;
     node.register(&["web"]).await.unwrap();
@@ -99,7 +100,7 @@ async fn a_node_gets_so_many_certificates_in_a_minute() {
             Ok(_) => given += 1,
             Err(refused) => break refused,
         }
-        // a minute may end meanwhile
+        // The one-minute window may roll over during the loop.
         assert!(given < 3 * ISSUES_MAX, "{given} were given");
     };
     assert!(refused.has_code("too_many_certificates"), "{refused}");
@@ -107,9 +108,10 @@ async fn a_node_gets_so_many_certificates_in_a_minute() {
     world.stop().await;
 }
 
-/// Commands take instances away with the policy that allowed them; issuance does not count on it.
+/// Commands remove instances together with the policy that allowed them, but issuance does not rely
+/// on that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s_nodescope_an_instance_that_policy_does_not_allow_gets_no_certificate() {
+async fn instance_outside_node_policy_gets_no_certificate() {
     let world = World::new().await;
     let node = world.enrol("web-7", &["web"]).await;
     node.register(&["web"]).await.unwrap();
@@ -125,7 +127,7 @@ async fn s_nodescope_an_instance_that_policy_does_not_allow_gets_no_certificate(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_expired_certificate_renews_and_nothing_else() {
+async fn expired_certificate_can_only_renew() {
     let world = World::new().await;
     let node = world.enrol("web-7", &["web"]).await;
     let csr_pem = csr::csr_for(&node.key).unwrap();
@@ -147,7 +149,7 @@ async fn an_expired_certificate_renews_and_nothing_else() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn certificates_and_tokens_that_are_not_known_do_not_count() {
+async fn unknown_credentials_are_rejected() {
     let world = World::new().await;
     let anonymous = world.client().build().unwrap();
     let refused = anonymous.nodes(ReadOptions::default()).await.unwrap_err();
@@ -164,7 +166,7 @@ async fn certificates_and_tokens_that_are_not_known_do_not_count() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_is_who_it_says_only_with_the_key_on_record() {
+async fn certificate_requires_the_recorded_key() {
     let world = World::new().await;
     let state = world.server.node.state();
     let mesh = state.mesh.clone().unwrap();

@@ -1,4 +1,5 @@
-//! Three servers: two join by token, writes forward, heartbeats reach the leader, the leader goes.
+//! Tests with three servers: two join with a token, writes are forwarded, heartbeats reach the
+//! leader, and the leader stops.
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use crate::bootstrap::init::init;
 use crate::bootstrap::join::{JoinOptions, join};
 use crate::config::Config;
 
-/// A port that was free a moment ago.
+/// Returns a port that was free a moment ago.
 fn free_port() -> u16 {
     std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
@@ -48,7 +49,7 @@ pub(super) async fn further(first: &World, name: &str) -> World {
     further_at(first, dir, config, FEATURE_LEVEL).await
 }
 
-/// A further server of a release that speaks `level`.
+/// Adds and starts a server whose release supports feature level `level`.
 pub(super) async fn further_at(
     first: &World, dir: tempfile::TempDir, config: Config, level: u32,
 ) -> World {
@@ -56,7 +57,7 @@ pub(super) async fn further_at(
     World::start_at(dir, config, level).await
 }
 
-/// Has a further server join, and does not start it.
+/// Joins another server to the cluster without starting it.
 pub(super) async fn joined(first: &World, dir: &Path, config: &Config, level: u32) {
     let name = &config.name;
     let token = first.token(TokenPurpose::Server { name: Some(name.clone()) }).await;
@@ -66,7 +67,7 @@ pub(super) async fn joined(first: &World, dir: &Path, config: &Config, level: u3
     let options = JoinOptions { config: config.clone(), token_file, server, level };
     let joined = join(options).await.unwrap();
     assert_eq!(joined.trust_domain.as_str(), "test.mesh.internal");
-    // What an operator has at hand on any host.
+    // Copy the files that an operator would have on any host.
     for file in ["ca.pem", "admin.token"] {
         std::fs::copy(first.dir.path().join(file), dir.join(file)).unwrap();
     }
@@ -96,12 +97,12 @@ async fn servers_join_forward_and_take_over() {
     let two = further(&one, "ctl-2").await;
     let three = further(&one, "ctl-3").await;
     until("three voters", limit, async || voters(&one).await == 3).await;
-    // Writes and enrolment work at a follower: it forwards, and holds the key of the CA.
+    // Writes and enrollment work on a follower, which forwards writes and holds the CA key.
     let node = two.enrol("web-7", &["web"]).await;
     let written = node.register(&["web"]).await.unwrap();
     let services = three.admin.services(ReadOptions::consistent()).await.unwrap();
     assert!(services.revision >= written.revision && services.value.len() == 1);
-    // An agent at a follower is known to the leader, and so to everybody.
+    // An agent connected to a follower is known to the leader, and through it to every server.
     let hello = AgentHello1 {
         node: "web-7".parse().unwrap(),
         generation: 1,
@@ -123,7 +124,7 @@ async fn servers_join_forward_and_take_over() {
         let node = world.admin.node(&name, ReadOptions::stale()).await;
         node.unwrap().value.node.liveness
     };
-    // Leadership moves, and the node stays alive: a whole lease and more.
+    // The node stays alive for more than a full lease after leadership moves.
     let to = TransferRequest { to: Some("ctl-3".parse().unwrap()) };
     one.admin.transfer(&to).await.unwrap();
     let end = Instant::now() + Duration::from_secs(5);
@@ -139,7 +140,7 @@ async fn servers_join_forward_and_take_over() {
     })
     .await;
     node.register(&["web"]).await.unwrap();
-    // The agent goes: its lease expires.
+    // The agent stops, and its lease expires.
     beats.abort();
     until("the node is gone", limit, async || liveness(&two).await == Liveness::Gone).await;
     let removed = two.admin.remove_server(&"ctl-3".parse().unwrap()).await;

@@ -1,4 +1,5 @@
-//! Questions to agents, through the server that has their stream and through another.
+//! Tests for remote queries to agents, both through the server that holds the agent's stream and
+//! through another server.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -22,7 +23,7 @@ use super::world::World;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// An agent that answers what it is asked, and counts whom it still tells of calls.
+/// A fake agent that responds to queries and counts its active taps.
 struct Agent {
     looking: Arc<AtomicUsize>,
     asked: Arc<Mutex<Vec<u64>>>,
@@ -60,7 +61,7 @@ fn call(path: &str) -> TappedCall {
 }
 
 impl Agent {
-    /// Enrols `name`, has it host `orders`, and opens its stream to `world`.
+    /// Enrolls `name`, registers `orders` on it, and opens its stream to `world`.
     async fn start(world: &World, name: &str) -> Self {
         let node = world.enrol(name, &["orders"]).await;
         node.register(&["orders"]).await.unwrap();
@@ -106,7 +107,7 @@ impl Agent {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_answers_through_any_server() {
+async fn agent_is_queried_through_any_server() {
     let (leader, follower) = pair().await;
     let agent = Agent::start(&leader, "db-1").await;
     let _silent = leader.enrol("db-2", &["orders"]).await;
@@ -144,7 +145,7 @@ async fn lines(tapped: &mut Tapped, count: usize) -> Vec<TapLine> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_looks_at_calls_is_on_record_and_costs_nothing_once_he_is_gone() {
+async fn tap_is_audited_and_stops_when_client_leaves() {
     let (leader, follower) = pair().await;
     let agents = [Agent::start(&leader, "db-1").await, Agent::start(&follower, "db-2").await];
     caught_up(&follower).await;
@@ -170,7 +171,7 @@ async fn who_looks_at_calls_is_on_record_and_costs_nothing_once_he_is_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_who_may_write_about_a_service_sees_its_calls() {
+async fn tap_requires_write_permission_on_the_service() {
     let world = World::new().await;
     let agent = Agent::start(&world, "db-1").await;
     let role = |text: &str| Role::Operator { services: vec![text.parse().unwrap()] };
@@ -204,7 +205,7 @@ async fn only_who_may_write_about_a_service_sees_its_calls() {
         let refused = world.admin.tap(&request).await;
         assert!(matches!(refused, Err(ClientError::Api { status: 400 | 404, .. })), "{request:?}");
     }
-    // each of these waits until it is dropped
+    // Each of these taps stays open until it is dropped.
     let mut open = Vec::new();
     let crowded = loop {
         match operator.tap(&asks("orders")).await {

@@ -1,4 +1,4 @@
-//! From init to traffic: enrol, register, apply, ask why, watch.
+//! End-to-end API tests from init onwards: enroll, register, apply, why and watch.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -45,7 +45,7 @@ fn ask(method: &str, path: &str) -> WhyQuery {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_mesh_from_init_to_why() {
+async fn mesh_works_from_init_to_why() {
     let world = World::new().await;
     let status = world.admin.status().await.unwrap().value;
     assert_eq!((status.role.as_str(), status.server.as_str()), ("leader", "ctl-1"));
@@ -83,7 +83,7 @@ async fn a_mesh_from_init_to_why() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn init_refuses_what_is_there() {
+async fn init_does_not_overwrite_existing_files() {
     let dir = tempfile::tempdir().unwrap();
     init(init_options(dir.path())).await.unwrap();
     let mut options = init_options(dir.path());
@@ -104,7 +104,7 @@ async fn operators_write_only_their_services() {
     let refused = operator.apply_policy(&apply(POLICY)).await.unwrap_err();
     assert!(refused.has_code("forbidden"), "{refused}");
     world.admin.apply_policy(&apply(POLICY)).await.unwrap();
-    // Not by replacing somebody else's file either, nor by pruning it.
+    // The operator also cannot replace or prune a file that belongs to others.
     let own = "[service.pay-eu]\n";
     for (name, prune) in [("orders.toml", false), ("pay.toml", true)] {
         let files = vec![(name.to_owned(), own.to_owned())];
@@ -118,7 +118,7 @@ async fn operators_write_only_their_services() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn blocking_queries_wait_for_what_they_ask() {
+async fn blocking_query_wakes_only_for_its_data() {
     let world = World::new().await;
     let orders: ServiceName = "orders".parse().unwrap();
     let options = |index| ReadOptions {
@@ -137,7 +137,7 @@ async fn blocking_queries_wait_for_what_they_ask() {
     let answer = timeout(at_once, waiting).await.unwrap().unwrap().unwrap();
     assert_eq!(answer.value.len(), 1);
     assert!(answer.revision > now);
-    // Older, and of another epoch: at once.
+    // An older index, or one from another epoch, returns immediately.
     for index in [Revision::new(1, 1), Revision::new(9, 9)] {
         let read = world.admin.health(&orders, true, options(index));
         assert_eq!(timeout(at_once, read).await.unwrap().unwrap().value.len(), 1);
@@ -164,7 +164,7 @@ async fn batch(stream: &mut StreamReceiver) -> (mesh_core::stream::Batch1, Vec<R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_stream_sends_what_the_agent_may_know() {
+async fn stream_sends_only_resources_the_agent_may_see() {
     let world = World::new().await;
     let node = world.enrol("web-7", &["orders"]).await;
     let orders: ServiceName = "orders".parse().unwrap();
@@ -251,7 +251,7 @@ async fn the_stream_sends_what_the_agent_may_know() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_brings_the_state_back_in_a_new_epoch() {
+async fn restore_brings_state_back_in_new_epoch() {
     let world = World::new().await;
     world.admin.apply_policy(&apply(POLICY)).await.unwrap();
     let mut backup = Vec::new();
@@ -272,7 +272,7 @@ async fn a_backup_brings_the_state_back_in_a_new_epoch() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn instances_come_and_go() {
+async fn instances_are_added_and_removed() {
     let world = World::new().await;
     let node = world.enrol("web-7", &["*"]).await;
     node.register(&["a", "b"]).await.unwrap();

@@ -1,4 +1,5 @@
-//! What agents count reaches every server once, stays there, and is shown to whom it concerns.
+//! Tests that flow reports reach every server exactly once, are persisted, and are visible only to
+//! permitted callers.
 
 use std::time::Duration;
 
@@ -38,7 +39,7 @@ fn report(number: u64, at: UnixMillis) -> FlowReport1 {
     FlowReport1 { process: 1, number, at, flows, gaps }
 }
 
-/// Sends a report and waits until the agent may forget it.
+/// Sends a report and waits for the acknowledgement that lets the agent discard it.
 async fn tell((sender, receiver): &mut (StreamSender, StreamReceiver), report: FlowReport1) {
     let want = FlowsTaken1 { process: report.process, number: report.number };
     sender.send(&ToServer::Flows(report)).await.unwrap();
@@ -72,7 +73,7 @@ async fn every_server_has_each_report_once() {
     }
     drop(at_two);
 
-    // the answer was lost, and the agent goes elsewhere
+    // The acknowledgement was lost, and the agent resends the report to another server.
     let elsewhere = one.client().identity(node.svid.clone()).build().unwrap();
     let mut at_one = stream(&elsewhere).await;
     tell(&mut at_one, report(1, at)).await;
@@ -81,12 +82,12 @@ async fn every_server_has_each_report_once() {
         assert_eq!(calls(&server.admin).await, 10);
     }
 
-    // who comes later takes over what was before
+    // A server that joins later receives the earlier flows.
     let four = further(&one, "ctl-4").await;
     until("the fourth knows all", LIMIT, async || calls(&four.admin).await == 10).await;
     four.stop().await;
 
-    // a server that is gone holds up nobody
+    // A server that is down does not delay acknowledgements.
     three.stop().await;
     tell(&mut at_one, report(3, at)).await;
     assert_eq!(calls(&two.admin).await, 15);
@@ -96,7 +97,7 @@ async fn every_server_has_each_report_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn flows_outlive_a_server_and_are_shown_to_whom_they_concern() {
+async fn flows_survive_restart_and_are_filtered_by_role() {
     let (world, at) = (World::new().await, clock::now());
     let node = world.enrol("web-7", &["web"]).await;
     let mut open = stream(&node.client).await;

@@ -1,4 +1,4 @@
-//! Writes through a follower: the rules hold for who asks, not for the server that forwards.
+//! Tests that a write through a follower is authorized as the caller, not as the forwarding server.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ const PAY: &str = "[service.pay-eu]\nprotocol = \"http\"\n";
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// A leader and its follower.
+/// Starts a leader and a follower.
 pub(super) async fn pair() -> (World, World) {
     let leader = first().await;
     let follower = further(&leader, "ctl-2").await;
@@ -34,7 +34,7 @@ pub(super) async fn pair() -> (World, World) {
     if leads(&leader) { (leader, follower) } else { (follower, leader) }
 }
 
-/// Waits until `follower` knows what was written before.
+/// Waits until `follower` has applied all earlier writes.
 pub(super) async fn caught_up(follower: &World) {
     follower.admin.nodes(ReadOptions::consistent()).await.unwrap();
 }
@@ -44,7 +44,7 @@ pub(super) async fn end(leader: World, follower: World) {
     leader.stop().await;
 }
 
-/// Status, code and words of a refusal.
+/// Returns the status, code and message of an API error.
 pub(super) fn words<T>(refused: Result<T, ClientError>) -> (u16, String, String) {
     match refused {
         Err(ClientError::Api { status, error }) => (status, error.code, error.message),
@@ -76,7 +76,8 @@ fn command(text: &str) -> CommandKind {
     })
 }
 
-/// Proposes past the follower's own checks, so that the leader's are what refuses.
+/// Proposes directly, bypassing the follower's own checks, and asserts that the leader rejects the
+/// command.
 async fn refused_by_the_log(follower: &World, by: &Principal, kind: CommandKind) {
     let said = follower.server.node.propose(by.clone(), kind.clone()).await;
     let who = by.to_string();
@@ -88,7 +89,7 @@ async fn refused_by_the_log(follower: &World, by: &Principal, kind: CommandKind)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_writes_as_the_operator_that_asked() {
+async fn follower_forwards_write_as_calling_operator() {
     let (leader, follower) = pair().await;
     let role = Role::Operator { services: vec!["pay-*".parse().unwrap()] };
     let token = leader.token(TokenPurpose::Api { role: role.clone() }).await;
@@ -118,7 +119,7 @@ async fn a_follower_writes_as_the_operator_that_asked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_writes_as_the_node_that_asked() {
+async fn follower_forwards_write_as_calling_node() {
     let (leader, follower) = pair().await;
     let web = leader.enrol("web-7", &["web"]).await;
     let db = leader.enrol("db-1", &["db"]).await;

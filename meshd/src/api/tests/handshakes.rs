@@ -1,5 +1,5 @@
-//! What reaches the API's port and is no handshake: raw bytes on real sockets, each ended in time and
-//! answered with nothing but an alert.
+//! Tests that send invalid TLS handshakes to the API port over real sockets. Each connection must
+//! be closed in time, with at most a TLS alert.
 
 use std::time::Duration;
 
@@ -10,25 +10,26 @@ use tokio::time::{Instant, timeout};
 
 use super::world::World;
 
-/// What is promised, and what a busy machine is given beyond that.
+/// The promised time limit, and the extra time allowed on a busy machine.
 const WITHIN: Duration = Duration::from_secs(5);
 const GRACE: Duration = Duration::from_secs(5);
 
-/// What is answered to `bytes` until the end, and how long that takes.
+/// Sends `bytes`, and returns everything received until the connection closes and how long that
+/// took.
 async fn said(address: &str, bytes: &[u8]) -> (Vec<u8>, Duration) {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let began = Instant::now();
-    // the other side may have had enough before all is sent
+    // The server may close the connection before everything is sent.
     let _sent = stream.write_all(bytes).await;
     let mut said = Vec::new();
     let read = timeout(WITHIN + GRACE, stream.read_to_end(&mut said)).await;
-    // a reset is an end as well
+    // A reset also counts as closed.
     let _ended = read.expect("it is still open");
     (said, began.elapsed())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b_tls_what_is_no_handshake_ends_in_time() {
+async fn invalid_handshakes_are_closed_in_time() {
     let world = World::new().await;
     let hello_of_tls12 = [
         &[22, 3, 1, 0, 47, 1, 0, 0, 43, 3, 3][..],

@@ -1,4 +1,5 @@
-//! Versions of policy over the API: listed, shown, brought back, and taken back unless confirmed.
+//! Tests for policy versions over the API: listing, showing, rollback, and automatic rollback
+//! without confirmation.
 
 use std::time::Duration;
 
@@ -37,7 +38,7 @@ const WEB: (&str, &str) = ("web.toml", "[service.web]\n");
 const PAY: (&str, &str) = ("pay.toml", "# of pay\n[service.pay-eu]\n");
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_apply_is_a_version_that_can_come_back() {
+async fn every_apply_creates_a_restorable_version() {
     let world = World::new().await;
     let admin = &world.admin;
     for files in [&[WEB][..], &[WEB, PAY], &[("web.toml", "[service.web]\nprotocol = \"http\"\n")]]
@@ -60,7 +61,7 @@ async fn every_apply_is_a_version_that_can_come_back() {
         (plan.version, plan.added, plan.changed.len()),
         (3, vec!["service.pay-eu".into()], 1)
     );
-    // who may write what differs may bring it back
+    // A rollback needs write permission on the files that differ.
     let role = |glob: &str| Role::Operator { services: vec![glob.parse().unwrap()] };
     let operator = world.with_role(role("pay-*")).await;
     let refused = operator.rollback_policy(&back_to(2)).await.unwrap_err();
@@ -77,7 +78,7 @@ async fn every_apply_is_a_version_that_can_come_back() {
         .await
         .unwrap();
     operator.rollback_policy(&back_to(4)).await.unwrap();
-    // and all of it outlives the process
+    // The history survives a restart.
     let before = log(admin).await;
     let world = world.restart().await;
     assert_eq!(log(&world.admin).await, before);
@@ -85,7 +86,7 @@ async fn every_apply_is_a_version_that_can_come_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_version_on_trial_is_taken_back_unless_it_is_confirmed() {
+async fn unconfirmed_version_is_rolled_back() {
     let world = World::new().await;
     let admin = &world.admin;
     admin.apply_policy(&apply(&[WEB])).await.unwrap();
@@ -106,7 +107,7 @@ async fn a_version_on_trial_is_taken_back_unless_it_is_confirmed() {
     let entry = log(admin).await.remove(0);
     let said = (entry.by.as_str(), entry.message.as_str());
     assert_eq!(said, ("server:ctl-1", "v2 was not confirmed in time"));
-    // the next one is confirmed, the one after it taken back by hand
+    // The next version is confirmed, and the one after it is rolled back manually.
     admin.apply_policy(&on_trial(3600)).await.unwrap();
     let busy = admin.apply_policy(&apply(&[WEB])).await.unwrap_err();
     assert!(busy.has_code("on_trial") && busy.to_string().contains("mesh confirm"), "{busy}");

@@ -1,5 +1,5 @@
-//! People who ask by a certificate: got for a token, worth what is on record of it, and refused once
-//! it is revoked by name or serial, or its token is gone.
+//! Tests for operator certificates. One is issued for a token, has the role in its login record,
+//! and is rejected once it is revoked by name or serial or its token is deleted.
 
 use std::sync::Arc;
 
@@ -13,13 +13,13 @@ use mesh_net::{clock, csr};
 
 use super::world::World;
 
-/// Somebody who logged in.
+/// An operator who has logged in.
 pub(super) struct Person {
     pub(super) svid: Arc<SvidSource>,
     client: Client,
 }
 
-/// Logs in as `operator` by what `client` shows.
+/// Logs in as `operator` with the credentials of `client`.
 pub(super) async fn log_in(
     world: &World, client: &Client, operator: &str,
 ) -> Result<Person, ClientError> {
@@ -32,7 +32,7 @@ pub(super) async fn log_in(
     Ok(Person { svid, client })
 }
 
-/// A token of `role`, and a client that shows it.
+/// Creates a token with `role` and a client that uses it.
 async fn token(world: &World, role: Role) -> (JoinToken, Client) {
     let text = world.token(TokenPurpose::Api { role }).await;
     let client = world.client().token(Secret::new(text.clone())).build().unwrap();
@@ -48,14 +48,14 @@ async fn is_refused(person: &Person) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s_rbac_a_certificate_does_what_its_token_may() {
+async fn login_certificate_has_the_role_of_its_token() {
     let world = World::new().await;
     let role = Role::Operator { services: vec!["pay-*".parse().unwrap()] };
     let (token, by_token) = token(&world, role.clone()).await;
     let alice = log_in(&world, &by_token, "alice").await.unwrap();
     let id = alice.svid.current().id.to_string();
     assert_eq!(id, "spiffe://test.mesh.internal/operator/alice");
-    // the token ends in ten minutes, and the certificate with it
+    // The token expires in ten minutes, and so does the certificate.
     let left = alice.svid.current().not_after.since(clock::now());
     assert!(left <= 600_000, "{left}");
     let apply = |service: &str| ApplyRequest {
@@ -92,7 +92,7 @@ async fn s_rbac_a_certificate_does_what_its_token_may() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_login_ends_by_its_name_its_serial_and_its_token() {
+async fn login_is_revoked_by_name_serial_or_token() {
     let world = World::new().await;
     let (first, by_first) = token(&world, Role::Admin).await;
     let (_, by_second) = token(&world, Role::Admin).await;
@@ -104,7 +104,7 @@ async fn a_login_ends_by_its_name_its_serial_and_its_token() {
     let revoke = async |what: Revoked| {
         let request = RevokeRequest { what, reason: "lost".to_owned() };
         let written = world.admin.revoke(&request).await.unwrap();
-        // in force as soon as the server has told its verifier
+        // The revocation takes effect once the server has updated its verifier.
         let mut changed = world.server.node.changed();
         changed.wait_for(|now| *now >= written.revision).await.unwrap();
     };
@@ -134,7 +134,7 @@ async fn eventually(mut holds: impl AsyncFnMut() -> bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_that_is_not_on_record_is_nobodys() {
+async fn unrecorded_operator_certificate_is_anonymous() {
     let world = World::new().await;
     let (key, csr_pem) = csr::generate().unwrap();
     let key_of = crate::ca::CsrKey::from_pem(&csr_pem).unwrap();

@@ -1,4 +1,4 @@
-//! Nodes that operators take out of service, give up and forget.
+//! Tests for draining nodes, accepting their loss and pruning them.
 
 use mesh_core::api::{DrainRequest, PruneRequest};
 use mesh_core::catalog::{Liveness, Node};
@@ -35,7 +35,7 @@ async fn operators_drain_prune_and_accept_losses() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dry_run_names_who_would_be_forgotten_and_forgets_nobody() {
+async fn prune_dry_run_lists_nodes_without_removing_them() {
     let world = World::new().await;
     world.enrol("web-1", &["web"]).await;
     world.enrol("db-1", &["orders"]).await;

@@ -1,7 +1,8 @@
-//! Every role at every route, over the network: nobody gets further than the table says.
+//! Tests every role on every route over the network against the permission table.
 //!
-//! The table is made of the routes and committed as `docs/permissions.md`, so that a change of who
-//! may do what is seen in its diff. `MESH_GOLDEN=write cargo test -p meshd permission` writes it anew.
+//! The table is generated from the routes and committed as `docs/reference/permissions.md`, so that
+//! permission changes show up in its diff. `MESH_GOLDEN=write cargo test -p meshd permission`
+//! regenerates it.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -23,7 +24,7 @@ use super::world::{Node, World};
 use crate::api::router;
 use crate::ca::CsrKey;
 
-/// The callers of the table, in its order.
+/// The callers in the table, in column order.
 const CALLERS: [&str; 10] = [
     "anonymous",
     "metrics",
@@ -62,7 +63,7 @@ fn operator() -> Role {
     Role::Operator { services: vec!["web".parse().unwrap()] }
 }
 
-/// The table as the routes and the roles make it.
+/// Generates the table from the routes and roles.
 fn table() -> String {
     let mut text = "# API permissions (RBAC)\n\n\
         Each API route requires one permission. This table is generated from the routes, and a test\n\
@@ -92,7 +93,7 @@ fn table() -> String {
     text
 }
 
-/// The committed table.
+/// Returns the committed table.
 fn committed() -> String {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/permissions.md");
     if std::env::var("MESH_GOLDEN").is_ok_and(|how| how == "write") {
@@ -101,7 +102,7 @@ fn committed() -> String {
     std::fs::read_to_string(path).unwrap()
 }
 
-/// By route, who may, as the committed table says.
+/// Returns the permitted callers per route, according to the committed table.
 fn rights() -> BTreeMap<String, Vec<String>> {
     let text = committed();
     let rows = text.lines().filter(|line| line.starts_with("| `"));
@@ -114,7 +115,7 @@ fn rights() -> BTreeMap<String, Vec<String>> {
 }
 
 #[test]
-fn the_table_of_permissions_is_the_one_that_was_agreed_on() {
+fn permission_table_matches_committed_file() {
     let (now, was) = (table(), committed());
     assert!(now == was, "who may do what changed; if that is meant, write the table anew:\n{now}");
     assert_eq!(rights().len(), ROUTES.len());
@@ -122,7 +123,7 @@ fn the_table_of_permissions_is_the_one_that_was_agreed_on() {
     assert_eq!(public, 5, "a new public route needs a look at what it gives away");
 }
 
-/// A node whose certificate ended a while ago.
+/// Returns a node certificate that expired a few minutes ago.
 fn ended(world: &World, node: &Node) -> Svid {
     let key = CsrKey::from_pem(&csr::csr_for(&node.key).unwrap()).unwrap();
     let past = UnixMillis(clock::now().0 - 240_000);
@@ -132,7 +133,7 @@ fn ended(world: &World, node: &Node) -> Svid {
     Svid::from_pem(&leaf.pem(), &node.key).unwrap()
 }
 
-/// What each caller shows.
+/// Returns the credentials of each caller.
 async fn callers(world: &World) -> Vec<(&'static str, Shown)> {
     let node = world.enrol("web-7", &["web"]).await;
     node.register(&["web"]).await.unwrap();
@@ -167,8 +168,8 @@ async fn callers(world: &World) -> Vec<(&'static str, Shown)> {
     all
 }
 
-/// The route with a name in its path that nothing has, and a body that no handler takes: what is
-/// tested comes before.
+/// Calls the route with a nonexistent name in its path and an invalid body. Authorization runs
+/// before either is looked at.
 async fn try_route(world: &World, shown: &Shown, route: &RouteSpec) -> (StatusCode, Vec<u8>) {
     let part = |part: &'static str| if part.starts_with('{') { "nothing" } else { part };
     let path: Vec<&str> = route.path.split('/').map(part).collect();
@@ -181,7 +182,7 @@ async fn try_route(world: &World, shown: &Shown, route: &RouteSpec) -> (StatusCo
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s_rbac_roles_get_exactly_what_the_table_says() {
+async fn roles_get_exactly_the_permissions_in_the_table() {
     let world = World::new().await;
     let rights = rights();
     let callers = callers(&world).await;
@@ -210,9 +211,9 @@ async fn s_rbac_roles_get_exactly_what_the_table_says() {
     world.stop().await;
 }
 
-/// A token that is no good gives less than none: not even what is public.
+/// An invalid token grants less than no token: even public routes are denied.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s_rbac_a_token_that_is_no_good_opens_nothing() {
+async fn invalid_token_is_rejected_on_every_route() {
     let world = World::new().await;
     let join = world.node_token(&["*"]).await.to_text().to_string();
     let viewer = world.token(TokenPurpose::Api { role: Role::Viewer }).await;
@@ -229,7 +230,7 @@ async fn s_rbac_a_token_that_is_no_good_opens_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_no_route_is_told_so() {
+async fn unknown_paths_and_methods_are_rejected() {
     let world = World::new().await;
     let routes = router(&world.server);
     let cases = [

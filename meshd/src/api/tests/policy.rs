@@ -1,4 +1,4 @@
-//! Changes of policy that come at the same moment, and what an apply warns of.
+//! Tests for concurrent policy changes and for the warnings of an apply.
 
 use futures_util::future::join_all;
 use mesh_core::api::{ApplyRequest, DeleteRequest};
@@ -13,7 +13,7 @@ async fn ids(world: &World) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn changes_at_once_undo_nothing_of_each_other() {
+async fn concurrent_changes_do_not_undo_each_other() {
     let world = World::new().await;
     let rule = |number| format!("[[allow.web]]\nname = \"r{number}\"\nfrom = [\"*\"]\n");
     let rules: String = (0..6).map(rule).collect();
@@ -24,7 +24,7 @@ async fn changes_at_once_undo_nothing_of_each_other() {
         async move {
             loop {
                 match admin.delete_policy(&request).await {
-                    // slow disks: others came first for as long as a server tries
+                    // On slow disks, other writes can keep winning until the server stops retrying.
                     Err(why) if why.has_code("conflict") => {}
                     deleted => return deleted.map(|answer| answer.removed.len()),
                 }
@@ -35,21 +35,21 @@ async fn changes_at_once_undo_nothing_of_each_other() {
         assert_eq!(removed.unwrap(), 1);
     }
     assert_eq!(ids(&world).await, ["allow.web/r5"]);
-    // a file that goes meanwhile is one less to take out
+    // A file that is deleted concurrently no longer needs to be pruned.
     world.admin.apply_policy(&apply("pay.toml", "[service.pay]\n")).await.unwrap();
     let prune = ApplyRequest { prune: true, ..apply("web.toml", &rule(7)) };
     let gone = DeleteRequest { expected: None, ids: vec!["pay.toml".to_owned()] };
     let (pruned, deleted) =
         tokio::join!(world.admin.apply_policy(&prune), world.admin.delete_policy(&gone));
     pruned.unwrap();
-    // whoever comes second finds it gone
+    // If the delete comes second, the file is already gone.
     assert!(deleted.map_or_else(|why| why.has_code("not_found"), |_| true));
     assert_eq!(ids(&world).await, ["allow.web/r7"]);
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn callers_that_nobody_knows_are_warned_of() {
+async fn unknown_callers_produce_warnings() {
     let world = World::new().await;
     let node = world.enrol("web-7", &["*"]).await;
     node.register(&["web", "orders"]).await.unwrap();

@@ -1,4 +1,5 @@
-//! Reads of a server that is cut off: refused within a bounded time, or from its own copy.
+//! Tests that a partitioned server either rejects reads within a bounded time or serves them from
+//! its own copy.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,7 @@ use super::cluster::{first, further, until, voters};
 use super::world::World;
 use crate::api::{Peer, router};
 
-/// What a read may take that waits for a leader.
+/// The longest that a read may wait for a leader.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 
 async fn get(world: &World, path: &str) -> Response<Body> {
@@ -32,7 +33,7 @@ async fn status(world: &World) -> ServerStatus {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_without_a_majority_answers_stale_reads_only() {
+async fn server_without_quorum_serves_only_stale_reads() {
     let limit = Duration::from_secs(30);
     let one = first().await;
     let two = further(&one, "ctl-2").await;

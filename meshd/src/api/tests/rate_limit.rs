@@ -1,4 +1,4 @@
-//! One caller that runs wild is slowed down, and nobody else.
+//! Tests that rate limits throttle a runaway caller without affecting the others.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::api::rate_limit::WATCHES_EACH_MAX;
 const HOME: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_caller_that_asks_too_often_is_told_when_to_come_back() {
+async fn rate_limited_caller_gets_retry_after() {
     let world = World::new().await;
     let token = world.token(TokenPurpose::Api { role: Role::Viewer }).await;
     let id = token.parse::<JoinToken>().unwrap().id.clone();
@@ -37,7 +37,7 @@ async fn a_caller_that_asks_too_often_is_told_when_to_come_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_caller_with_too_many_blocking_queries_gets_no_more() {
+async fn blocking_queries_are_limited_per_caller() {
     let world = World::new().await;
     let token = world.token(TokenPurpose::Api { role: Role::Viewer }).await;
     let id = token.parse::<JoinToken>().unwrap().id.clone();
@@ -60,7 +60,7 @@ async fn a_caller_with_too_many_blocking_queries_gets_no_more() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn guesses_at_tokens_are_counted_by_where_they_come_from() {
+async fn token_guesses_are_limited_by_source_address() {
     let world = World::new().await;
     let guess = Shown { token: Some("mesh-api.x".to_owned()), ..Shown::default() };
     let status = async || ask(&world, &guess, "GET", "/v1/nodes", "").await.0;

@@ -1,4 +1,4 @@
-//! Requests as a stranger makes them: over TLS by hand, with any certificate and any body.
+//! Sends hand-built requests over TLS, with any certificate and any body.
 
 use std::sync::Arc;
 
@@ -12,14 +12,14 @@ use tokio_rustls::TlsConnector;
 
 use super::world::World;
 
-/// What a caller shows of itself.
+/// The credentials that a caller presents.
 #[derive(Clone, Default)]
 pub(super) struct Shown {
     pub(super) identity: Option<Arc<SvidSource>>,
     pub(super) token: Option<String>,
 }
 
-/// Status, headers and body of the answer to one request on a connection of its own.
+/// Sends one request on a new connection and returns the status, headers and body of the response.
 pub(super) async fn ask(
     world: &World, shown: &Shown, method: &str, path: &str, body: &'static str,
 ) -> (StatusCode, HeaderMap, Vec<u8>) {

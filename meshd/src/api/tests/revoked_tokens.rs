@@ -1,4 +1,5 @@
-//! A token that is forgotten while its bearer sends a body, or waits, is good for nothing more.
+//! Tests that a token stops working if it is deleted while its request is sending a body or
+//! waiting.
 
 use std::convert::Infallible;
 
@@ -16,14 +17,14 @@ use tower::ServiceExt;
 use super::world::World;
 use crate::api::router;
 
-/// A new token with its id.
+/// Creates a token and returns it with its ID.
 async fn token(world: &World, role: Role) -> (String, TokenId) {
     let token = world.token(TokenPurpose::Api { role }).await;
     let id = token.parse::<JoinToken>().unwrap().id.clone();
     (token, id)
 }
 
-/// Forgets a token, as another admin does.
+/// Deletes a token on behalf of another admin.
 async fn forget(node: Node, id: TokenId) {
     let by = Principal::Token { id: "other".parse().unwrap(), role: Role::Admin };
     node.propose(by, CommandKind::DeleteToken1(id)).await.unwrap();
@@ -37,7 +38,7 @@ async fn ask(world: &World, token: &str, method: &str, path: &str, body: Body) -
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_token_that_goes_while_its_body_comes_makes_no_other() {
+async fn token_deleted_during_body_cannot_create_token() {
     let world = World::new().await;
     let (token, id) = token(&world, Role::Admin).await;
     let purpose = TokenPurpose::Api { role: Role::Admin };
@@ -53,10 +54,10 @@ async fn a_token_that_goes_while_its_body_comes_makes_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_token_that_goes_while_it_waits_is_told_nothing() {
+async fn token_deleted_during_blocking_query_gets_no_data() {
     let world = World::new().await;
     let (token, id) = token(&world, Role::Viewer).await;
-    // nothing that happens meanwhile ends the wait
+    // No change in the meantime reaches this index, so the query waits until it times out.
     let path = "/v1/nodes?index=1.999999&wait=2s";
     let waits = ask(&world, &token, "GET", path, Body::empty());
     let (status, ()) = tokio::join!(waits, forget(world.server.node.clone(), id));

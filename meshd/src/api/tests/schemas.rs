@@ -1,4 +1,4 @@
-//! What the server sends is what its OpenAPI document says.
+//! Tests that the server's responses match its OpenAPI document.
 
 use mesh_core::api::{
     ApplyRequest, ConfirmRequest, CreateTokenRequest, LoginRequest, RevokeRequest, RollbackRequest,
@@ -23,7 +23,7 @@ fn fits<T: Serialize>(name: &str, value: &T) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_fit_their_schemas() {
+async fn responses_match_their_schemas() {
     let world = World::new().await;
     let node = world.enrol("web-7", &["orders"]).await;
     let written = node.register(&["orders"]).await.unwrap();
@@ -97,7 +97,7 @@ async fn answers_fit_their_schemas() {
 }
 
 #[test]
-fn what_agents_tell_fits_its_schemas() {
+fn tap_messages_match_their_schemas() {
     let call = TappedCall {
         at: UnixMillis(1),
         side: "inbound".to_owned(),
@@ -132,7 +132,7 @@ fn what_agents_tell_fits_its_schemas() {
 }
 
 #[test]
-fn requests_fit_their_schemas() {
+fn requests_match_their_schemas() {
     let services = vec!["pay-*".parse().unwrap()];
     let purposes = [
         TokenPurpose::Node { name: None, policy: NodePolicy { services: services.clone() } },

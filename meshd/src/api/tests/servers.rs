@@ -1,4 +1,4 @@
-//! The control servers by the API: how they fare, who may go, who comes back, and their backups.
+//! API tests for control servers: health, removal, rejoining and backups.
 
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ async fn one(world: &World, name: &str) -> ServerInfo {
     list(world).await.into_iter().find(|one| one.name.as_str() == name).unwrap()
 }
 
-/// A join as `name` by a new key, without starting anything.
+/// Joins as `name` with a new key, without starting a server.
 async fn join_as(world: &World, name: &str) -> Result<u64, ClientError> {
     let token = world.token(TokenPurpose::Server { name: Some(name.parse().unwrap()) }).await;
     let token: JoinToken = token.parse().unwrap();
@@ -59,7 +59,7 @@ async fn join_as(world: &World, name: &str) -> Result<u64, ClientError> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_server_tells_how_the_others_fare_and_none_goes_that_is_needed() {
+async fn servers_report_peer_health_and_removal_keeps_quorum() {
     let a = first().await;
     let b = further(&a, "ctl-2").await;
     let c = further(&a, "ctl-3").await;
@@ -80,7 +80,7 @@ async fn every_server_tells_how_the_others_fare_and_none_goes_that_is_needed() {
     assert_eq!((autopilot.dead_after_seconds, autopilot.voters_min), (Some(259_200), 3));
     assert_eq!(status.backups, None);
 
-    // One is gone: neither of the others may go, but the one that is gone may.
+    // With one server down, neither of the others can be removed, but the one that is down can.
     let to = TransferRequest { to: Some("ctl-1".parse().unwrap()) };
     a.admin.transfer(&to).await.unwrap();
     let dir = c.stop_keeping().await;
@@ -107,10 +107,11 @@ async fn every_server_tells_how_the_others_fare_and_none_goes_that_is_needed() {
     a.stop().await;
 }
 
-/// Two releases in one mesh, as an upgrade brings it about: what is new waits for the last server.
-/// Then a server that lost its disk takes its own place, and autopilot sees to its old self.
+/// Runs two releases in one mesh, as during an upgrade: new features wait until the last server is
+/// upgraded. A server that lost its disk then replaces itself, and autopilot removes its old Raft
+/// member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upgrade_brings_what_is_new_and_a_lost_disk_its_server_back() {
+async fn upgrade_raises_level_and_server_with_lost_disk_rejoins() {
     let dir = tempfile::tempdir().unwrap();
     let config = member(dir.path(), "ctl-1");
     let options = InitOptions { config: config.clone(), level: 1, ..init_options(dir.path()) };
@@ -146,7 +147,7 @@ async fn an_upgrade_brings_what_is_new_and_a_lost_disk_its_server_back() {
         status.is_ok_and(|status| status.value.feature_level == 2)
     })
     .await;
-    // Its disk is gone, and with it its key and its vote.
+    // The server has lost its disk, including its key and its vote.
     let before = one(&a, "ctl-3").await;
     until("its silence shows", LIMIT, async || {
         one(&a, "ctl-3").await.health.is_some_and(|health| health.silent_ms > 5_000)
@@ -168,7 +169,7 @@ async fn an_upgrade_brings_what_is_new_and_a_lost_disk_its_server_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_first_starts_a_day_after_it_joined_says_what_to_do() {
+async fn first_start_a_day_after_joining_is_rejected() {
     let a = first().await;
     let dir = tempfile::tempdir().unwrap();
     let config = member(dir.path(), "ctl-2");
@@ -180,7 +181,7 @@ async fn a_server_that_first_starts_a_day_after_it_joined_says_what_to_do() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backups_are_made_by_themselves_and_told() {
+async fn automatic_backups_are_written_and_reported() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = member(dir.path(), "ctl-1");
     let folder = dir.path().join("backups");
@@ -209,22 +210,23 @@ async fn backups_are_made_by_themselves_and_told() {
     let made = format!("meshd_backup_timestamp_seconds {}", last.at.0 / 1000);
     assert!(metrics.contains(&made), "{metrics}");
 
-    // Started again, it waits for the next hour.
+    // After a restart, the server waits until the next backup is due.
     let dir = world.stop_keeping().await;
     let world = World::start(dir, config).await;
     until("it tells of it", LIMIT, async || told(&world).await.last.is_some()).await;
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert_eq!(told(&world).await.last.unwrap().file, last.file);
     assert_eq!(std::fs::read_dir(&folder).unwrap().count(), 1);
-    // A restore is only as good as the file is.
+    // The backup file can actually be restored.
     let restored = world.admin.restore_snapshot(bytes.into()).await.unwrap().revision;
     assert!(restored > Revision::new(2, 0), "{restored}");
     world.stop().await;
 }
 
-/// Longer than any certificate lasts, or forced: whoever comes back finds its key on record.
+/// A server may be down for longer than any certificate lasts, or the rotation may be forced. It
+/// can still return, because its key is recorded.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_was_off_through_a_rotation_comes_back() {
+async fn server_down_during_rotation_rejoins() {
     let a = first().await;
     let b = further(&a, "ctl-2").await;
     let dir = tempfile::tempdir().unwrap();
@@ -274,7 +276,7 @@ async fn a_server_that_was_off_through_a_rotation_comes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f_clock_a_server_whose_clock_is_off_is_named_and_signs_nothing() {
+async fn server_with_clock_skew_is_reported_and_signs_nothing() {
     let a = first().await;
     let dir = tempfile::tempdir().unwrap();
     let config = member(dir.path(), "ctl-2");
@@ -305,12 +307,13 @@ async fn f_clock_a_server_whose_clock_is_off_is_named_and_signs_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_worked_out_for_who_shows_no_good_token() {
+async fn join_checks_token_before_anything_else() {
     let world = World::new().await;
     let request = JoinServerRequest {
         token: "none".parse().unwrap(),
         secret: "00".repeat(32),
-        // neither is looked at: one would say who is there, the other costs time
+        // Neither field may be examined: the name would reveal which servers exist, and the CSR
+        // costs CPU time.
         name: "ctl-1".parse().unwrap(),
         csr_pem: "nonsense".to_owned(),
         api_address: "nonsense".to_owned(),
@@ -324,7 +327,7 @@ async fn nothing_is_worked_out_for_who_shows_no_good_token() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn root_on_a_servers_host_is_never_locked_out() {
+async fn root_on_server_host_can_always_create_admin_token() {
     let world = World::new().await;
     let own: JoinToken = {
         let text = std::fs::read_to_string(world.dir.path().join("admin.token")).unwrap();
@@ -350,7 +353,7 @@ async fn root_on_a_servers_host_is_never_locked_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s_keyfiles_an_open_data_directory_is_closed_by_init_and_at_each_start() {
+async fn data_directory_mode_is_tightened_by_init_and_start() {
     let dir = tempfile::tempdir().unwrap();
     let options = init_options(dir.path());
     let (config, data) = (options.config.clone(), dir.path().join("data"));
@@ -369,7 +372,7 @@ async fn s_keyfiles_an_open_data_directory_is_closed_by_init_and_at_each_start()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_with_another_state_is_named_and_counted() {
+async fn diverged_server_is_reported_and_counted() {
     let a = first().await;
     let b = further(&a, "ctl-2").await;
     let dir = tempfile::tempdir().unwrap();
@@ -392,7 +395,7 @@ async fn a_server_with_another_state_is_named_and_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leader_replaces_intermediates_at_half_of_their_year() {
+async fn leader_rotates_intermediates_at_half_lifetime() {
     let dir = World::new().await.stop_keeping().await;
     let config = super::world::config(dir.path());
     let days = Arc::new(AtomicU64::new(180));

@@ -1,5 +1,5 @@
-//! Agents' streams when something is amiss: an agent stops, flaps, reads nothing, or comes with all
-//! the others at once.
+//! Tests for agent streams under stress: an agent stops, flaps or stops reading, or all agents
+//! connect at once.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -55,7 +55,8 @@ fn health(ids: impl Iterator<Item = usize>, health: Health) -> ToServer {
     ToServer::Health(HealthReport1 { changes })
 }
 
-/// What a caller holds of one service, and how much it was sent of it.
+/// The endpoints that a calling agent holds for one service, and how many full and delta updates it
+/// received.
 #[derive(Default)]
 struct Held {
     endpoints: Option<ServiceEndpoints>,
@@ -70,7 +71,7 @@ impl Held {
     }
 }
 
-/// An agent that calls `orders`, and acknowledges what it is told.
+/// A fake agent that subscribes to `orders` and acknowledges every batch.
 struct Calls {
     held: Arc<Mutex<Held>>,
     task: JoinHandle<()>,
@@ -118,7 +119,7 @@ async fn follow(sender: StreamSender, mut receiver: StreamReceiver, held: Arc<Mu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_that_stops_is_told_when_its_callers_know() {
+async fn leaving_agent_is_notified_once_callers_know() {
     let world = World::new().await;
     let node = world.enrol("db-1", &["orders"]).await;
     host(&node, "orders", 3).await;
@@ -126,7 +127,7 @@ async fn an_agent_that_stops_is_told_when_its_callers_know() {
     let caller = Calls::start(&world, "web-1").await;
     caller.until("endpoints", |held| held.count(EndpointState::Healthy) == 3).await;
     sender.send(&ToServer::Leave(Leave1 { returns: false })).await.unwrap();
-    // What its checks say afterwards brings nothing back.
+    // Later health reports do not put the instances back in service.
     sender.send(&health(0..3, Health::Passing)).await.unwrap();
     let left = async {
         loop {
@@ -144,7 +145,7 @@ async fn an_agent_that_stops_is_told_when_its_callers_know() {
     if known {
         assert_eq!(caller.held.lock().unwrap().count(EndpointState::Draining), 3);
     }
-    // Its next process says how it fares, and is called again.
+    // The agent's next process reports its health and receives traffic again.
     drop((sender, receiver));
     let (sender, _receiver) = node.client.stream(hello("db-1", &[])).await.unwrap();
     sender.send(&health(0..3, Health::Passing)).await.unwrap();
@@ -154,7 +155,7 @@ async fn an_agent_that_stops_is_told_when_its_callers_know() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_that_returns_is_still_called_for_what_nobody_else_has() {
+async fn restarting_agent_keeps_traffic_if_it_has_the_only_instances() {
     let world = World::new().await;
     let node = world.enrol("db-1", &["orders"]).await;
     host(&node, "orders", 2).await;
@@ -180,7 +181,7 @@ async fn an_agent_that_returns_is_still_called_for_what_nobody_else_has() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_is_told_when_callers_know_who_is_out_of_service() {
+async fn drain_is_confirmed_once_callers_know() {
     let world = World::new().await;
     let node = world.enrol("db-1", &["orders"]).await;
     host(&node, "orders", 3).await;
@@ -200,13 +201,13 @@ async fn an_agent_is_told_when_callers_know_who_is_out_of_service() {
             _ => {}
         }
     };
-    // The question may come before the health that it is about is in the log.
+    // The drain query may arrive before the health change that it refers to is in the log.
     sender.send(&question(1)).await.unwrap();
     sender.send(&health(0..1, Health::Draining)).await.unwrap();
     let drained = timeout(LIMIT, answered()).await.unwrap();
     assert_eq!(drained, Drained1 { number: 1, known: true });
     assert_eq!(caller.held.lock().unwrap().count(EndpointState::Draining), 1, "it is known");
-    // One that is in service is no drained one, however often it is asked.
+    // An instance that is in service is never confirmed as drained, however often the agent asks.
     sender.send(&health(0..1, Health::Passing)).await.unwrap();
     caller.until("it is back", |held| held.count(EndpointState::Healthy) == 3).await;
     sender.send(&question(2)).await.unwrap();
@@ -217,7 +218,7 @@ async fn an_agent_is_told_when_callers_know_who_is_out_of_service() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f_flap_two_hundred_instances_cost_four_entries_a_second() {
+async fn flapping_instances_cost_at_most_four_entries_per_second() {
     let world = World::new().await;
     let node = world.enrol("db-1", &["orders"]).await;
     host(&node, "orders", 200).await;
@@ -234,9 +235,9 @@ async fn f_flap_two_hundred_instances_cost_four_entries_a_second() {
     sender.send(&health(0..1, Health::Critical)).await.unwrap();
     caller.until("the last word", |held| held.count(EndpointState::Healthy) == 199).await;
     let (entries, seconds) = (index() - before, began.elapsed().as_secs_f64());
-    // One more for a host's last-seen time, every ten seconds.
+    // A host's last-seen time adds one more entry every ten seconds.
     assert!(entries as f64 <= seconds * 4.2 + 3.0, "{entries} entries in {seconds} s");
-    // One of many is told alone.
+    // A change to one of many instances is sent as a delta.
     let whole = caller.held.lock().unwrap().whole;
     sender.send(&health(7..8, Health::Critical)).await.unwrap();
     caller.until("one more", |held| held.count(EndpointState::Healthy) == 198).await;
@@ -254,10 +255,10 @@ async fn f_flap_two_hundred_instances_cost_four_entries_a_second() {
     world.stop().await;
 }
 
-/// The body of its stream is never read: what waits for it stays small, the others notice nothing,
-/// and it is given up.
+/// The agent never reads its stream. Its queue stays small, other agents are unaffected, and the
+/// server closes the stream.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f_slowwatch_one_that_reads_nothing_holds_up_nobody() {
+async fn stalled_agent_does_not_delay_others() {
     let world = World::new().await;
     let node = world.enrol("db-1", &["orders"]).await;
     host(&node, "orders", 200).await;
@@ -286,12 +287,12 @@ async fn f_slowwatch_one_that_reads_nothing_holds_up_nobody() {
     world.stop().await;
 }
 
-/// Opens a stream, and comes back as it is told until a server greets; how often it was sent away,
-/// and how often it heard nothing.
+/// Opens a stream, following redirects until a server sends its hello. Also returns how often the
+/// agent was redirected and how often it got no response.
 async fn come(node: Arc<Node>, hello: AgentHello1) -> ([u64; 2], StreamSender, StreamReceiver) {
     let [mut sent_away, mut unheard] = [0; 2];
     loop {
-        // A server that is busy may be too late for a client: it tries again.
+        // The client may time out on a busy server, and then retries.
         if let Ok((sender, mut receiver)) = node.client.stream(hello.clone()).await {
             match receiver.recv().await {
                 Ok(Some(ToAgent::Hello(_))) => {
@@ -312,7 +313,7 @@ async fn come(node: Arc<Node>, hello: AgentHello1) -> ([u64; 2], StreamSender, S
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f_herd_all_come_at_once_and_all_get_in() {
+async fn thundering_herd_is_eventually_admitted() {
     let world = World::new().await;
     let (nodes, streams) = (25, 8);
     let mut enrolled = Vec::new();
@@ -324,7 +325,7 @@ async fn f_herd_all_come_at_once_and_all_get_in() {
     world.server.distributor.admission.exhaust(Duration::from_secs(5));
     for (node, name) in enrolled {
         for generation in 0..streams {
-            // Each has a connection of its own.
+            // Each stream has its own connection.
             let client = world.client().identity(node.svid.clone()).build().unwrap();
             let one = Node { key: node.key.clone(), svid: node.svid.clone(), client };
             let hello = AgentHello1 { generation, ..hello(&name, &["orders"]) };
@@ -336,7 +337,7 @@ async fn f_herd_all_come_at_once_and_all_get_in() {
     let sum = |which: usize| all.iter().map(|(counts, ..)| counts[which]).sum::<u64>();
     let (sent_away, unheard) = (sum(0), sum(1));
     assert!(sent_away > 0);
-    // The server may have answered who no longer listened.
+    // The server may have redirected a client that had already timed out.
     let refused = world.server.metrics.streams_refused.get();
     assert!(
         (sent_away..=sent_away + unheard).contains(&refused),

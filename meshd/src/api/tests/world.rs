@@ -1,4 +1,4 @@
-//! One server, made by init and started on loopback.
+//! A test fixture with one server, initialized and started on loopback.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -74,7 +74,7 @@ impl World {
         Self::start_at(dir, config, FEATURE_LEVEL).await
     }
 
-    /// As a release that speaks `level`.
+    /// Starts the server as a release that supports feature level `level`.
     pub(super) async fn start_at(dir: tempfile::TempDir, config: Config, level: u32) -> Self {
         Self::start_with(dir, config, Deps { level, ..Deps::default() }).await
     }
@@ -83,7 +83,7 @@ impl World {
         let shutdown = deps.shutdown.clone();
         let running = start(config, deps).await.unwrap();
         let server = Arc::clone(running.server());
-        // a server that was just started has to elect itself first
+        // A server that has just started must elect itself first.
         let elected = async {
             while server.node.leader().is_none() || server.node.state().mesh.is_none() {
                 tokio::time::sleep(std::time::Duration::from_millis(10)).await;
@@ -111,13 +111,13 @@ impl World {
         Self::start(dir, config).await
     }
 
-    /// Starts the server again from a state in which `node` may host nothing, though no command
-    /// said so.
+    /// Restarts the server from a tampered state in which `node` may host nothing, although no
+    /// command made that change.
     pub(super) async fn restart_tampered(self, config: Config, node: &str) -> Self {
         self.restart_with(config, node, |node| node.policy.services.clear()).await
     }
 
-    /// The same with any `change` of it.
+    /// Restarts the server from a state in which `change` was applied to `node`.
     pub(super) async fn restart_with(
         self, config: Config, node: &str, change: fn(&mut mesh_core::catalog::Node),
     ) -> Self {
@@ -137,7 +137,7 @@ impl World {
         self.stop_keeping().await;
     }
 
-    /// Stops the server, and keeps its directory.
+    /// Stops the server and returns its directory.
     pub(super) async fn stop_keeping(self) -> tempfile::TempDir {
         self.shutdown.cancel();
         self.running.await.unwrap().unwrap();
@@ -148,7 +148,7 @@ impl World {
         ClientBuilder::new([self.address.clone()]).trust(Trust::Pem(self.ca_pem.clone()))
     }
 
-    /// A client with a new API token of `role`.
+    /// Returns a client with a new API token for `role`.
     pub(super) async fn with_role(&self, role: Role) -> Client {
         let token = self.token(TokenPurpose::Api { role }).await;
         self.client().token(Secret::new(token)).build().unwrap()
@@ -159,7 +159,7 @@ impl World {
         self.admin.create_token(&request).await.unwrap().token
     }
 
-    /// A token for one node that may host what `globs` say.
+    /// Returns a join token for one node that may host the services matching `globs`.
     pub(super) async fn node_token(&self, globs: &[&str]) -> JoinToken {
         let services = globs.iter().map(|glob| glob.parse().unwrap()).collect();
         let policy = NodePolicy { services };

@@ -1,4 +1,4 @@
-//! Keeping the key-encryption key in a file or reading it from systemd's credentials.
+//! Stores the key-encryption key in a file, and loads it from a file or a systemd credential.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, Metadata, OpenOptions};
@@ -11,38 +11,39 @@ use zeroize::Zeroizing;
 use super::passphrase::{self, Passphrase};
 use super::{Kek, KekError};
 
-/// Bytes of a key-encryption key's file that is sealed by a passphrase.
+/// The maximum size of a passphrase-sealed key-encryption key file.
 const SEALED_LEN_MAX: usize = 512;
 
 /// The name of the systemd credential.
 const CREDENTIAL: &str = "kek";
-/// Bytes of a file in plain: 64 hex digits and a newline.
+/// The size of an unsealed key file: 64 hex digits and a newline.
 const FILE_LEN: usize = 2 * Kek::LEN + 1;
 
-/// Who may read the key where it lies.
+/// The kind of key file, which determines the permissions that it may have.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Keeper {
-    /// A file of ours: nobody but its owner.
+    /// A file that meshd manages. Only its owner may have access.
     File,
-    /// systemd's: it may grant the service's user by an ACL, which shows as group bits, in a
-    /// directory that only that user can enter.
+    /// A systemd credential. systemd may grant the service user access with an ACL, which appears
+    /// as group bits, in a directory that only that user can enter.
     Credential,
 }
 
 impl Kek {
-    /// Reads the key from the file at `path`, which must lie outside `data`, belong to this
-    /// process's user or root and be readable by its owner only.
+    /// Reads the key from the file at `path`, which must be outside `data`, belong to this
+    /// process's user or root, and be readable only by its owner.
     ///
     /// # Errors
-    /// [`KekError`].
+    /// `KekError` if the file is missing, unsafe or malformed.
     pub fn load(path: &Path, data: &Path) -> Result<Self, KekError> {
         Self::load_by(path, data, None)
     }
 
-    /// The same of a key that is sealed by `passphrase`, if there is one.
+    /// Like `load`, for a key that is sealed with `passphrase` if one is given.
     ///
     /// # Errors
-    /// [`KekError`]; also if a key that is to be sealed lies in plain.
+    /// The errors of `Kek::load`, and `KekError::NotSealed` if a passphrase is given but the key is
+    /// not sealed.
     pub fn load_by(
         path: &Path, data: &Path, passphrase: Option<&Passphrase>,
     ) -> Result<Self, KekError> {
@@ -50,11 +51,11 @@ impl Kek {
         key_of(path, &read(path, Keeper::File, SEALED_LEN_MAX)?, passphrase)
     }
 
-    /// Reads the key from the systemd credential `kek` in `directory`, the value of
-    /// `CREDENTIALS_DIRECTORY` in the environment.
+    /// Reads the key from the systemd credential `kek` in `directory`, which is the value of
+    /// `CREDENTIALS_DIRECTORY`.
     ///
     /// # Errors
-    /// As [`Kek::load_by`].
+    /// The errors of `Kek::load_by`.
     pub fn load_credential(
         directory: Option<&OsStr>, passphrase: Option<&Passphrase>,
     ) -> Result<Self, KekError> {
@@ -62,12 +63,12 @@ impl Kek {
         key_of(&path, &read(&path, Keeper::Credential, SEALED_LEN_MAX)?, passphrase)
     }
 
-    /// Writes the key to a new file at `path`, outside `data`, readable by its owner only and
-    /// durable when this returns; sealed by `passphrase`, if there is one. Never replaces a file: it
-    /// may be the only key to another CA.
+    /// Writes the key to a new file at `path`, which must be outside `data`. The file is readable
+    /// only by its owner, is durable when this returns, and is sealed with `passphrase` if one is
+    /// given. An existing file is never replaced, because it may be the only key to another CA.
     ///
     /// # Errors
-    /// [`KekError`].
+    /// `KekError` if `path` is inside `data` or the file cannot be created.
     pub fn store(
         &self, path: &Path, data: &Path, passphrase: Option<&Passphrase>,
     ) -> Result<(), KekError> {
@@ -85,11 +86,11 @@ impl Kek {
         File::open(parent(path)).and_then(|dir| dir.sync_all()).map_err(failed("sync"))
     }
 
-    /// Moves the file at `path` aside, if there is one, and says where to: `kek.old` beside it, or
-    /// else `kek.old.2` and so on. Never replaces a file either.
+    /// Renames the file at `path`, if it exists, to `kek.old` (or `kek.old.2` and so on) and
+    /// returns the new path. An existing file is never replaced.
     ///
     /// # Errors
-    /// [`KekError::Io`].
+    /// `KekError::Io` if the file cannot be moved.
     pub fn set_aside(path: &Path) -> Result<Option<PathBuf>, KekError> {
         let failed = |source| KekError::Io { action: "set aside", path: path.to_owned(), source };
         let mut number = 1;
@@ -99,7 +100,7 @@ impl Kek {
             if number > 1 {
                 aside.push(format!(".{number}"));
             }
-            // a link, unlike a rename, replaces nothing
+            // Unlike a rename, a hard link never replaces an existing file.
             match fs::hard_link(path, &aside) {
                 Ok(()) => break fs::remove_file(path).map(|()| Some(aside.into())),
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => number += 1,
@@ -110,8 +111,8 @@ impl Kek {
         moved.map_err(failed)
     }
 
-    /// 64 hex digits and a newline, in bytes that never move: a text that grows leaves what it was
-    /// before behind in memory.
+    /// Encodes the key as 64 hex digits and a newline. The buffer never grows, because a
+    /// reallocation would leave a copy of the key in memory.
     fn in_plain(&self) -> Zeroizing<Vec<u8>> {
         let mut text = Zeroizing::new(vec![b'\n'; FILE_LEN]);
         let digits = hex::encode_to_slice(self.bytes(), &mut text[..2 * Self::LEN]);
@@ -120,29 +121,30 @@ impl Kek {
     }
 }
 
-/// The file of the credential `name` in `directory`.
+/// Returns the path of the credential `name` in `directory`.
 pub(super) fn credential(directory: Option<&OsStr>, name: &str) -> Result<PathBuf, KekError> {
     let directory = directory.filter(|d| !d.is_empty()).ok_or(KekError::NoCredentials)?;
     Ok(Path::new(directory).join(name))
 }
 
-/// What is in the file at `path`, at most one byte more than `max`.
+/// Reads the file at `path`, up to one byte more than `max`.
 pub(super) fn read(
     path: &Path, keeper: Keeper, max: usize,
 ) -> Result<Zeroizing<Vec<u8>>, KekError> {
     let failed = |source| KekError::Io { action: "read", path: path.to_owned(), source };
-    // Non-blocking, so that a pipe in its place cannot hang the start.
+    // Open non-blocking, so that a FIFO at this path cannot hang startup.
     let flags = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
     let file = OpenOptions::new().read(true).custom_flags(flags).open(path).map_err(failed)?;
     let metadata = file.metadata().map_err(failed)?;
     check_access(path, keeper, &Access::of(&metadata))?;
-    // One byte more than fits shows a longer file; allocated whole, so that no copy is left.
+    // The extra byte reveals an oversized file. Allocate everything up front, so that no
+    // reallocation leaves a copy.
     let mut text = Zeroizing::new(Vec::with_capacity(max + 1));
     file.take(max as u64 + 1).read_to_end(&mut text).map_err(failed)?;
     Ok(text)
 }
 
-/// The key in `text`, which was read from `path`.
+/// Decodes the key in `text`, which was read from `path`.
 fn key_of(path: &Path, text: &[u8], passphrase: Option<&Passphrase>) -> Result<Kek, KekError> {
     let path = || path.to_owned();
     let found = text.len();
@@ -165,13 +167,13 @@ fn parse(text: &[u8]) -> Option<Kek> {
     Kek::from_bytes(&*bytes)
 }
 
-/// What decides who may read a file.
+/// The file attributes that determine who can read it.
 #[derive(Clone, Copy, Debug)]
 struct Access {
     regular: bool,
     mode: u32,
     owner: u32,
-    /// The user of this process.
+    /// The effective user ID of this process.
     user: u32,
 }
 
@@ -206,7 +208,7 @@ fn check_access(path: &Path, keeper: Keeper, access: &Access) -> Result<(), KekE
 
 fn check_outside(path: &Path, data: &Path) -> Result<(), KekError> {
     let failed = |source| KekError::Io { action: "read", path: path.to_owned(), source };
-    // The data directory may not be there yet; then nothing can lie in it.
+    // The data directory may not exist yet, so it cannot always be canonicalized.
     let data = match fs::canonicalize(data) {
         Ok(data) => data,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -221,7 +223,7 @@ fn check_outside(path: &Path, data: &Path) -> Result<(), KekError> {
     }
 }
 
-/// Where `path` leads, be there a file yet or not.
+/// Resolves `path`, whether or not the file exists yet.
 fn real_path(path: &Path) -> io::Result<PathBuf> {
     match fs::canonicalize(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -232,7 +234,7 @@ fn real_path(path: &Path) -> io::Result<PathBuf> {
     }
 }
 
-/// The directory `path` is in.
+/// Returns the directory that contains `path`.
 fn parent(path: &Path) -> &Path {
     path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
@@ -244,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_owner_may_reach_the_key() {
+    fn only_the_owner_may_access_the_key() {
         let ours = Access { regular: true, mode: 0o600, owner: 7, user: 7 };
         let cases = [
             ("0600", Keeper::File, ours, true),
@@ -268,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_written_as_it_is_read() {
+    fn key_encoding_round_trips() {
         let key = Kek::from_bytes(&[0xa7; 32]).unwrap();
         let text = key.in_plain();
         assert_eq!((text.len(), text.capacity()), (FILE_LEN, FILE_LEN), "it never grew");

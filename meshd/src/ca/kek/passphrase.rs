@@ -1,7 +1,8 @@
-//! A key-encryption key that lies sealed by a passphrase: whoever copies the file has no key yet.
+//! Seals the key-encryption key with a passphrase, so that a copy of the file alone is useless.
 //!
-//! The file is one line: `mesh-kek-1 argon2id M T P SALT NONCE SEALED`, the costs as decimal numbers
-//! and the rest as hex. Each server has a salt of its own; the key within is the same on all.
+//! The file is one line: `mesh-kek-1 argon2id M T P SALT NONCE SEALED`, with the costs in decimal
+//! and the rest in hex. Each server has its own salt, but the key inside is the same on all of
+//! them.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -14,16 +15,17 @@ use zeroize::Zeroizing;
 use super::file::{self, Keeper};
 use super::{Kek, KekError};
 
-/// Bytes of a passphrase.
+/// The maximum length of a passphrase in bytes.
 pub(super) const PASSPHRASE_BYTES_MAX: usize = 1024;
-/// Memory, in KiB, and passes that a file may ask for to derive a key: 1 GiB, and 64.
+/// The maximum memory (1 GiB, in KiB) and passes (64) that a file may demand for key derivation.
 const KDF_MEMORY_KIB_MAX: u32 = 1 << 20;
 const KDF_PASSES_MAX: u32 = 64;
 
-/// What opens a sealed key-encryption key. Wiped when dropped; neither shown nor serialised.
+/// The passphrase of a sealed key-encryption key. It is zeroized on drop and can be neither printed
+/// nor serialized.
 pub struct Passphrase(Zeroizing<Vec<u8>>);
 
-/// What deriving a key costs, as it stands in the file.
+/// The Argon2 cost parameters, as stored in the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Cost {
     memory_kib: u32,
@@ -32,27 +34,27 @@ struct Cost {
 }
 
 impl Passphrase {
-    /// Reads it from the file at `path`, which must be its owner's alone. A line end at its end is
-    /// no part of it.
+    /// Reads the passphrase from the file at `path`, which only its owner may access. A trailing
+    /// newline is removed.
     ///
     /// # Errors
-    /// [`KekError`].
+    /// `KekError` if the file is missing or unsafe, or the passphrase is too short or too long.
     pub fn load(path: &Path) -> Result<Self, KekError> {
         Self::new(file::read(path, Keeper::File, PASSPHRASE_BYTES_MAX)?)
             .ok_or_else(|| KekError::Passphrase { path: path.to_owned() })
     }
 
-    /// Reads it from the systemd credential `kek-passphrase` in `directory`.
+    /// Reads the passphrase from the systemd credential `kek-passphrase` in `directory`.
     ///
     /// # Errors
-    /// [`KekError`].
+    /// The errors of `Passphrase::load`, or `KekError::NoCredentials`.
     pub fn load_credential(directory: Option<&OsStr>) -> Result<Self, KekError> {
         let path = file::credential(directory, CREDENTIAL)?;
         Self::new(file::read(&path, Keeper::Credential, PASSPHRASE_BYTES_MAX)?)
             .ok_or(KekError::Passphrase { path })
     }
 
-    /// `None` unless there are 12 bytes at least and as many as a file may have at most.
+    /// Returns `None` unless the length is between 12 and `PASSPHRASE_BYTES_MAX` bytes.
     fn new(mut text: Zeroizing<Vec<u8>>) -> Option<Self> {
         if text.last() == Some(&b'\n') {
             text.pop();
@@ -62,10 +64,10 @@ impl Passphrase {
 }
 
 impl Kek {
-    /// This key sealed by `passphrase`, as the line that a file holds.
+    /// Seals this key with `passphrase` and returns the line to store in the file.
     ///
     /// # Errors
-    /// [`KekError::Random`] if the system gives no randomness.
+    /// `KekError::Random` if the system provides no randomness.
     pub(super) fn sealed_by(&self, passphrase: &Passphrase) -> Result<String, KekError> {
         self.sealed_at(passphrase, COST)
     }
@@ -88,7 +90,7 @@ impl Kek {
         Ok(format!("{head} {} {}\n", hex::encode(nonce), hex::encode(&*body)))
     }
 
-    /// Opens the line `text`; `None` if it is none, or of another passphrase.
+    /// Unseals the line `text`. Returns `None` if it is malformed or the passphrase is wrong.
     pub(super) fn open_by(text: &str, passphrase: &Passphrase) -> Option<Self> {
         let words: Vec<&str> = text.split_whitespace().collect();
         let [FORM, "argon2id", memory, passes, lanes, salt, nonce, sealed] = words[..] else {
@@ -112,7 +114,7 @@ impl Kek {
     }
 }
 
-/// Whether `text` is a key sealed by a passphrase, not one in plain.
+/// Returns whether `text` is a passphrase-sealed key rather than an unsealed one.
 pub(super) fn is_sealed(text: &[u8]) -> bool {
     text.starts_with(FORM.as_bytes())
 }
@@ -131,7 +133,7 @@ fn cipher(passphrase: &Passphrase, cost: Cost, salt: &[u8]) -> Option<LessSafeKe
     Some(LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &*key).ok()?))
 }
 
-/// The form of the line. A change of it is a new one.
+/// The format identifier. Any change to the format needs a new one.
 const FORM: &str = "mesh-kek-1";
 /// RFC 9106 §4, the second recommendation: 64 MiB and three passes.
 const COST: Cost = Cost { memory_kib: 64 << 10, passes: 3, lanes: 4 };
@@ -154,14 +156,14 @@ mod tests {
     const CHEAP: Cost = Cost { memory_kib: 64, passes: 1, lanes: 1 };
 
     #[test]
-    fn a_sealed_key_opens_by_its_passphrase_alone() {
+    fn sealed_key_opens_only_with_its_passphrase() {
         let (kek, good) = (Kek::generate().unwrap(), passphrase("correct horse battery"));
         let line = kek.sealed_at(&good, CHEAP).unwrap();
         assert_eq!(Kek::open_by(&line, &good).unwrap().bytes(), kek.bytes());
         assert!(Kek::open_by(&line, &passphrase("correct horse batterz")).is_none());
         assert!(!line.contains(&hex::encode(kek.bytes())) && is_sealed(line.as_bytes()));
         assert_ne!(line, kek.sealed_at(&good, CHEAP).unwrap(), "a fresh salt each time");
-        // neither the costs nor anything else can be exchanged
+        // Neither the costs nor any other field can be modified.
         for (from, to) in
             [(" 64 1 1 ", " 65 1 1 "), (" 64 1 1 ", " 64 2 1 "), ("argon2id", "argon2i")]
         {
@@ -178,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn costs_that_would_use_up_the_host_are_refused() {
+    fn excessive_kdf_costs_are_rejected() {
         let good = passphrase("correct horse battery");
         let line = Kek::generate().unwrap().sealed_at(&good, CHEAP).unwrap();
         for costs in [" 4294967295 1 1 ", " 64 4294967295 1 ", " 64 0 1 ", " 64 1 0 ", " -1 1 1 "] {
@@ -187,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_passphrase_is_long_enough_and_ends_before_its_line_end() {
+    fn passphrase_length_is_checked_without_trailing_newline() {
         let new = |text: &str| Passphrase::new(Zeroizing::new(text.as_bytes().to_vec()));
         assert_eq!(&**new("twelve bytes\n").unwrap().0, b"twelve bytes");
         assert!(new("eleven byte\n").is_none() && new("").is_none());

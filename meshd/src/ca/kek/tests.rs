@@ -1,4 +1,4 @@
-//! Files, credentials and wrapping of the key-encryption key.
+//! Tests for storing, loading and wrapping the key-encryption key.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::fs;
@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::*;
 
-/// A place for the key, beside a data directory.
+/// A directory for the key, next to a data directory.
 struct Place {
     _root: tempfile::TempDir,
     etc: PathBuf,
@@ -30,7 +30,7 @@ fn set_mode(path: &Path, mode: u32) {
 }
 
 #[test]
-fn a_stored_key_reads_back_and_is_its_owners_alone() {
+fn stored_key_reads_back_and_is_private() {
     let place = Place::new();
     let path = place.etc.join("kek");
     let kek = Kek::generate().unwrap();
@@ -59,7 +59,7 @@ fn a_key_is_never_replaced() {
 }
 
 #[test]
-fn a_key_that_is_set_aside_replaces_none() {
+fn set_aside_never_overwrites() {
     let place = Place::new();
     let path = place.etc.join("kek");
     assert_eq!(Kek::set_aside(&path).unwrap(), None);
@@ -81,7 +81,7 @@ fn a_key_inside_the_data_directory_is_refused() {
     let error = kek.store(&inside, &place.data, None).err().unwrap();
     assert!(matches!(error, KekError::InDataDirectory { .. }), "{error}");
     assert!(!inside.exists());
-    // Neither a detour nor a link hides it.
+    // Neither `..` nor a symlink gets past the check.
     let detour = place.etc.join("../data/kek");
     assert!(matches!(kek.store(&detour, &place.data, None), Err(KekError::InDataDirectory { .. })));
     fs::write(&inside, "00".repeat(32)).unwrap();
@@ -92,7 +92,7 @@ fn a_key_inside_the_data_directory_is_refused() {
 }
 
 #[test]
-fn what_is_no_key_is_refused() {
+fn malformed_key_file_is_rejected() {
     let place = Place::new();
     let path = place.etc.join("kek");
     let missing = Kek::load(&path, &place.data).err().unwrap();
@@ -109,7 +109,7 @@ fn what_is_no_key_is_refused() {
 }
 
 #[test]
-fn a_credential_is_read_where_systemd_puts_it() {
+fn key_loads_from_systemd_credential() {
     let place = Place::new();
     let kek = Kek::generate().unwrap();
     kek.store(&place.etc.join("kek"), &place.data, None).unwrap();
@@ -123,7 +123,7 @@ fn a_credential_is_read_where_systemd_puts_it() {
 }
 
 #[test]
-fn a_key_lies_sealed_by_a_passphrase() {
+fn key_is_stored_sealed_with_passphrase() {
     let place = Place::new();
     let (path, words) = (place.etc.join("kek"), place.etc.join("kek-passphrase"));
     let passphrase = |text: &str| {
@@ -143,14 +143,14 @@ fn a_key_lies_sealed_by_a_passphrase() {
     assert!(matches!(wrong, KekError::WrongPassphrase { .. }), "{wrong}");
     let without = Kek::load(&path, &place.data).err().unwrap();
     assert!(without.to_string().contains("kek_passphrase_file"), "{without}");
-    // both as credentials of systemd
+    // Load both the key and the passphrase as systemd credentials.
     fs::write(&words, "correct horse battery").unwrap();
     set_mode(&words, 0o440);
     set_mode(&path, 0o440);
     let directory = Some(place.etc.as_os_str());
     let good = Passphrase::load_credential(directory).unwrap();
     assert_eq!(Kek::load_credential(directory, Some(&good)).unwrap().bytes(), kek.bytes());
-    // one in plain is not taken for sealed
+    // An unsealed key is rejected when a passphrase is given.
     let plain = place.etc.join("plain");
     kek.store(&plain, &place.data, None).unwrap();
     let error = Kek::load_by(&plain, &place.data, Some(&good)).err().unwrap();
@@ -191,9 +191,9 @@ fn a_changed_or_malformed_wrapping_is_refused() {
 }
 
 #[test]
-fn a_useless_wrap_key_is_refused() {
+fn invalid_wrap_key_is_rejected() {
     let kek = Kek::generate().unwrap();
-    // The point of order 1: every secret agreed with it would be zero.
+    // This is a low-order point, so every shared secret would be zero.
     assert_eq!(kek.wrap(&"00".repeat(32)), Err(WrapError::PublicKey));
     assert!(matches!(kek.wrap("abc"), Err(WrapError::Form { .. })));
 }

@@ -1,7 +1,8 @@
-//! Handing the key-encryption key to a joining server.
+//! Transfers the key-encryption key to a joining server.
 //!
-//! X25519 with a fresh key on our side, HKDF-SHA256 over both public keys, AES-256-GCM. It goes
-//! inside mutual TLS; the wrapping keeps it out of logs and proxies' hands on the way.
+//! The scheme is X25519 with an ephemeral sender key, HKDF-SHA256 over both public keys, and
+//! AES-256-GCM. The transfer runs inside mutual TLS; the wrapping additionally keeps the key out of
+//! logs and proxies along the way.
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::agreement::{self, EphemeralPrivateKey, PrivateKey, UnparsedPublicKey, X25519};
@@ -11,51 +12,52 @@ use zeroize::Zeroizing;
 
 use super::Kek;
 
-/// Bytes of an X25519 public key.
+/// The length of an X25519 public key in bytes.
 const PUBLIC_LEN: usize = 32;
 const NONCE_LEN: usize = 12;
 const TAG_LEN: usize = 16;
-/// Bytes of a wrapped key: ephemeral public key, nonce, ciphertext and tag.
+/// The length of a wrapped key in bytes: ephemeral public key, nonce, ciphertext and tag.
 const WRAPPED_LEN: usize = PUBLIC_LEN + NONCE_LEN + Kek::LEN + TAG_LEN;
-/// What the derived key is for; a new form gets a new label.
+/// The key derivation label. A new format needs a new label.
 const LABEL: &[u8] = b"mesh kek wrap 1";
 
-/// A joining server's one-time key, to which the key-encryption key is wrapped. Lives in memory.
+/// A joining server's one-time key, to which the key-encryption key is wrapped. It exists only in
+/// memory.
 pub struct WrapKey {
     private: PrivateKey,
     public: [u8; PUBLIC_LEN],
 }
 
-/// Why a key-encryption key was not wrapped or unwrapped.
+/// The reason why a key-encryption key could not be wrapped or unwrapped.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WrapError {
-    /// What came is no hex of the expected length.
+    /// The input is not hex of the expected length.
     #[error("{what} has {found} characters or others than 0-9 a-f, expected {expected} hex digits")]
     Form {
         /// `wrap key` or `wrapped key`.
         what: &'static str,
-        /// Characters found.
+        /// The number of characters found.
         found: usize,
-        /// Characters expected.
+        /// The number of characters expected.
         expected: usize,
     },
-    /// The peer's public key is no usable point.
+    /// The peer's public key is not a usable point.
     #[error("wrap key is not a usable X25519 public key")]
     PublicKey,
-    /// It was wrapped to another key, or changed on the way.
+    /// The key was wrapped to another key, or modified in transit.
     #[error("wrapped key does not open with this server's wrap key, expected one wrapped to it")]
     Mismatch,
-    /// The system gives no randomness, or the library refuses.
+    /// The system provides no randomness, or the crypto library failed.
     #[error("cannot make a key")]
     Crypto,
 }
 
 impl WrapKey {
-    /// A new key pair.
+    /// Generates a key pair.
     ///
     /// # Errors
-    /// [`WrapError::Crypto`].
+    /// `WrapError::Crypto` if key generation fails.
     pub fn generate() -> Result<Self, WrapError> {
         let private = PrivateKey::generate(&X25519).map_err(|_| WrapError::Crypto)?;
         let public = private.compute_public_key().map_err(|_| WrapError::Crypto)?;
@@ -63,15 +65,15 @@ impl WrapKey {
         Ok(Self { private, public })
     }
 
-    /// The public half, as 64 hex digits.
+    /// Returns the public key as 64 hex digits.
     pub fn public_hex(&self) -> String {
         hex::encode(self.public)
     }
 
-    /// Opens what [`Kek::wrap`] made for this key.
+    /// Unwraps the output of `Kek::wrap` for this key.
     ///
     /// # Errors
-    /// [`WrapError`].
+    /// `WrapError` if the input is malformed, modified or wrapped to another key.
     pub fn unwrap(&self, wrapped_hex: &str) -> Result<Kek, WrapError> {
         let mut wrapped = decode::<WRAPPED_LEN>("wrapped key", wrapped_hex)?;
         let (ephemeral, rest) = wrapped.split_at_mut(PUBLIC_LEN);
@@ -88,10 +90,10 @@ impl WrapKey {
 }
 
 impl Kek {
-    /// Wraps this key to a joining server's [`WrapKey::public_hex`]; the answer is hex.
+    /// Wraps this key to a joining server's `WrapKey::public_hex` and returns the result as hex.
     ///
     /// # Errors
-    /// [`WrapError`].
+    /// `WrapError` if the public key is malformed or unusable.
     pub fn wrap(&self, peer_public_hex: &str) -> Result<String, WrapError> {
         let peer = decode::<PUBLIC_LEN>("wrap key", peer_public_hex)?;
         let random = SystemRandom::new();
@@ -113,7 +115,8 @@ impl Kek {
     }
 }
 
-/// The key of one wrapping: bound to both public keys, so that neither can be exchanged.
+/// Derives the key for one wrapping. It is bound to both public keys, so that neither can be
+/// substituted.
 fn derive(secret: &[u8], ephemeral: &[u8], peer: &[u8]) -> Result<LessSafeKey, WrapError> {
     let prk = Salt::new(HKDF_SHA256, &[]).extract(secret);
     let info = [LABEL, ephemeral, peer];

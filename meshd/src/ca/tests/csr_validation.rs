@@ -1,4 +1,4 @@
-//! Certificate requests, honest and hostile: a request gives a proven key or nothing.
+//! Tests with valid and hostile certificate requests. A request yields a proven key or nothing.
 
 use proptest::prelude::*;
 use rcgen::{
@@ -17,14 +17,14 @@ fn generate(algorithm: &'static SignatureAlgorithm) -> KeyPair {
     KeyPair::generate_for(algorithm).unwrap()
 }
 
-/// A request for `key` that asks for what `ask` puts in.
+/// Creates a request for `key` with the parameters that `ask` sets.
 fn request(key: &KeyPair, ask: impl FnOnce(&mut CertificateParams)) -> CertificateSigningRequest {
     let mut params = CertificateParams::default();
     ask(&mut params);
     params.serialize_request(key).unwrap()
 }
 
-/// `der` as PEM.
+/// Encodes `der` as a PEM certificate request.
 fn pem(der: &[u8]) -> String {
     let as_cert = pem::certificates([&mesh_core::trust::CertDer(der.to_vec())]);
     as_cert.replace("CERTIFICATE", "CERTIFICATE REQUEST")
@@ -35,7 +35,7 @@ fn der(pem: &str) -> Vec<u8> {
 }
 
 #[test]
-fn each_certified_kind_of_key_is_taken_as_it_is() {
+fn supported_key_types_are_accepted() {
     let kinds =
         [&rcgen::PKCS_ECDSA_P256_SHA256, &rcgen::PKCS_ECDSA_P384_SHA384, &rcgen::PKCS_ED25519];
     let mesh = Mesh::new();
@@ -53,7 +53,7 @@ fn each_certified_kind_of_key_is_taken_as_it_is() {
 }
 
 #[test]
-fn what_a_request_asks_for_is_not_given() {
+fn requested_names_and_extensions_are_ignored() {
     let mesh = Mesh::new();
     let pair = generate(&rcgen::PKCS_ECDSA_P256_SHA256);
     let greedy = request(&pair, |ask| {
@@ -96,7 +96,7 @@ fn other_kinds_of_key_and_signature_are_refused() {
 }
 
 #[test]
-fn someone_elses_key_is_refused() {
+fn request_without_proof_of_possession_is_rejected() {
     let (mine, victim) =
         (generate(&rcgen::PKCS_ECDSA_P256_SHA256), generate(&rcgen::PKCS_ECDSA_P256_SHA256));
     let mut forged = request(&mine, |_| {}).der().to_vec();
@@ -105,9 +105,10 @@ fn someone_elses_key_is_refused() {
     assert_eq!(CsrKey::from_pem(&pem(&forged)), Err(CsrError::Proof));
 }
 
-/// The wrapping around what is signed may vary in encodings that parsers let pass; the key never.
+/// Parsers may accept variant encodings of the envelope around the signed data, but the key must
+/// never change.
 #[test]
-fn no_changed_bit_gives_another_key_and_no_cut_passes() {
+fn bit_flips_and_truncation_never_yield_another_key() {
     let good = der(&mesh_net::csr::generate().unwrap().1);
     let key = CsrKey::from_pem(&pem(&good)).unwrap();
     let (_, parsed) = X509CertificationRequest::from_der(&good).unwrap();
@@ -132,7 +133,7 @@ fn no_changed_bit_gives_another_key_and_no_cut_passes() {
 }
 
 #[test]
-fn what_is_not_one_request_in_pem_is_refused() {
+fn input_must_be_exactly_one_pem_request() {
     let good = mesh_net::csr::generate().unwrap().1;
     let cert = pem::certificates([&Mesh::new().ca.root]);
     let cases = [
@@ -154,13 +155,13 @@ fn what_is_not_one_request_in_pem_is_refused() {
 
 proptest! {
     #[test]
-    fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
+    fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
         prop_assert!(CsrKey::from_pem(&pem(&bytes)).is_err());
         let _ = CsrKey::from_pem(&String::from_utf8_lossy(&bytes));
     }
 
     #[test]
-    fn no_mangled_request_panics(at in 0_usize..4000, with in any::<[u8; 3]>()) {
+    fn corrupted_request_does_not_panic(at in 0_usize..4000, with in any::<[u8; 3]>()) {
         let mut bytes = der(include_str!("requests/explicit.pem"));
         let at = at % (bytes.len() - 3);
         bytes[at..at + 3].copy_from_slice(&with);

@@ -1,4 +1,4 @@
-//! Leaves of this CA through the mesh's own verifier, in real handshakes held in memory.
+//! Tests this CA's leaf certificates against the mesh's own verifier, in real in-memory handshakes.
 
 use std::sync::Arc;
 
@@ -11,7 +11,8 @@ use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection};
 
 use super::*;
 
-/// The leaf's identity as a source for handshakes, its root shown too if `with_root`.
+/// Returns a new certificate for `id` as an SVID source. The chain includes the root if `with_root`
+/// is set.
 fn source(mesh: &Mesh, id: &SpiffeId, with_root: bool) -> Arc<SvidSource> {
     let (leaf, pkcs8) = mesh.leaf(id);
     let pem = if with_root { mesh.issuer.pem_with_root(&leaf) } else { leaf.pem() };
@@ -31,7 +32,7 @@ fn server(mesh: &Mesh, id: &SpiffeId, auth: ClientAuth) -> Arc<ServerConfig> {
     server_config(Resolver::One(source(mesh, id, true)), trust, auth, &[]).unwrap()
 }
 
-/// Runs a handshake to its end, or to the first error of either side.
+/// Runs a handshake to completion, or to the first error on either side.
 pub(super) fn shake(
     client: Arc<ClientConfig>, server: Arc<ServerConfig>,
 ) -> Result<(ClientConnection, ServerConnection), rustls::Error> {
@@ -41,7 +42,7 @@ pub(super) fn shake(
         let mut wire = Vec::new();
         client.write_tls(&mut wire).unwrap();
         let mut rest = wire.as_slice();
-        // a chain may be longer than what one read takes
+        // A chain may be longer than one read accepts.
         while !rest.is_empty() {
             server.read_tls(&mut rest).unwrap();
             server.process_new_packets()?;

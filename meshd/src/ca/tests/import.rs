@@ -1,4 +1,4 @@
-//! Anchors that somebody else signs: CAs of other makes, and certificates that will not do.
+//! Tests for externally signed roots: CAs with different key types, and unsuitable certificates.
 
 use mesh_core::command::CommandKind;
 use mesh_core::trust::CertDer;
@@ -14,7 +14,7 @@ use super::*;
 
 type Corporate = CertifiedIssuer<'static, KeyPair>;
 
-/// A CA of its own.
+/// Creates an independent, self-signed CA.
 fn corporate(name: &str, key: KeyPair) -> Corporate {
     CertifiedIssuer::self_signed(ca_of(name), key).unwrap()
 }
@@ -36,7 +36,7 @@ fn rsa() -> KeyPair {
     KeyPair::generate_rsa_for(&rcgen::PKCS_RSA_SHA256, RsaKeySize::_2048).unwrap()
 }
 
-/// The mesh with a request, and that request.
+/// Returns a mesh with a pending root request, and that request.
 fn requested() -> (Life, CertificateSigningRequestParams) {
     let mut life = Life::new();
     let request = Stage::new(&life.state, &life.mesh.kek, life.at).unwrap().request().unwrap();
@@ -45,7 +45,7 @@ fn requested() -> (Life, CertificateSigningRequestParams) {
     (life, csr)
 }
 
-/// What `by` makes of the request, after `change` had its way with it.
+/// Signs the request with `by`, after applying `change` to the parameters.
 fn sign(
     csr: &CertificateSigningRequestParams, by: &Corporate,
     change: impl FnOnce(&mut CertificateParams),
@@ -66,7 +66,7 @@ fn import(life: &Life, pem: &str) -> Result<mesh_core::command::StageCa1, StageE
 }
 
 #[test]
-fn an_anchor_of_any_ca_is_taken_and_that_ca_is_not() {
+fn root_signed_by_any_ca_is_trusted_but_its_signer_is_not() {
     let root = corporate("Old Root", rsa());
     let below = CertifiedIssuer::signed_by(ca_of("Issuing"), ec(&rcgen::PKCS_ED25519), &root);
     let issuers: [(&str, Corporate); 4] = [
@@ -87,7 +87,7 @@ fn an_anchor_of_any_ca_is_taken_and_that_ca_is_not() {
         assert_eq!(parsed.public_key().raw, csr.public_key.subject_public_key_info(), "{name}");
         let theirs = CertDer(issuer.der().to_vec());
         assert!(!life.state.bundle().unwrap().roots.contains(&theirs), "{name}");
-        // hosts that know the new anchor, and those that know the old one only
+        // Verify on hosts that know the new root, and on hosts that only know the old one.
         let host = life.host(&life.mesh.node("web-7"), now());
         let old = mesh_net::tls::TrustStore::new(&life.mesh.bundle()).unwrap();
         for trust in [&*life.trust(), &*old] {
@@ -97,9 +97,9 @@ fn an_anchor_of_any_ca_is_taken_and_that_ca_is_not() {
     }
 }
 
-/// Somebody else whom the same corporate CA certifies is nobody to the mesh.
+/// The mesh does not trust anything else that the same corporate CA certifies.
 #[test]
-fn what_else_the_corporate_ca_signs_is_worth_nothing() {
+fn other_certificates_of_the_corporate_ca_are_not_trusted() {
     let root = corporate("Corporate Root", ec(&rcgen::PKCS_ECDSA_P256_SHA256));
     let (mut life, csr) = requested();
     let stage = import(&life, &(sign(&csr, &root, |_| {}) + &root.pem())).unwrap();
@@ -107,7 +107,7 @@ fn what_else_the_corporate_ca_signs_is_worth_nothing() {
     life.activate();
     let impostor = mesh_net::testing::TestCa::new("td.mesh.internal");
     let leaf = impostor.svid(&life.mesh.node("web-7"));
-    // the impostor's own root, certified by the corporate root for the asking
+    // The impostor has its own root certified by the corporate root.
     let by_corporate = {
         let mut params = ca_of("mesh root");
         params.distinguished_name = rcgen::DistinguishedName::new();
@@ -122,14 +122,14 @@ fn what_else_the_corporate_ca_signs_is_worth_nothing() {
     chain.extend([by_corporate.der().clone(), root.der().clone()]);
     let refused = life.trust().verify(&chain, now()).unwrap_err();
     assert!(matches!(refused, TlsError::Chain { .. }), "{refused}");
-    // such a chain does hold where the corporate root is an anchor
+    // Control: the same chain does verify if the corporate root is trusted.
     let roots = vec![CertDer(root.der().to_vec())];
     let bundle = Bundle { roots, ..life.mesh.bundle() };
     mesh_net::tls::TrustStore::new(&bundle).unwrap().verify(&chain, now()).unwrap();
 }
 
 #[test]
-fn certificates_that_will_not_do_are_refused_with_what_would() {
+fn unsuitable_certificates_are_rejected_with_the_requirement() {
     type Change = fn(&mut CertificateParams);
     let cases: [(&str, Change, &str); 12] = [
         ("no CA", |p| p.is_ca = IsCa::ExplicitNoCa, "is no CA's, expected CA:TRUE"),
@@ -193,7 +193,7 @@ fn certificates_that_will_not_do_are_refused_with_what_would() {
 }
 
 #[test]
-fn only_the_certificate_of_the_request_is_looked_for() {
+fn only_the_certificate_of_the_request_is_used() {
     let root = corporate("Corporate Root", ec(&rcgen::PKCS_ECDSA_P256_SHA256));
     let (life, csr) = requested();
     let (_, another) = requested();

@@ -1,4 +1,4 @@
-//! Opening the CA: only with its key-encryption key, only with its own keys.
+//! Tests that the CA opens only with its key-encryption key and its own keys.
 
 use mesh_core::identity::CaRole;
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::ca::seal::{self, KeyName, SealError};
 
 #[test]
-fn another_kek_opens_nothing_and_says_what_to_do() {
+fn wrong_kek_fails_and_names_the_fix() {
     let mesh = Mesh::new();
     let other = Kek::generate().unwrap();
     let error = Issuer::open(&mesh.trust_domain, &mesh.ca, &other).unwrap_err();
@@ -15,7 +15,7 @@ fn another_kek_opens_nothing_and_says_what_to_do() {
 }
 
 #[test]
-fn keys_do_not_pass_for_one_another() {
+fn sealed_keys_cannot_be_swapped() {
     let mesh = Mesh::new();
     let mut swapped = mesh.ca.clone();
     let node = mesh.ca.intermediates[&CaRole::Node].key.clone();
@@ -43,7 +43,7 @@ fn a_key_must_belong_to_its_certificate() {
 }
 
 #[test]
-fn a_ca_that_is_not_whole_is_refused() {
+fn incomplete_ca_is_rejected() {
     let mesh = Mesh::new();
     let mut ca = mesh.ca.clone();
     ca.intermediates.remove(&CaRole::Node);
@@ -64,7 +64,7 @@ fn a_joined_server_opens_the_ca_with_the_wrapped_kek() {
     issuer.issue(&mesh.node("web-7"), &key(), HOUR, now()).unwrap();
 }
 
-/// The root's key opens too, although issuing never needs it: rotation will.
+/// The root key can be unsealed too. Issuing never needs it, but rotation does.
 #[test]
 fn the_root_key_is_sealed_as_the_root() {
     let mesh = Mesh::new();
@@ -74,7 +74,7 @@ fn the_root_key_is_sealed_as_the_root() {
 }
 
 #[test]
-fn no_key_is_readable_in_what_is_kept_or_printed() {
+fn keys_do_not_appear_in_stored_or_printed_data() {
     let mesh = Mesh::new();
     let shown = format!("{:?} {:?} {}", mesh.issuer, mesh.ca, serde_json::json!(mesh.ca));
     let kept: Vec<u8> = {
@@ -86,7 +86,8 @@ fn no_key_is_readable_in_what_is_kept_or_printed() {
         let sealed = role.map_or(&mesh.ca.root_key, |role| &mesh.ca.intermediates[&role].key);
         seal::open(&mesh.kek, &name, sealed).unwrap()
     });
-    // The secret scalar stands at byte 36 of PKCS#8 of P-256; any 16 bytes of it will do.
+    // The secret scalar starts at byte 36 of a P-256 PKCS#8 document. Any 16 bytes of it are
+    // enough.
     for key in keys {
         let secret = &key[36..52];
         assert!(!kept.windows(secret.len()).any(|part| part == secret));

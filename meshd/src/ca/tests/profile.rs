@@ -1,4 +1,4 @@
-//! Every field of every certificate, as another parser reads it.
+//! Checks every field of every certificate with an independent parser.
 
 use mesh_core::identity::{CaRole, SpiffeId};
 use mesh_core::trust::CertDer;
@@ -12,7 +12,7 @@ pub(super) fn parse(cert: &CertDer) -> X509Certificate<'_> {
     cert
 }
 
-/// Every alternative name of `cert`, and whether the extension is critical.
+/// Returns the subject alternative names of `cert`, and whether the extension is critical.
 fn names<'a>(cert: &'a X509Certificate<'_>) -> (Vec<&'a str>, bool) {
     let names = cert.subject_alternative_name().unwrap().unwrap();
     let uri = |name: &'a GeneralName<'_>| match name {
@@ -50,14 +50,15 @@ pub(super) fn check_ca(cert: &X509Certificate<'_>, uri: &str, path_len: u32) {
     assert_serial(cert);
 }
 
-/// At most 20 octets, positive (RFC 5280 §4.1.2.2), and too many to be small by chance.
+/// Asserts that the serial is positive, at most 20 octets (RFC 5280 §4.1.2.2), and long enough to
+/// be random.
 fn assert_serial(cert: &X509Certificate<'_>) {
     let raw = cert.raw_serial();
     assert!((12..=20).contains(&raw.len()), "{}", raw.len());
     assert!(raw[0] & 0x80 == 0, "negative");
 }
 
-/// Life in days, the backdating aside.
+/// Returns the lifetime in days, excluding the backdating.
 fn days(cert: &X509Certificate<'_>, made: UnixMillis) -> i64 {
     let made = i64::try_from(made.0 / 1000).unwrap();
     assert_eq!(made - cert.validity().not_before.timestamp(), 300);
@@ -65,7 +66,7 @@ fn days(cert: &X509Certificate<'_>, made: UnixMillis) -> i64 {
 }
 
 #[test]
-fn the_root_signs_itself_and_only_intermediates() {
+fn root_is_self_signed_and_signs_only_intermediates() {
     let made = now();
     let mesh = Mesh::at("td.mesh.internal", made);
     let root = parse(&mesh.ca.root);
@@ -80,7 +81,7 @@ fn the_root_signs_itself_and_only_intermediates() {
 }
 
 #[test]
-fn an_intermediate_says_its_role_and_signs_only_leaves() {
+fn intermediate_names_its_role_and_signs_only_leaves() {
     let made = now();
     let mesh = Mesh::at("td.mesh.internal", made);
     let root = parse(&mesh.ca.root);
@@ -111,7 +112,7 @@ fn no_two_authorities_share_a_subject_or_a_serial() {
 }
 
 #[test]
-fn a_leaf_keeps_the_profile() {
+fn leaf_matches_the_svid_profile() {
     let mesh = Mesh::new();
     let issued = now();
     let alice = SpiffeId::operator(&mesh.trust_domain, &"alice".parse().unwrap());
@@ -155,7 +156,7 @@ fn a_leaf_keeps_the_profile() {
 }
 
 #[test]
-fn no_leaf_outlasts_or_precedes_its_intermediate() {
+fn leaf_validity_stays_within_its_intermediate() {
     let made = UnixMillis(1_800_000_000_123);
     let mesh = Mesh::at("td", made);
     let id = mesh.service("orders");

@@ -1,4 +1,4 @@
-//! Rotations with real keys: who believes whom before, during and after.
+//! Rotation tests with real keys: who trusts whom before, during and after a rotation.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use super::handshake::shake;
 use super::*;
 use crate::credentials::former_roots;
 
-/// A mesh whose CA goes through its life.
+/// A mesh whose CA can be taken through rotations.
 pub(super) struct Life {
     pub(super) mesh: Mesh,
     pub(super) state: MeshState,
@@ -25,7 +25,7 @@ pub(super) struct Life {
     pub(super) at: UnixMillis,
 }
 
-/// A node or server with its certificate, and what it trusts.
+/// A node or server with its certificate and its trust store.
 pub(super) struct Host {
     pub(super) source: Arc<SvidSource>,
     trust: Arc<TrustStore>,
@@ -33,7 +33,7 @@ pub(super) struct Host {
 
 impl Life {
     pub(super) fn new() -> Self {
-        // long enough ago for leaves of then to have ended
+        // Start far enough in the past that leaves issued then have expired.
         let at = UnixMillis(now().0 - 10 * DAY_MS);
         let mesh = Mesh::at("td.mesh.internal", at);
         let of = MeshOf {
@@ -63,7 +63,7 @@ impl Life {
         outcome.revision().unwrap();
     }
 
-    /// Takes the holder of `host`'s key in as a server.
+    /// Records `host`'s key as that of an enrolled server.
     fn enrol(&mut self, name: &str, host: &Host) {
         let record = ServerRecord {
             name: name.parse().unwrap(),
@@ -110,7 +110,7 @@ impl Life {
         trust
     }
 
-    /// Who `id` is, with a leaf issued at `at` that lives for a day.
+    /// Returns a host with identity `id` and a one-day leaf issued at `at`.
     pub(super) fn host(&self, id: &SpiffeId, at: UnixMillis) -> Host {
         let (key, csr) = mesh_net::csr::generate().unwrap();
         let (csr, issuer) = (CsrKey::from_pem(&csr).unwrap(), self.issuer());
@@ -124,7 +124,8 @@ impl Life {
     }
 }
 
-/// Whether `caller` and `callee`, an API, believe each other; and whether the caller may only renew.
+/// Runs a handshake from `caller` to the API of `callee`. On success, returns whether the caller
+/// may only renew.
 fn call(caller: &Host, callee: &Host) -> Result<bool, rustls::Error> {
     let from = (Some(caller.source.clone()), caller.trust.clone());
     let from = client_config(from.0, from.1, Expected::AnyServer, &[]).unwrap();
@@ -140,13 +141,13 @@ fn verifies(trust: &TrustStore, host: &Host) -> bool {
 }
 
 #[test]
-fn everybody_believes_everybody_through_a_rotation() {
+fn all_hosts_trust_each_other_throughout_a_rotation() {
     let mut life = Life::new();
     let ctl = life.mesh.server("ctl-1");
     let node = |name: &str| life.mesh.node(name);
     let (web, late) = (node("web-7"), node("late-1"));
     let mut hosts = vec![life.host(&ctl, now()), life.host(&web, now())];
-    // one that is told of nothing while the rotation lasts, and holds a leaf of before
+    // This host receives no updates during the rotation and holds a leaf from before it.
     let cut_off = life.host(&late, now());
     let all_believe = |hosts: &[Host], when: &str| {
         for (one, host) in hosts.iter().chain([&cut_off]).enumerate() {
@@ -175,14 +176,14 @@ fn everybody_believes_everybody_through_a_rotation() {
 }
 
 #[test]
-fn a_host_that_was_off_all_the_while_renews_and_nothing_else() {
+fn host_offline_during_rotations_can_only_renew() {
     let mut life = Life::new();
     let (ctl, web) = (life.mesh.server("ctl-1"), life.mesh.node("web-7"));
     let off = life.host(&web, UnixMillis(now().0 - 5 * DAY_MS));
     let unexpired = life.host(&web, now());
     let (service, rogue) = (life.mesh.service("web"), life.mesh.server("ctl-9"));
     let others = [life.host(&service, now()), life.host(&rogue, now())];
-    // off during two rotations
+    // The host is offline during two rotations.
     life.rotate();
     life.rotate();
     let server = life.host(&ctl, now());
@@ -201,7 +202,7 @@ fn a_host_that_was_off_all_the_while_renews_and_nothing_else() {
     assert_eq!(call(&later, &server), Ok(false));
 }
 
-/// Whether `caller` and `callee`, two servers, believe each other on the Raft port.
+/// Runs a handshake between two servers on the Raft port.
 fn meet(caller: &Host, callee: &Host) -> Result<(), rustls::Error> {
     let expected = Expected::Id(callee.source.current().id.clone());
     let from = client_config(Some(caller.source.clone()), caller.trust.clone(), expected, &[]);
@@ -211,10 +212,10 @@ fn meet(caller: &Host, callee: &Host) -> Result<(), rustls::Error> {
 }
 
 #[test]
-fn a_server_that_was_off_all_the_while_is_known_by_its_key() {
+fn server_offline_during_rotations_is_recognized_by_key() {
     let mut life = Life::new();
     let (one, two) = (life.mesh.server("ctl-1"), life.mesh.server("ctl-2"));
-    // it has the CA of then, and renews itself by that when it starts
+    // The server still has the old CA, and renews its own certificate with it at startup.
     let off = life.host(&two, now());
     life.enrol("ctl-2", &off);
     let stranger = life.host(&two, now());
@@ -229,7 +230,7 @@ fn a_server_that_was_off_all_the_while_is_known_by_its_key() {
 }
 
 #[test]
-fn what_a_compromised_ca_signed_is_worth_nothing_but_to_those_on_record() {
+fn compromised_ca_certificates_work_only_for_recorded_keys() {
     let mut life = Life::new();
     let (one, two) = (life.mesh.server("ctl-1"), life.mesh.server("ctl-2"));
     let (web, node) = (life.mesh.service("web"), life.mesh.node("web-7"));
@@ -256,7 +257,7 @@ fn what_a_compromised_ca_signed_is_worth_nothing_but_to_those_on_record() {
 }
 
 #[test]
-fn issuers_that_sign_no_more_can_be_denied_before_their_anchor_is_retired() {
+fn retired_issuers_can_be_revoked_before_their_root() {
     let mut life = Life::new();
     let (one, two) = (life.mesh.server("ctl-1"), life.mesh.server("ctl-2"));
     let (web, node) = (life.mesh.service("web"), life.mesh.node("web-7"));
@@ -281,7 +282,7 @@ fn issuers_that_sign_no_more_can_be_denied_before_their_anchor_is_retired() {
 }
 
 #[test]
-fn a_token_of_before_still_names_the_mesh() {
+fn token_pin_from_before_rotation_still_works() {
     let mut life = Life::new();
     let pin = mesh_net::hash::sha256(&life.issuer().root().0);
     life.rotate();
@@ -315,7 +316,7 @@ fn new_intermediates_are_below_the_same_root() {
 }
 
 #[test]
-fn no_two_leaves_have_one_serial() {
+fn leaf_serials_are_unique() {
     let life = Life::new();
     let (issuer, id, key) = (life.issuer(), life.mesh.node("web-7"), key());
     let serial = |_| issuer.issue(&id, &key, HOUR, now()).unwrap().serial;
@@ -325,7 +326,7 @@ fn no_two_leaves_have_one_serial() {
 }
 
 #[test]
-fn a_cross_certificate_is_a_ca_of_the_new_key_and_nothing_more() {
+fn cross_certificate_only_certifies_the_new_root_key() {
     let mut life = Life::new();
     let before: CertDer = life.issuer().root().clone();
     life.stage(|stage| stage.root());
@@ -343,7 +344,7 @@ fn a_cross_certificate_is_a_ca_of_the_new_key_and_nothing_more() {
 }
 
 #[test]
-fn what_is_staged_opens_with_the_kek_alone() {
+fn staging_requires_the_right_kek() {
     let life = Life::new();
     let other = Kek::generate().unwrap();
     let error = Stage::new(&life.state, &other, now()).unwrap().root().unwrap_err();

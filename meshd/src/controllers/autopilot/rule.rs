@@ -1,92 +1,95 @@
-//! [`step`]: what is to change about who takes part. Pure: time comes in.
+//! Decides the next membership change. The logic is pure and takes the time as an argument.
 //!
-//! It never makes a cluster smaller than what answers can carry: a change is made only while a
-//! majority answers, and only if a majority of those who are left would.
+//! Autopilot never endangers the quorum: it makes a change only while a majority responds, and only
+//! if a majority of the remaining voters would respond too.
 
 use std::collections::BTreeMap;
 
 use mesh_core::name::ServerName;
 use mesh_raft::majority::{Count, Vote};
 
-/// A server that answered nothing for so long is not well: many heartbeats, also of `wan`.
+/// A server that has not responded for this long is unhealthy. This spans many heartbeats, even
+/// with `wan`.
 pub(crate) const SILENT_MS_MAX: u64 = 5_000;
-/// Who counts for a change answered within this: some heartbeats, also of `wan`.
+/// A server only counts towards the quorum for a change if it responded within this time. This
+/// spans a few heartbeats, even with `wan`.
 const FRESH_MS_MAX: u64 = 900;
-/// How many entries a server that keeps up may lack.
+/// The number of log entries that a healthy server may lack.
 pub(super) const BEHIND_MAX: u64 = 250;
 
-/// What the leader goes by: its own settings.
+/// The autopilot settings. The leader uses its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Rules {
-    /// A server that was silent for so long is removed; without, none is.
+    /// A server that has been unreachable for this long is removed. `None` disables removal.
     pub(crate) dead_after_ms: Option<u64>,
-    /// A newcomer votes once it kept up for so long.
+    /// A new server becomes a voter after it has been healthy for this long.
     pub(crate) stable_after_ms: u64,
-    /// No dead server is removed that would leave fewer voters than these.
+    /// A dead server is not removed if that would leave fewer voters than this.
     pub(crate) voters_min: usize,
 }
 
-/// What part a server plays.
+/// A server's role in the Raft membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Part {
-    /// It votes.
+    /// A voting member.
     Voter,
-    /// It follows.
+    /// A non-voting member that replicates the log.
     Learner,
-    /// It is enrolled, and no member.
+    /// Enrolled, but not a member.
     Outside,
 }
 
-/// A server as the leader sees it now.
+/// The leader's current observation of one server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Seen {
-    /// Its Raft id.
+    /// The server's Raft ID.
     pub(crate) id: u64,
-    /// Its name.
+    /// The server's name.
     pub(crate) name: ServerName,
-    /// What part it plays.
+    /// The server's role in the membership.
     pub(crate) part: Part,
-    /// Whether the state knows the name under this id: one that was replaced, or forgotten, is a
+    /// Whether the state records this name with this ID. A server that was replaced or removed is a
     /// member without a record.
     pub(crate) on_record: bool,
-    /// How long ago it answered last; none if it never did since this server leads.
+    /// Milliseconds since the server last responded, or `None` if it has not responded since this
+    /// server became leader.
     pub(crate) heard_ms: Option<u64>,
-    /// How many entries it lacks.
+    /// The number of log entries that the server lacks.
     pub(crate) behind: u64,
-    /// Whether it speaks the feature level in force.
+    /// Whether the server supports the active feature level.
     pub(crate) speaks: bool,
 }
 
-/// How a server fares, and since when.
+/// A server's health and when it last changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Health {
-    /// Whether it answers and keeps up.
+    /// Whether the server responds and keeps up with the log.
     pub(crate) well: bool,
-    /// Since when that is so.
+    /// When `well` last changed.
     pub(crate) since_ms: u64,
-    /// When it answered last, or was seen first.
+    /// When the server last responded, or when it was first observed.
     pub(crate) heard_at_ms: u64,
 }
 
-/// What the leader remembers of the servers, by Raft id.
+/// The leader's health records of the servers, by Raft ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Memory(BTreeMap<u64, Health>);
 
-/// What is to change.
+/// A membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Change {
-    /// A member without a record is no member any more.
+    /// Remove a member that has no record in the state.
     Expel(u64),
-    /// A dead server is forgotten.
+    /// Remove a dead server.
     Remove(ServerName),
-    /// An enrolled server follows.
+    /// Add an enrolled server as a learner.
     Admit(ServerName),
-    /// A follower that kept up votes.
+    /// Promote a stable learner to voter.
     Promote(u64),
 }
 
 impl Memory {
-    /// How the server with this id fares.
+    /// Returns the health of the server with this ID.
     pub(crate) fn of(&self, id: u64) -> Option<Health> {
         self.0.get(&id).copied()
     }
@@ -98,7 +101,8 @@ impl Memory {
             let heard_at = one.heard_ms.map(|ago| now.saturating_sub(ago));
             let heard_at_ms = heard_at.max(known.map(|known| known.heard_at_ms)).unwrap_or(now);
             let silent = now.saturating_sub(heard_at_ms) > SILENT_MS_MAX;
-            // one that never answered is not well because it was seen first just now
+            // A server that has never responded is not healthy merely because it was only just
+            // discovered.
             let ever = one.heard_ms.is_some();
             let well = ever && !silent && one.behind <= BEHIND_MAX && one.speaks;
             let same = known.filter(|known| known.well == well);
@@ -108,12 +112,12 @@ impl Memory {
     }
 }
 
-/// Takes in what is seen at `now`, and gives the change to make, if there is one.
+/// Records the observations made at `now` and returns the change to make, if any.
 pub(crate) fn step(memory: &mut Memory, now: u64, seen: &[Seen], rules: &Rules) -> Option<Change> {
     memory.take_in(now, seen);
     let step = Step { memory, now, seen, rules };
     if !Count::of(&step.votes(), None).is_enough() {
-        // nothing could be written down
+        // Without a quorum, no change could be committed.
         return None;
     }
     step.expel().or_else(|| step.remove()).or_else(|| step.admit()).or_else(|| step.promote())
@@ -127,8 +131,8 @@ struct Step<'a> {
 }
 
 impl Step<'_> {
-    /// Whether it is well, and was so a moment ago: one that just fell silent must not be counted
-    /// on.
+    /// Returns whether the server is healthy and responded very recently. A server that has just
+    /// stopped responding must not be counted.
     fn answers(&self, id: u64) -> bool {
         self.memory.of(id).is_some_and(|health| {
             health.well && self.now.saturating_sub(health.heard_at_ms) <= FRESH_MS_MAX
@@ -140,7 +144,7 @@ impl Step<'_> {
         voters.map(|one| Vote { id: one.id, answers: self.answers(one.id) }).collect()
     }
 
-    /// A member that nobody has on record cannot come back by its id.
+    /// A member without a record can never return under its ID.
     fn expel(&self) -> Option<Change> {
         let strangers = self.seen.iter().filter(|one| !one.on_record && one.part != Part::Outside);
         strangers.map(|one| one.id).find(|id| self.can_do_without(*id)).map(Change::Expel)
@@ -167,8 +171,8 @@ impl Step<'_> {
         Count::of(&self.votes(), Some(id)).is_enough()
     }
 
-    /// At the second look: a server that is being removed leaves the membership first and the
-    /// state a moment later, and must not come back in between.
+    /// Admits a server only on its second observation. A server that is being removed leaves the
+    /// membership first and the state a moment later, and must not be re-admitted in between.
     fn admit(&self) -> Option<Change> {
         let waits = |one: &&Seen| {
             let health = self.memory.of(one.id);

@@ -1,4 +1,5 @@
-//! The loop around [`step`]: looks, changes, and tells the others what was seen.
+//! The autopilot loop: observes the servers, makes membership changes, and shares the observations
+//! with the other servers.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -25,66 +26,69 @@ use crate::metrics::Metrics;
 
 const EVERY: Duration = Duration::from_secs(1);
 const DIAL_MAX: Duration = Duration::from_secs(1);
-/// A change that takes longer is waited for no more: it ends by itself, or is made again.
+/// How long to wait for a membership change. A slower one either completes on its own or is made
+/// again.
 const CHANGE_MAX: Duration = Duration::from_secs(10);
-/// What a server is asked for at each look.
+/// The timeout of the RPCs in each round.
 const CALL_MAX: Duration = Duration::from_secs(1);
 
 /// Manages Raft membership while this server is the leader, and monitors the servers' health.
 pub(crate) struct Autopilot {
     pub(crate) node: Node,
-    /// What autopilot goes by while this server leads.
+    /// The autopilot settings, used while this server is the leader.
     pub(crate) rules: Rules,
-    /// The highest feature level it announces: what it speaks, or less by its settings.
+    /// The highest feature level that the server announces: the one it supports, or a lower
+    /// configured one.
     pub(crate) level: u32,
-    /// What it saw last, while this server leads. Ephemeral.
+    /// Autopilot's latest observations, while this server is the leader. Ephemeral.
     pub(crate) view: View,
     pub(crate) clock_skew: Arc<Off>,
     pub(crate) metrics: Metrics,
 }
 
-/// What the leader saw of the servers at its last look.
+/// The server health from the leader's last observation.
 #[derive(Default)]
 pub(crate) struct View(Mutex<BTreeMap<u64, ServerHealth>>);
 
-/// The call of the leader's view.
+/// The RPC that fetches the leader's view of server health.
 pub(crate) const HEALTH: &str = "health";
-/// The call of any server's newest hash.
+/// The RPC that fetches a server's latest state hash.
 pub(crate) const MARK: &str = "mark";
 
-/// The answer to [`HEALTH`], by Raft id.
+/// The response to `HEALTH`, by Raft ID.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Healths(BTreeMap<u64, ServerHealth>);
 
-/// The answer to [`MARK`]: a server's state, in short.
+/// The response to `MARK`: a digest of a server's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Mark {
-    /// The last entry applied.
+    /// The index of the last applied entry.
     pub(crate) index: u64,
-    /// The state's hash after it.
+    /// The state hash after that entry.
     pub(crate) hash: [u8; 32],
-    /// What its clock shows.
+    /// The server's wall-clock time.
     pub(crate) at: UnixMillis,
 }
 
-/// What a server told of itself.
+/// The result of probing one server.
 #[derive(Clone, Copy, Debug, Default)]
 struct Told {
-    /// Whether it has the leader's state; none while that cannot be compared.
+    /// Whether the server has the same state as the leader, or `None` if they cannot be compared.
     same_state: Option<bool>,
-    /// How far its clock is ahead of the leader's, in milliseconds.
+    /// How far the server's clock is ahead of the leader's, in milliseconds.
     ahead_ms: Option<i64>,
 }
 
-/// Keeps the servers in order while this one leads, and tells its feature level; until `stop`.
+/// Runs autopilot while this server is leader, and reports this server's feature level. Returns on
+/// `stop`.
 pub(crate) async fn run(autopilot: Arc<Autopilot>, mut stop: Stop) -> Result<(), Infallible> {
     let mut ticks = tokio::time::interval(EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut memory, began) = (Memory::default(), Instant::now());
     loop {
-        // Cancel safe; a change that is cut off ends by itself, or is made again.
+        // Cancel safe. An interrupted change either completes on its own or is made again.
         tokio::select! {
             () = stop.requested() => return Ok(()),
             _ = ticks.tick() => {}
@@ -102,7 +106,7 @@ pub(crate) async fn run(autopilot: Arc<Autopilot>, mut stop: Stop) -> Result<(),
 
 async fn turn(autopilot: &Autopilot, memory: &mut Memory, began: Instant) {
     if !autopilot.node.is_leader() {
-        // who leads next has its own memory
+        // The next leader builds its own health history.
         *memory = Memory::default();
         autopilot.view.own().clear();
         autopilot.metrics.parted.set(0);
@@ -126,8 +130,8 @@ async fn turn(autopilot: &Autopilot, memory: &mut Memory, began: Instant) {
     }
 }
 
-/// Ends a change that was cut off half-way, as by the end of the server that led: the next change
-/// would, but may not come for months.
+/// Completes a membership change that was interrupted halfway, for example by the loss of the
+/// leader. The next change would also complete it, but may not happen for months.
 async fn settle(autopilot: &Autopilot) {
     match timeout(CHANGE_MAX, autopilot.node.settle()).await {
         Ok(Ok(())) => tracing::info!("autopilot ended a change of who votes that was cut off"),
@@ -136,7 +140,7 @@ async fn settle(autopilot: &Autopilot) {
     }
 }
 
-/// The members, and who is enrolled and no member.
+/// Observes the members, and the servers that are enrolled but not members.
 async fn look(autopilot: &Autopilot) -> Vec<Seen> {
     let (state, members) = (autopilot.node.state(), autopilot.node.members());
     let last = members.iter().find(|one| one.id == autopilot.node.id()).and_then(|me| me.matched);
@@ -155,7 +159,7 @@ async fn look(autopilot: &Autopilot) -> Vec<Seen> {
             speaks: record.feature_level >= state.feature_level,
         }
     });
-    // all at once: one that is down must not hold up the others
+    // Dial concurrently, so that a server that is down does not delay the others.
     seen.extend(futures_util::future::join_all(dials).await);
     seen
 }
@@ -192,14 +196,16 @@ async fn make(autopilot: &Autopilot, change: &Change) -> Result<(), String> {
     }
 }
 
-/// Keeps what was seen for those who ask, with whether each has the leader's state.
+/// Stores the observations for the API and other servers, including whether each server has the
+/// leader's state.
 async fn show(autopilot: &Autopilot, memory: &Memory, now: u64, seen: &[Seen]) {
     let healths = seen.iter().filter_map(|one| Some((one, memory.of(one.id)?)));
     let healths = healths.map(async |(one, health)| {
         let Health { well, since_ms, heard_at_ms } = health;
         let asked = well && one.part != Part::Outside;
         let told = if asked { ask(autopilot, one).await } else { Told::default() };
-        // under load a server may name an entry in the middle of a batch of ours, which acquits none
+        // Under load, a server may report an index in the middle of one of our batches, which
+        // cannot be compared. That must not clear an earlier mismatch.
         let before = autopilot.view.own().get(&one.id).and_then(|health| health.same_state);
         let health = ServerHealth {
             well,
@@ -218,7 +224,7 @@ async fn show(autopilot: &Autopilot, memory: &Memory, now: u64, seen: &[Seen]) {
     for (id, off) in clock_skew::off(&ahead) {
         healths.entry(id).and_modify(|health| health.clock_off_ms = Some(off));
     }
-    // against nobody's but its own every clock is right
+    // A clock that was only compared with itself proves nothing, unless this is the only member.
     let alone = seen.iter().all(|one| one.id == autopilot.node.id() || one.part == Part::Outside);
     if alone || ahead.len() > 1 {
         learn_clock(
@@ -231,7 +237,7 @@ async fn show(autopilot: &Autopilot, memory: &Memory, now: u64, seen: &[Seen]) {
     *autopilot.view.own() = healths;
 }
 
-/// Asks a server for its state after some entry, and for the time.
+/// Fetches a server's state hash at some log index, and its time.
 async fn ask(autopilot: &Autopilot, one: &Seen) -> Told {
     if one.id == autopilot.node.id() {
         return Told { same_state: Some(true), ahead_ms: Some(0) };
@@ -248,7 +254,7 @@ async fn ask(autopilot: &Autopilot, one: &Seen) -> Told {
     Told { same_state, ahead_ms: Some(clock_skew::ahead(at, asked, answered)) }
 }
 
-/// Takes in how far this server's clock is off, if anybody knows.
+/// Records this server's clock skew, if it is known.
 fn learn_clock(autopilot: &Autopilot, off_ms: Option<i64>) {
     let Some(off_ms) = off_ms else { return };
     let before = autopilot.clock_skew.too_far();
@@ -263,7 +269,8 @@ fn learn_clock(autopilot: &Autopilot, off_ms: Option<i64>) {
     }
 }
 
-/// How the servers fare, by Raft id: by the leader's last look; nothing if it does not say.
+/// Returns server health by Raft ID, from the leader's last observation. Empty if the leader does
+/// not respond.
 pub(crate) async fn view(autopilot: &Autopilot) -> BTreeMap<u64, ServerHealth> {
     if autopilot.node.is_leader() {
         return autopilot.view.own().clone();
@@ -279,20 +286,20 @@ impl View {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What the leader answers to [`HEALTH`].
+    /// Encodes the leader's response to `HEALTH`.
     ///
     /// # Errors
-    /// For people.
+    /// A human-readable message if encoding fails.
     pub(crate) fn answer(&self) -> Result<Bytes, String> {
         let healths = Healths(self.own().clone());
         msgpack::to_vec(&healths).map(Bytes::from).map_err(|error| error.to_string())
     }
 }
 
-/// What any server answers to [`MARK`].
+/// Encodes this server's response to `MARK`.
 ///
 /// # Errors
-/// For people.
+/// A human-readable message if encoding fails.
 pub(crate) fn mark(node: &Node) -> Result<Bytes, String> {
     let in_force = node.in_force();
     let (index, hash, at) = (in_force.index, in_force.hash, node.now());

@@ -1,4 +1,4 @@
-//! What autopilot changes: by table, and in worlds drawn by seed.
+//! Tests for autopilot's decisions: table-driven cases and seeded simulations.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,12 +27,12 @@ fn silent(id: u64, part: Part, ms: u64) -> Seen {
     Seen { heard_ms: Some(ms), ..seen(id, part) }
 }
 
-/// One look after another, a second apart; the changes, each with the second it was made at.
+/// Runs one observation per second and returns each change with the second at which it was made.
 fn looks(all: &[Seen], seconds: u64) -> Vec<(u64, Change)> {
     let mut memory = Memory::default();
     let mut made = Vec::new();
     for second in 0..=seconds {
-        // who is silent stays so
+        // An unreachable server stays unreachable.
         let mut now: Vec<Seen> = all.to_vec();
         for one in &mut now {
             one.heard_ms = one.heard_ms.map(|ms| if ms == 0 { 0 } else { ms + second * 1000 });
@@ -44,7 +44,7 @@ fn looks(all: &[Seen], seconds: u64) -> Vec<(u64, Change)> {
 }
 
 #[test]
-fn who_is_admitted_promoted_expelled_and_removed() {
+fn servers_are_admitted_promoted_expelled_and_removed() {
     use Part::{Learner, Outside, Voter};
     let stranger = |id| Seen { on_record: false, ..voter(id) };
     let lost = |id| Seen { on_record: false, ..silent(id, Voter, 9_000) };
@@ -55,7 +55,7 @@ fn who_is_admitted_promoted_expelled_and_removed() {
     let dead = |id| silent(id, Voter, 100_000);
     let three = || vec![voter(1), voter(2), voter(3)];
     let with = |more: &[Seen]| [three(), more.to_vec()].concat();
-    // what is seen for 12 seconds; the first change, and when
+    // Each case has the observations for 12 seconds, and the first expected change with its time.
     type Case = (&'static str, Vec<Seen>, Option<(u64, Change)>);
     let cases: Vec<Case> = vec![
         ("all is well", three(), None),
@@ -110,7 +110,7 @@ fn who_is_admitted_promoted_expelled_and_removed() {
 }
 
 #[test]
-fn one_that_never_came_is_forgotten_in_time() {
+fn server_that_never_started_is_removed_eventually() {
     let never = Seen { heard_ms: None, ..seen(4, Part::Outside) };
     let all = [voter(1), voter(2), voter(3), never];
     let made = looks(&all, 61);
@@ -123,7 +123,7 @@ fn one_that_never_came_is_forgotten_in_time() {
 }
 
 #[test]
-fn who_flaps_never_votes() {
+fn flapping_server_is_never_promoted() {
     let mut memory = Memory::default();
     for second in 0..300 {
         let newcomer = match second % 16 {
@@ -148,18 +148,18 @@ impl Draw {
     }
 }
 
-/// Servers that come, go, lose their disks and come back, and the membership that autopilot makes
-/// of them. Names are those of hosts; an id is one life of a disk.
+/// A simulation of servers that join, fail, lose their disks and return, with the membership that
+/// autopilot maintains. A name identifies a host, and an ID identifies one disk's lifetime.
 struct World {
     draw: Draw,
     now: u64,
-    /// By host: the id on record, and whether it is up.
+    /// By host: the recorded ID, and whether the host is up.
     hosts: BTreeMap<u64, (u64, bool)>,
     last_id: u64,
-    /// By id: the host, whether it votes, and when it answered last.
+    /// By ID: the host, whether it votes, and when it last responded.
     members: BTreeMap<u64, (u64, bool, Option<u64>)>,
     memory: Memory,
-    /// How often it was admitted, promoted, expelled and removed.
+    /// The number of admissions, promotions, expulsions and removals.
     made: [usize; 4],
 }
 
@@ -183,7 +183,7 @@ impl World {
         voters.iter().filter(|id| self.up(**id)).count() >= majority(voters.len())
     }
 
-    /// Something happens to a host; never so that the majority is lost for good.
+    /// Applies a random event to a host, never one that loses the quorum permanently.
     fn fault(&mut self) {
         let host = 1 + self.draw.below(6);
         match self.draw.below(8) {
@@ -197,7 +197,7 @@ impl World {
                     *up = true;
                 }
             }
-            // enrolled, or enrolled anew after its disk was lost
+            // The host enrolls, or re-enrolls after losing its disk.
             5 if !self.hosts.get(&host).is_some_and(|(_, up)| *up) && self.has_majority() => {
                 let voters = self.voters();
                 let old = self.hosts.get(&host).map(|(id, _)| *id);
@@ -208,7 +208,7 @@ impl World {
                     self.hosts.insert(host, (self.last_id, true));
                 }
             }
-            // another leads
+            // Leadership changes.
             6 => self.memory = Memory::default(),
             _ => {}
         }
@@ -305,10 +305,10 @@ impl World {
     }
 }
 
-/// Whatever happens, no change costs the majority; and when all is quiet again, whoever is up
-/// votes, and nobody is a member whose disk is lost.
+/// No change ever loses the quorum. Once the faults stop, every running server is a voter and no
+/// server with a lost disk is a member.
 #[test]
-fn no_change_costs_the_majority_and_peace_makes_it_whole() {
+fn changes_keep_quorum_and_membership_converges() {
     let mut made = [0; 4];
     for seed in 0..500 {
         let mut world = World::new(seed);

@@ -18,7 +18,7 @@ fn woken(streams: &[Subscription]) -> Vec<usize> {
 }
 
 #[tokio::test]
-async fn a_change_wakes_whom_it_concerns_and_nobody_else() {
+async fn change_wakes_only_affected_streams() {
     let all = Subscribers::default();
     let streams = [&["web", "orders"][..], &["orders"], &[]].map(|services| {
         let stream = all.enter(Revision::ZERO);
@@ -43,9 +43,9 @@ async fn a_change_wakes_whom_it_concerns_and_nobody_else() {
     assert!(all.is_empty() && all.lock().by_service.is_empty(), "nothing stays of them");
 }
 
-/// Such an agent is sent nothing, not even what it lacks, until the server is as far.
+/// Such an agent is sent nothing, not even missing resources, until the server catches up.
 #[tokio::test]
-async fn an_agent_that_is_ahead_is_woken_by_any_change() {
+async fn agent_ahead_of_server_is_woken_by_any_change() {
     let (all, nobodys) = (Subscribers::default(), Touched::Services(names(&[])));
     let streams = [all.enter(at(7))];
     streams[0].looked(at(5), at(1));
@@ -64,7 +64,7 @@ async fn an_agent_that_is_ahead_is_woken_by_any_change() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_others_hear_of_it_in_turn() {
+async fn unaffected_streams_are_reminded_round_robin() {
     let all = Subscribers::default();
     let streams = [(); 5].map(|()| all.enter(at(1)));
     let later = Instant::now() + EMPTY_EVERY;
@@ -75,7 +75,7 @@ async fn the_others_hear_of_it_in_turn() {
     all.remind(9, Instant::now());
     assert!(woken(&streams).is_empty(), "all heard of something a moment ago");
     streams[1].sent(at(2), Instant::now());
-    // none of the others gets to send: that keeps nobody from his turn
+    // Streams that fail to send must not starve the others.
     for want in [[0, 2], [3, 4], [0, 2]] {
         all.remind(2, later);
         assert_eq!(woken(&streams), want);
@@ -83,7 +83,7 @@ async fn the_others_hear_of_it_in_turn() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_change_is_known_once_all_whom_it_concerns_have_it() {
+async fn revision_is_applied_once_all_affected_agents_ack() {
     let all = Subscribers::default();
     let know = async |index| {
         tokio::time::sleep(KNOW_LOOK).await;

@@ -12,7 +12,7 @@ fn node(name: &str) -> NodeName {
     name.parse().unwrap()
 }
 
-/// The number of the question that the agent gets next.
+/// Returns the ID of the next query that the agent receives.
 async fn asked(line: &mut Line) -> u64 {
     match line.next().await {
         ToAgent::Ask(ask) => ask.id,
@@ -34,7 +34,7 @@ fn calls(count: usize, left_out: u64) -> Part {
 }
 
 #[tokio::test]
-async fn the_newest_process_is_asked_and_answers_for_itself_only() {
+async fn newest_process_is_queried_and_only_its_parts_count() {
     let desk = Arc::<Desk>::default();
     assert!(desk.ask(&node("a"), &Question::Proxy, TIME).unwrap().is_none());
     let mut newest = desk.open(&node("a"), 7);
@@ -59,7 +59,7 @@ async fn the_newest_process_is_asked_and_answers_for_itself_only() {
 }
 
 #[tokio::test]
-async fn who_waits_no_more_is_forgotten_and_so_is_a_stream() {
+async fn dropped_queries_and_streams_are_removed() {
     let desk = Arc::<Desk>::default();
     let mut line = desk.open(&node("a"), 1);
     let answer = desk.ask(&node("a"), &Question::Report, TIME).unwrap().unwrap();
@@ -75,7 +75,7 @@ async fn who_waits_no_more_is_forgotten_and_so_is_a_stream() {
 }
 
 #[tokio::test]
-async fn an_agent_never_waits_for_who_reads_slowly() {
+async fn slow_caller_never_blocks_the_agent() {
     let desk = Arc::<Desk>::default();
     let mut line = desk.open(&node("a"), 1);
     let mut answer = desk.ask(&node("a"), &Question::Proxy, TIME).unwrap().unwrap();
@@ -91,7 +91,7 @@ async fn an_agent_never_waits_for_who_reads_slowly() {
 }
 
 #[test]
-fn questions_are_bounded_for_each_agent_and_each_who_asks() {
+fn queries_are_limited_per_agent_and_per_caller() {
     let desk = Arc::<Desk>::default();
     let line = desk.open(&node("a"), 1);
     let ask = || desk.ask(&node("a"), &Question::Proxy, TIME);

@@ -1,5 +1,6 @@
-//! A caller's bytes, cut anywhere, through the strict server and admission: every request that is
-//! let through is one by the second reading too, with the same body; and what is plain passes.
+//! Feeds arbitrarily split client bytes through the strict HTTP/1.1 server and request
+//! normalization. The reference parser must find every accepted request with the same body, and
+//! unambiguous requests must be accepted.
 #![no_main]
 
 use libfuzzer_sys::{Corpus, fuzz_target};
@@ -9,7 +10,7 @@ use mesh_fuzz::server::{App, Seen, WAITS, Wire, run};
 use mesh_fuzz::{host, http1 as second, path};
 use tokio_util::sync::CancellationToken;
 
-// the first byte says where the rest is cut
+// The first byte sets the read size for the rest.
 fuzz_target!(|data: &[u8]| -> Corpus {
     let Some((cut, bytes)) = data.split_first() else { return Corpus::Reject };
     let app = App::default();
@@ -44,7 +45,8 @@ fn same(seen: &Seen, wanted: &second::Request) {
     }
 }
 
-/// What was admitted is what the second reading makes of the target and of the one Host.
+/// Checks the normalized request against the reference's interpretation of the target and the
+/// single Host header.
 fn same_admitted(admitted: &Admitted, wanted: &second::Request) {
     let rules = |b: u8| b.is_ascii_uppercase() || b == b'-';
     assert!(wanted.method.bytes().all(rules) && wanted.method != "CONNECT", "{wanted:?}");
@@ -72,7 +74,7 @@ fn same_admitted(admitted: &Admitted, wanted: &second::Request) {
     assert_eq!(admitted.path_and_query, format!("{}{query}", admitted.path));
 }
 
-/// Whether nothing of the request is a matter of taste, so that it must pass.
+/// Returns whether the request is so ordinary that it must be accepted.
 fn is_plain(request: &second::Request) -> bool {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b"/-_~".contains(&b);
     let own = ["connection", "content-length", "expect", "host", "transfer-encoding", "upgrade"];

@@ -1,13 +1,14 @@
-//! What anybody sends to the inbound port before it is known who it is: a hello that is let through
-//! is one by the second reading too, with the same name and protocols, however it is cut; what is
-//! none is told so by an alert, and nobody waits for more of a hello that is whole.
+//! Fuzzes ClientHello parsing on the inbound port, before the peer is authenticated. However the
+//! input is split, an accepted hello must have the same server name and protocols as in the
+//! reference parser. Invalid input gets an alert, and the parser never waits for more data after a
+//! complete hello.
 #![no_main]
 
 use libfuzzer_sys::{Corpus, fuzz_target};
 use mesh_agent::fuzzing::{Fuzzing, Hello};
 use mesh_fuzz::hello::{self as second, Found};
 
-// the first byte says where the rest is cut
+// The first byte sets the read size for the rest.
 fuzz_target!(|data: &[u8]| -> Corpus {
     let Some((cut, bytes)) = data.split_first() else { return Corpus::Reject };
     let got = Fuzzing::client_hello(bytes, usize::from(*cut) + 1);
@@ -22,9 +23,9 @@ fuzz_target!(|data: &[u8]| -> Corpus {
     let read = second::read(bytes);
     match got {
         Ok(Some(got)) => same(&got, &read, bytes.len()),
-        // what is none is waited for to the end of its record or message, within the bound
+        // The parser may wait for the end of an invalid record or message, up to the size limit.
         Ok(None) => assert!(!matches!(read, Found::Whole(_)), "waits for more of {read:?}"),
-        // fatal, in plain (RFC 8446 §6)
+        // A fatal plaintext alert (RFC 8446 §6).
         Err(alert) => assert!(matches!(alert[..], [21, 3, _, 0, 2, 2, _]), "{alert:?}"),
     }
     Corpus::Keep
@@ -40,7 +41,7 @@ fn same(got: &Hello, read: &Found, len: usize) {
     match (&got.name, &wanted.name) {
         (Some(got), wanted) => {
             let wanted = wanted.as_ref().expect("no name was sent");
-            // the dot of the root is no part of it (RFC 6066 §3)
+            // The trailing dot is not part of the name (RFC 6066 §3).
             let wanted = wanted.strip_suffix(b".").unwrap_or(wanted);
             assert!(got.as_bytes().eq_ignore_ascii_case(wanted), "{got:?} {wanted:?}");
         }

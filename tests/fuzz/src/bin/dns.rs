@@ -1,12 +1,12 @@
-//! What any process of the host sends to the agent's DNS: it is answered unless it is no query, in
-//! the room that there is, by a message that the second reading takes.
+//! Fuzzes the agent's DNS server, which any local process can reach. Every query must get a
+//! response that fits the size limit and that the reference parser accepts.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
 use mesh_agent::fuzzing::Fuzzing;
 use mesh_fuzz::dns;
 
-// the first byte says how it comes, and to which zone
+// The first byte selects the transport and the zone.
 fuzz_target!(|data: &[u8]| {
     let Some((how, bytes)) = data.split_first() else { return };
     let (is_tcp, is_consul) = (how & 1 != 0, how & 2 != 0);
@@ -18,6 +18,6 @@ fuzz_target!(|data: &[u8]| {
     assert!(answer.len() <= if is_tcp { 65_535 } else { 8_192 });
     let message = dns::read(&answer);
     assert_eq!(message.id.to_be_bytes(), bytes[..2]);
-    // who asks nonsense causes no more than it sent
+    // A malformed or unsupported query must not be amplified.
     assert!(![1, 4].contains(&message.code()) || answer.len() <= bytes.len());
 });

@@ -1,4 +1,4 @@
-//! Hosts: one canonical form, the same by two readings, and canonical again.
+//! Checks that host canonicalization agrees with the reference implementation and is idempotent.
 #![no_main]
 
 use mesh_core::path::{canonical_host, host_and_port};

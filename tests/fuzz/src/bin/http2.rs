@@ -1,5 +1,5 @@
-//! A local caller's bytes, cut anywhere, through the strict server of HTTP/2: nothing panics, what
-//! is sent is sound, and no request comes out that HTTP/1.1 behind it would read otherwise.
+//! Feeds arbitrarily split client bytes through the strict HTTP/2 server. Nothing may panic, the
+//! output must be well-formed, and no accepted request may be ambiguous when forwarded as HTTP/1.1.
 #![no_main]
 
 use libfuzzer_sys::{Corpus, fuzz_target};
@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-// the first byte says where the rest is cut, and whether the preface stands before it
+// The first byte sets the read size and whether the connection preface is prepended.
 fuzz_target!(|data: &[u8]| -> Corpus {
     let Some((first, bytes)) = data.split_first() else { return Corpus::Reject };
     let bytes = if first & 1 == 0 { [PREFACE, bytes].concat() } else { bytes.to_vec() };
@@ -25,7 +25,7 @@ fuzz_target!(|data: &[u8]| -> Corpus {
     Corpus::Keep
 });
 
-/// What is let through has one body, and nothing of one connection only.
+/// Checks that an accepted request has unambiguous framing and no hop-by-hop headers.
 fn sound(seen: &Seen, fed: usize) {
     let (head, fields) = (&seen.head, &seen.head.fields);
     for name in ["connection", "keep-alive", "proxy-connection", "transfer-encoding", "upgrade"] {
@@ -54,13 +54,14 @@ fn sound(seen: &Seen, fed: usize) {
     }
     let target = &head.target;
     assert!(target.path_and_query.bytes().all(|b| b > 0x20 && b != 0x7f), "{seen:?}");
-    // A gRPC call may name any authority. Only one that is a host is admitted as it is.
+    // A gRPC call may name any authority. Only one that is a valid host is accepted unchanged.
     let authority = seen.admitted.as_ref().and(target.authority.as_deref()).unwrap_or_default();
     assert!(authority.bytes().all(|b| b.is_ascii_graphic() && b != b'#'), "{seen:?}");
     assert_eq!(head.version, http::Version::HTTP_2);
 }
 
-/// All of it is frames: nine bytes that say how many follow, of at most 16 KiB (RFC 9113 §4.1).
+/// Checks that `bytes` consists of frames: a nine-byte header and a payload of at most 16 KiB (RFC
+/// 9113 §4.1).
 fn frames(mut bytes: &[u8]) {
     while let Some((head, rest)) = bytes.split_first_chunk::<9>() {
         let [a, b, c, kind, _, stream @ ..] = *head;

@@ -1,5 +1,6 @@
-//! A link fed by a hostile peer, in any cuts, while this side works on it: nothing panics, what is
-//! read does not depend on the cuts, what is sent is well-formed, and every bound holds.
+//! Feeds a link with arbitrarily split bytes from a hostile peer while the local side uses it.
+//! Nothing may panic, decoding must not depend on the splits, the output must be well-formed, and
+//! all limits must hold.
 #![no_main]
 
 use std::task::{Context, Poll, Waker};
@@ -14,7 +15,8 @@ use mesh_agent::link::{
 };
 use mesh_agent::message::Fields;
 
-// the first byte chooses the side and its limits; then come steps, each a byte with its arguments
+// The first byte selects the role and the limits. The rest is a list of steps, each an opcode with
+// its arguments.
 fuzz_target!(|data: &[u8]| {
     let Some((first, mut steps)) = data.split_first() else { return };
     let mut world = World::new(*first);
@@ -30,20 +32,20 @@ struct World {
     role: Role,
     limits: Limits,
     connection: Connection,
-    /// One instant for all: that floods are bounded in time is for other tests.
+    /// A fixed time for all input. Other tests cover the time-based flood limits.
     now: Instant,
     fed: Vec<u8>,
-    /// Bytes of bodies that were read.
+    /// The number of body bytes read.
     read: usize,
-    /// Streams that were opened or accepted here and not yet let go.
+    /// Streams that were opened or accepted locally and not yet released.
     streams: Vec<u32>,
-    /// What was sent, as the peer decodes it.
+    /// Decodes the link's output as the peer would.
     peer: Decoder,
-    /// Bytes of bodies that were fed, and those that the peer was told it may send again.
+    /// The body bytes fed to the link. `credited` is the flow-control credit returned for them.
     received: u64,
     credited: u64,
     decoder: Decoder,
-    /// Whether bytes may have been dropped unread: with a stream that was reset or let go.
+    /// Whether unread bytes may have been dropped because a stream was reset or released.
     dropped: bool,
 }
 
@@ -86,7 +88,7 @@ impl World {
             bytes
         };
         if step >= 0xf0 {
-            // much data in few bytes, or no window would ever be full
+            // Expand a few input bytes into a lot of data, or no window would ever fill.
             let stream = rest(1).first().copied().unwrap_or(0);
             let len = u16::from(argument) << 6;
             let mut frame = [&len.to_be_bytes()[..], &[4, 0, 0, 0, 0, stream]].concat();
@@ -96,7 +98,7 @@ impl World {
         }
         self.dropped |= matches!(step % 12, 8 | 9 | 11);
         match step % 12 {
-            // bytes as they are, and as the payload of a frame whose header is sound
+            // Feed raw bytes (0), or a frame with a valid header and an arbitrary payload (1).
             0 => self.feed(rest(usize::from(argument))),
             1 => {
                 let header: Vec<u8> = rest(3).to_vec();
@@ -189,7 +191,7 @@ impl World {
         }
     }
 
-    /// What goes out is what such a peer takes.
+    /// Checks that the peer can decode the link's output.
     fn send(&mut self) {
         let mut out = BytesMut::new();
         self.connection.output(&mut out);
@@ -205,11 +207,12 @@ impl World {
         self.check_credit();
     }
 
-    /// So much may be under way and so much may lie here unread, once the peer was told.
+    /// Checks the limits on bytes in flight and on unread bytes, once the peer has been sent its
+    /// credit.
     fn check_credit(&self) {
         assert!(self.credited <= self.received, "{} of {}", self.credited, self.received);
         if self.connection.error().is_some() {
-            return; // what was unread is gone with the link
+            return; // Unread data was dropped with the link.
         }
         let window = u64::from(self.limits.settings().connection_window);
         let (most, room) = (window + self.credited, u64::from(self.limits.unread_max));
@@ -226,7 +229,7 @@ impl World {
         assert!(self.read <= self.fed.len(), "{} bytes of {}", self.read, self.fed.len());
     }
 
-    /// All that is left goes out, and what remains of the streams can be let go.
+    /// Flushes all remaining output and checks that every stream can be released.
     fn drain(mut self) {
         for turn in 0.. {
             assert!(turn < 10_000, "output never ends");
@@ -246,7 +249,7 @@ impl World {
     }
 }
 
-/// Frames do not depend on how their bytes are cut.
+/// Checks that decoding does not depend on how the bytes are split.
 fn decoded_alike(bytes: &[u8], step: usize) {
     let ours = Limits::default().settings();
     let read = |step: usize| {

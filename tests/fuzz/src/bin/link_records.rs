@@ -1,14 +1,14 @@
-//! What a peer that has the keys sends below a link, and what befalls it on the way: a session reads
-//! the data of all records before the first that RFC 8446 §5 refuses, and nothing else, however it is
-//! cut; and it ends well by close_notify alone.
+//! Fuzzes the TLS record layer below a link, with a peer that has the keys and with tampering in
+//! transit. However the input is split, a session must return exactly the data of the records
+//! before the first one that RFC 8446 §5 rejects. Only close_notify closes it cleanly.
 #![no_main]
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use libfuzzer_sys::{Corpus, fuzz_target};
 use mesh_agent::fuzzing::Fuzzing;
 
-// The first byte says where the wire is cut. Each record: what befalls it, its kind, its padding, the
-// length of its content, and that.
+// The first byte sets the read size. Each record is given as its tampering mode, content type,
+// padding, content length and content.
 fuzz_target!(|data: &[u8]| -> Corpus {
     let Some((cut, mut script)) = data.split_first() else { return Corpus::Reject };
     let mut peer = Peer::default();
@@ -17,7 +17,7 @@ fuzz_target!(|data: &[u8]| -> Corpus {
         script = rest;
         let mut inner = [content, &[kind], &vec![0; usize::from(padding)]].concat();
         if fate == LONG && peer.wire.len() < 1 << 16 {
-            // both sides of the longest
+            // Cover both the maximum length and one byte more.
             inner.resize(INNER_MAX + usize::from(padding % 2), 0);
         }
         peer.send(&inner, fate, usize::from(padding));
@@ -29,16 +29,16 @@ fuzz_target!(|data: &[u8]| -> Corpus {
     Corpus::Keep
 });
 
-/// Sends, and keeps what its reader must make of that.
+/// Sends records and tracks what the reader is expected to return.
 #[derive(Default)]
 struct Peer {
     wire: Vec<u8>,
     key: u8,
     sequence: u64,
     data: Vec<u8>,
-    /// Records in a row without data.
+    /// The number of consecutive records without data.
     empty: u32,
-    /// Whether the reader has ended well, once it has.
+    /// Whether the reader should have closed cleanly, or `None` while it is open.
     end: Option<bool>,
 }
 
@@ -118,7 +118,7 @@ const IN_PLAIN: u8 = 2;
 const ONE_LOST: u8 = 3;
 const TWICE: u8 = 4;
 const LONG: u8 = 5;
-/// Content, kind and padding together (RFC 8446 §5.4).
+/// The maximum total of content, type and padding (RFC 8446 §5.4).
 const INNER_MAX: usize = (1 << 14) + 1;
-/// docs/link.md
+/// The limit on consecutive empty records; see docs/internals/link-protocol.md.
 const EMPTY_MAX: u32 = 32;

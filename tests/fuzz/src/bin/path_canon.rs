@@ -1,4 +1,4 @@
-//! Paths: one canonical form, the same by two readings, and canonical again.
+//! Checks that path canonicalization agrees with the reference implementation and is idempotent.
 #![no_main]
 
 use std::borrow::Cow;
@@ -9,7 +9,7 @@ libfuzzer_sys::fuzz_target!(|path: &str| {
     let got = canonical(path).ok().map(Cow::into_owned);
     assert_eq!(got, mesh_fuzz::path::canonical(path), "{path:?}");
     if let Some(once) = got {
-        // and given back as it is: that is how the agent tells one
+        // A canonical path must be returned borrowed, because that is how the agent recognizes one.
         let again = canonical(&once);
         assert!(matches!(again, Ok(Cow::Borrowed(again)) if again == once), "{path:?}: {again:?}");
     }

@@ -1,5 +1,6 @@
-//! Patterns, the first line, against texts, the rest: taken or refused with a reason, the same by
-//! two readings, and in linear time.
+//! Matches a pattern (the first line) against a string (the rest). The pattern must be accepted or
+//! rejected with a reason, and matching must agree with the reference implementation and take
+//! linear time.
 #![no_main]
 
 use mesh_core::limits::PATTERN_BYTES_MAX;
@@ -23,7 +24,7 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     {
         assert_eq!(got, want, "{text:?} on {value:?}");
     }
-    // as long as a path may be: libFuzzer's own timeout says whether it took too long
+    // Try the maximum path length. libFuzzer's timeout catches slow matching.
     let long: Vec<u8> = value.iter().copied().cycle().take(PATH_LEN_MAX).collect();
     assert!(pattern.decides(&long).is_some());
 });

@@ -1,4 +1,5 @@
-//! Policy as bytes: read or refused with a place, printed and read again, and compiled.
+//! Fuzzes policy files. Each must be rejected with a position, or else survive a print and parse
+//! round trip and compile.
 #![no_main]
 
 use mesh_core::limits::DIAGNOSTICS_MAX;
@@ -37,7 +38,7 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     }
 });
 
-/// What passes the checks compiles, every rule of it, denies first.
+/// Checks that every rule of a valid policy compiles, with denies first.
 fn compiles(file: PolicyFile) {
     let rules = |service: &_| {
         let of = |object: &&PolicyObject| {
@@ -61,7 +62,8 @@ fn compiles(file: PolicyFile) {
     }
 }
 
-/// Matches, rewrites and rules take any call, and what comes out has a canonical path.
+/// Checks that matches, rewrites and rules handle sample requests, and that the resulting path is
+/// canonical.
 fn calls(state: &MeshState, service: &ServiceName) {
     let from: ServiceName = "web".parse().expect("a name");
     for path in ["/", "/v2/a?x=1", "/a%41//b/../c?x-canary=%31&&="] {
@@ -70,7 +72,7 @@ fn calls(state: &MeshState, service: &ServiceName) {
         let (method, path) = ("GET".to_owned(), path.to_owned());
         let http = Some(WhyHttp { method, path, headers: headers.to_vec() });
         let from = WhyCaller::Service(from.clone());
-        // the only error is a path that got too long
+        // The only possible error is a path that became too long.
         let Ok(answer) = why(state, &WhyQuery { from, to: service.clone(), http }) else {
             continue;
         };

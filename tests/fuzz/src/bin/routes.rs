@@ -1,5 +1,5 @@
-//! Any request under any policy that passes the checks: the route that takes it is the one that a
-//! second reading of the matches finds.
+//! Checks that, for any request and valid policy, route matching selects the same route as the
+//! reference implementation.
 #![no_main]
 
 use mesh_core::compile;

@@ -1,5 +1,5 @@
-//! What routes make of any request and its answer: paths stay canonical, fields can be sent, and
-//! what frames a message or says who calls is never touched.
+//! Fuzzes route actions on requests and responses. Paths must stay canonical, headers must stay
+//! valid, and headers that frame the message or identify the caller must not change.
 #![no_main]
 
 use mesh_agent::fuzzing::Fuzzing;
@@ -11,7 +11,7 @@ use mesh_core::resource::{CompiledRoute, FieldChanges, OwnAnswer};
 use mesh_fuzz::request::Asked;
 use mesh_fuzz::{matching, policy_state, request};
 
-/// Some that are not policy's to change.
+/// Some of the headers that policy must not change.
 const OURS: [&str; 6] = [
     "host",
     "connection",
@@ -63,10 +63,10 @@ fn redirects(route: &CompiledRoute, asked: &Asked<'_>) {
     assert_eq!(canonical(path).as_deref(), Ok(path), "{location}");
 }
 
-/// The prefix that the match names is replaced by another, and nothing below it changes.
+/// Checks that a rewrite replaces the matched prefix and leaves the rest of the path unchanged.
 fn rewrites(route: &CompiledRoute, asked: &Asked<'_>) {
     let Some(rewrite) = &route.steering.rewrite else { return };
-    // the only error is a path that got too long
+    // The only possible error is a path that became too long.
     let Ok(Some(got)) = rewrite.path(&route.matches.path, &asked.path) else { return };
     assert_eq!(canonical(&got).as_deref(), Ok(got.as_str()));
     let to = rewrite.path_prefix.as_deref().expect("it changes the path");
@@ -81,11 +81,12 @@ fn rewrites(route: &CompiledRoute, asked: &Asked<'_>) {
     assert_eq!(got, want, "{asked:?}");
 }
 
-/// Fields go, come and stay as policy says, and the same twice is the same.
+/// Checks that headers are removed, set and added as the policy specifies, and that setting and
+/// removing are idempotent.
 fn changes(changes: &FieldChanges, asked: &Asked<'_>) {
     let mut fields = Fields::new();
     for (name, value) in &asked.headers {
-        // the edge takes no others
+        // Skip invalid headers, which the HTTP server would reject too.
         let _taken = fields.append(name.as_bytes(), value);
     }
     let pairs = |fields: &Fields| -> Vec<(String, Vec<u8>)> {

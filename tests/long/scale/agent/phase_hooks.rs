@@ -1,4 +1,5 @@
-//! What an agent does for some phases only: it times changes, hosts a crowd, or stops reading.
+//! Agent behavior used only in some phases: timing changes, hosting many instances and not reading
+//! the stream.
 
 use std::convert::Infallible;
 use std::sync::atomic::Ordering;
@@ -13,7 +14,7 @@ use tokio::time::sleep;
 
 use super::{Agent, Plan, Why, send, spec};
 
-/// A change of health that an agent is yet to hear of.
+/// A health change that an agent has not received yet.
 #[derive(Clone, Debug)]
 pub(in crate::long::scale) struct Awaited {
     pub(in crate::long::scale) host: Plan,
@@ -22,44 +23,45 @@ pub(in crate::long::scale) struct Awaited {
 }
 
 impl Agent {
-    /// Why a stream ended that was not read.
+    /// The close reason of a stream that the test stopped reading.
     pub(in crate::long::scale) const STALLED: &str = "not read by the test";
 
-    /// How many instances of the first service of `host` it takes to be there, and in `state`.
+    /// Returns how many endpoints of the first service of `host` this agent sees on that host in
+    /// `state`.
     pub(in crate::long::scale) fn holds(&self, host: &Plan, state: EndpointState) -> usize {
         let now = self.live.load();
         let Some(of) = now.endpoints.get(&host.service) else { return 0 };
         of.endpoints.iter().filter(|one| one.node == host.node && one.state == state).count()
     }
 
-    /// Whether every endpoint that it knows is healthy.
+    /// Returns whether every endpoint that the agent knows is healthy.
     pub(in crate::long::scale) fn finds_all_healthy(&self) -> bool {
         let now = self.live.load();
         let mut all = now.endpoints.values().flat_map(|of| &of.endpoints);
         all.all(|one| one.state == EndpointState::Healthy)
     }
 
-    /// Hosts `count` instances of its first service from now on, which share their health.
+    /// Registers `count` instances of the first service, all with the same health.
     ///
     /// # Errors
-    /// Why they are not registered.
+    /// Fails if the registration fails.
     pub(in crate::long::scale) async fn host(&self, count: usize) -> Result<(), Why> {
         self.instances.store(count, Ordering::Relaxed);
         self.try_register().await
     }
 
-    /// Stops reading its stream and asks for a resource over and over; with `None`, reads on.
+    /// Stops reading the stream and subscribes to `asks_for` repeatedly. `None` resumes reading.
     pub(in crate::long::scale) fn set_stalled(&self, asks_for: Option<ResourceKey>) {
         self.stalled.send_replace(asks_for);
     }
 
-    /// The instances of its first service.
+    /// Returns the instances of the first service.
     pub(super) fn first_specs(&self) -> impl Iterator<Item = InstanceSpec> {
         let count = self.instances.load(Ordering::Relaxed);
         (1..=count).map(move |number| spec(&self.plan, &self.plan.service, number))
     }
 
-    /// Notes how long those awaited changes took that are in force now.
+    /// Records the delays of the pending changes that have been applied.
     pub(super) fn time_awaited(&self) {
         let mut seen = self.seen();
         for change in std::mem::take(&mut seen.awaited) {
@@ -71,7 +73,7 @@ impl Agent {
         }
     }
 
-    /// Reads nothing while it is stalled; then counts, and drops, all up to the stream's end.
+    /// Reads nothing while stalled, and then counts and discards the rest of the stream.
     pub(super) async fn stall(&self, sender: &StreamSender, receiver: &mut StreamReceiver) {
         let mut stalled = self.stalled.subscribe();
         let Some(key) = stalled.borrow_and_update().clone() else { return };
@@ -87,14 +89,14 @@ impl Agent {
         self.seen().unread = Some(bytes);
     }
 
-    /// A server notices nothing until the window of HTTP/2 is full, which changes alone take
-    /// minutes for. Each subscription has the resource sent whole again.
+    /// Subscribes repeatedly, so that the full resource is resent each time. The server notices
+    /// nothing until the HTTP/2 window is full, which would take minutes with changes alone.
     async fn keep_asking(&self, sender: &StreamSender, key: &ResourceKey) -> Infallible {
         loop {
             let again = Subscribe1 { add: vec![key.clone()], remove: Vec::new() };
             let beat = Heartbeat1 { applied: self.live.load().revision, ..Heartbeat1::default() };
             for message in [ToServer::Subscribe(again), ToServer::Heartbeat(beat)] {
-                // A server that has given up takes no more.
+                // Sending fails once the server has closed the stream.
                 drop(send(sender, message).await);
             }
             sleep(ASK_EVERY).await;

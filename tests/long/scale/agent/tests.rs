@@ -38,7 +38,7 @@ fn batch(index: u64, service: &str, state: EndpointState) -> MeshBatch {
 }
 
 #[test]
-fn what_servers_must_not_send_is_a_fault() {
+fn protocol_violations_are_recorded() {
     let agent = agent();
     let faults = |batch: &MeshBatch| {
         agent.inspect(batch);
@@ -59,7 +59,7 @@ fn what_servers_must_not_send_is_a_fault() {
 }
 
 #[test]
-fn endpoints_that_lapsed_are_counted() {
+fn gone_and_suspect_endpoints_are_counted() {
     let agent = agent();
     agent.inspect(&batch(1, "s-1", EndpointState::Critical));
     agent.inspect(&batch(2, "s-1", EndpointState::Suspect));

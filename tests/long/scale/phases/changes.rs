@@ -1,4 +1,4 @@
-//! Changes of policy and of endpoints, and how long they take to reach everyone whom they concern.
+//! Measures how long policy and endpoint changes take to reach all affected agents.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,16 +15,16 @@ use crate::long::scale::agent::Agent;
 use crate::long::scale::fleet::{acknowledged, all, service};
 use crate::long::scale::stats::spread;
 
-/// Between two changes of health.
+/// The interval between two health changes.
 const APART: Duration = Duration::from_millis(500);
 
-/// Times of the changes of one kind.
+/// The latencies of one kind of change.
 #[derive(Default)]
 struct Times {
     applies: Vec<Duration>,
     /// From sending the change to each acknowledgement.
     acks: Vec<Duration>,
-    /// From the commit, which was before its answer, to each acknowledgement.
+    /// From the apply's response, which follows the commit, to each acknowledgement.
     after_commit: Vec<Duration>,
     /// From the commit to the last acknowledgement of a change.
     last: Vec<Duration>,
@@ -50,7 +50,8 @@ impl Times {
 }
 
 impl Phases<'_> {
-    /// Policy that concerns every agent, then policy that concerns the hosts of one service.
+    /// Alternates between policy changes that affect every agent and ones that affect only one
+    /// service's hosts.
     pub(super) async fn policy_changes(&mut self) -> Result<(), String> {
         let (mut of_all, mut of_one) = (Times::default(), Times::default());
         for round in 0..self.options.rounds {
@@ -83,7 +84,8 @@ impl Phases<'_> {
         Ok(())
     }
 
-    /// The health of an instance changes, and everyone who calls or hosts its service is told.
+    /// Changes an instance's health and waits until every agent that calls or hosts its service has
+    /// the change.
     pub(super) async fn endpoint_changes(&mut self) -> Result<(), String> {
         let mut times = Vec::new();
         for round in 0..self.options.rounds {
@@ -93,7 +95,7 @@ impl Phases<'_> {
                 (Health::Passing, EndpointState::Healthy),
             ] {
                 times.extend(self.health_change(&agent, health, state).await?);
-                // an agent tells of changes that follow each other at once together
+                // Pause, because changes in quick succession are batched.
                 sleep(APART).await;
             }
         }
@@ -109,7 +111,7 @@ impl Phases<'_> {
         self.fleet.forget_acks();
         let sent = Instant::now();
         changed.set_health(health);
-        // The revision of the resource that tells of it is the same at all of them.
+        // The resource that carries the change has the same revision at every agent.
         let revision = |agent: &Agent| -> Option<Revision> {
             let now = agent.live.load();
             let all = now.endpoints.get(service)?;

@@ -1,4 +1,5 @@
-//! At the end, with nothing changing: all agents hold the same, and what the servers say is true.
+//! The final consistency check: with nothing changing, all agents have the same state and the
+//! servers report them correctly.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,8 +18,10 @@ use crate::long::scale::fleet::{acknowledged, service};
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 impl Phases<'_> {
+    /// Checks that all agents converge on the servers' state.
+    ///
     /// # Errors
-    /// If agents do not get to the state of the servers.
+    /// Fails if they do not do so in time.
     pub(super) async fn agents_agree(&mut self) -> Result<(), String> {
         self.fleet.forget_acks();
         let applied = self.apply_rules(0..self.options.services).await?;
@@ -31,12 +34,12 @@ impl Phases<'_> {
         self.servers_know_all().await
     }
 
-    /// Whether an agent holds all it wants, and the rule applied last.
+    /// Returns whether an agent has all subscribed resources and the last applied rule.
     fn is_true(&self, agent: &Agent) -> bool {
         agent.is_whole() && agent.plan.hosted().all(|name| self.has_rule(agent, name))
     }
 
-    /// The endpoints of each service are the same at everyone, and those of the servers.
+    /// Checks that every agent has the same endpoints for each service as the servers.
     async fn endpoints_agree(&mut self) -> Result<(), String> {
         let mut found: BTreeMap<ServiceName, Arc<ServiceEndpoints>> = BTreeMap::new();
         let mut differ = Vec::new();
@@ -60,7 +63,7 @@ impl Phases<'_> {
         Ok(())
     }
 
-    /// The servers take every agent for connected, in sync and alive.
+    /// Waits until the servers consider every agent connected, in sync and alive.
     pub(super) async fn servers_know_all(&mut self) -> Result<(), String> {
         let end: Instant = self.by(CHANGE_MAX);
         loop {

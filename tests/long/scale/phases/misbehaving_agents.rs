@@ -1,4 +1,4 @@
-//! One agent misbehaves: its health flaps (F-FLAP), or it reads nothing (F-SLOWWATCH).
+//! One agent misbehaves: its health flaps (F-FLAP), or it stops reading (F-SLOWWATCH).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,27 +15,28 @@ use crate::long::scale::agent::Agent;
 use crate::long::scale::fleet::all;
 use crate::long::scale::stats::{millis, round, spread};
 
-/// Instances of one service on one host.
+/// The number of instances of one service on one host.
 const CROWD: usize = 200;
 const FLAPS: usize = 25;
 const FLAP_EVERY: Duration = Duration::from_millis(100);
-/// Four for health, and one for what the leader writes of leases.
+/// Four entries per second for health, and one for the leader's lease updates.
 const ENTRIES_PER_S_MAX: f64 = 5.0;
 const ENTRIES_SPARE: f64 = 3.0;
 const CHANGE_EVERY: Duration = Duration::from_millis(400);
-/// What hyper's client takes of a stream that nobody reads.
+/// How much hyper's client buffers for a stream that is not being read.
 const WINDOW_BYTES: usize = 2 << 20;
-/// A server's queue for one agent, its send buffer, and a chunk between the two.
+/// The server's queue for one agent, its send buffer, and one chunk in between.
 const KEPT_BYTES_MAX: usize = (256 + 64 + 64) << 10;
 
-/// The host of [`CROWD`] instances, and who is to hear of them.
+/// The host of `CROWD` instances, and the agents that subscribe to them.
 struct Crowd {
     host: Arc<Agent>,
     told: Vec<Arc<Agent>>,
 }
 
 impl Phases<'_> {
-    /// The log grows by time and not by flaps, and the last word reaches everyone.
+    /// Checks that log growth depends on time and not on the number of flaps, and that the final
+    /// state reaches every agent.
     pub(super) async fn health_flaps(&mut self) -> Result<(), String> {
         let crowd = self.gather().await?;
         let began = Instant::now();
@@ -44,7 +45,7 @@ impl Phases<'_> {
             crowd.host.set_health(health);
             sleep(FLAP_EVERY).await;
         }
-        // No flap can be taken for this one.
+        // Use a state that cannot be confused with any flap.
         let last = self.tell(&crowd, Health::Draining).await?;
         let entries = self.log_index().await? - before;
         let seconds = began.elapsed().as_secs_f64();
@@ -64,8 +65,8 @@ impl Phases<'_> {
         self.disperse(&crowd).await
     }
 
-    /// It is given up with little kept for it, the others hear of every change meanwhile, and it
-    /// gets what it missed when it is back.
+    /// Checks that an agent that stops reading is disconnected with little buffered for it, that
+    /// the others keep receiving every change, and that it catches up when it reconnects.
     pub(super) async fn one_reads_nothing(&mut self) -> Result<(), String> {
         let mut crowd = self.gather().await?;
         let other = crowd.told.iter().position(|agent| !Arc::ptr_eq(agent, &crowd.host));
@@ -80,7 +81,7 @@ impl Phases<'_> {
         self.until_held(&crowd, EndpointState::Draining, CROWD).await?;
         slow.seen().ends.retain(|why| why != Agent::STALLED);
         let unread = slow.seen().unread.unwrap_or(0);
-        // With much less than a window, its stream ended for another reason.
+        // Much less than a full window means that the stream closed for another reason.
         let expected = WINDOW_BYTES / 2..=WINDOW_BYTES + KEPT_BYTES_MAX;
         if !expected.contains(&unread) {
             self.failures.push(format!("{unread} bytes waited to be read, expected {expected:?}"));
@@ -94,7 +95,8 @@ impl Phases<'_> {
         self.disperse(&crowd).await
     }
 
-    /// How long each change took to reach the others.
+    /// Makes changes until the slow agent is disconnected. Returns how long each took to reach the
+    /// others.
     async fn change_until_given_up(
         &self, crowd: &Crowd, slow: &Agent,
     ) -> Result<Vec<Duration>, String> {
@@ -127,7 +129,8 @@ impl Phases<'_> {
         self.until_held(crowd, EndpointState::Healthy, 1).await
     }
 
-    /// Changes the health of the crowd; how long until all have heard.
+    /// Changes the health of all the instances and returns how long it took to reach every
+    /// subscriber.
     async fn tell(&self, crowd: &Crowd, health: Health) -> Result<Duration, String> {
         let state = match health {
             Health::Passing => EndpointState::Healthy,

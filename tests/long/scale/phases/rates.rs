@@ -1,4 +1,4 @@
-//! Endpoints of many agents change at a fixed rate, whether or not the servers keep up.
+//! Changes the endpoints of many agents at a fixed rate, whether or not the servers keep up.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -13,14 +13,14 @@ use crate::long::scale::agent::{Agent, Awaited};
 use crate::long::scale::fleet::all;
 use crate::long::scale::stats::{round, spread};
 
-/// How long each rate lasts, if there are agents enough.
+/// How many seconds each rate lasts, if there are enough agents.
 const SECONDS: usize = 5;
-/// Between two agents that get well at the end.
+/// The interval at which agents are set back to healthy at the end.
 const MEND_EVERY: Duration = Duration::from_millis(1);
 
 impl Phases<'_> {
-    /// No agent changes twice at one rate: servers may merge such changes, and which one a
-    /// subscriber has heard of could not be told.
+    /// Runs each rate. No agent changes twice within one rate, because servers may merge such
+    /// changes, and then it is unclear which one a subscriber received.
     pub(super) async fn changes_at_rates(&mut self) -> Result<(), String> {
         let (mut figures, mut made) = (Vec::new(), 0);
         for &rate in &self.options.rates {
@@ -36,7 +36,7 @@ impl Phases<'_> {
         self.until_all_healthy().await
     }
 
-    /// Turns go round the agents, who fail in one lap and get well in the next.
+    /// Makes changes round robin over the agents, which fail in one round and recover in the next.
     async fn changes_at(&self, rate: usize, turns: Range<usize>) -> Result<Value, String> {
         let (agents, count) = (&self.fleet.agents, turns.len());
         let subscribers = |turn: usize| {

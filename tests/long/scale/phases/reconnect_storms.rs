@@ -1,4 +1,4 @@
-//! Servers die, and their agents come back all at once.
+//! Reconnect storms: servers die and all of their agents reconnect at once.
 
 use std::time::{Duration, Instant};
 
@@ -9,15 +9,15 @@ use crate::long::scale::agent::Agent;
 use crate::long::scale::fleet::{acknowledged, all};
 use crate::long::scale::stats::{millis, spread};
 
-/// Longest time to wait for agents to come back: longer than their longest pause.
+/// How long agents may take to reconnect. It exceeds their maximum backoff.
 const BACK_MAX: Duration = Duration::from_secs(90);
-/// The same where no server died.
+/// How long agents may take to reconnect when no server has died.
 const AGAIN_MAX: Duration = Duration::from_secs(60);
 const TRY_EVERY: Duration = Duration::from_millis(50);
 
 impl Phases<'_> {
-    /// Every agent loses its connection at once while all servers live. They are not to be held up
-    /// by that so long that another one is elected.
+    /// Every agent loses its connection at once while all servers are up. The load must not cause a
+    /// leader election.
     pub(super) async fn all_lose_their_streams(&mut self) -> Result<(), String> {
         let term = self.term();
         let (before, lost) = (self.usage(), Instant::now());
@@ -52,7 +52,8 @@ impl Phases<'_> {
         self.mesh.json(&["status"])["status"]["term"].as_u64()
     }
 
-    /// The leader is killed, with its share of the agents; it stays away until all are back.
+    /// Kills the leader, which disconnects its agents, and keeps it down until they have all
+    /// reconnected.
     pub(super) async fn leader_dies(&mut self) -> Result<(), String> {
         let leader = self.mesh.leader();
         let api = self.mesh.server(&leader).api();
@@ -74,7 +75,7 @@ impl Phases<'_> {
         Ok(())
     }
 
-    /// All servers are killed at once and, after a while, started again.
+    /// Kills all servers at once and restarts them after a delay.
     pub(super) async fn all_servers_die(&mut self) -> Result<(), String> {
         let names = self.mesh.server_names();
         for name in &names {
@@ -107,7 +108,7 @@ impl Phases<'_> {
         Ok(())
     }
 
-    /// Agents whose stream is to `api` count as away until they are greeted again.
+    /// Marks the agents connected to `api` as disconnected until their next server hello.
     fn forget_streams_of(&self, api: &str) {
         for agent in &self.fleet.agents {
             let mut seen = agent.seen();
@@ -117,8 +118,8 @@ impl Phases<'_> {
         }
     }
 
-    /// How long after `killed` each agent that was away was greeted; all have compared their
-    /// registration too.
+    /// Waits until all agents have reconnected and reconciled their registrations. Returns how long
+    /// after `killed` each reconnected.
     async fn back_after(
         &self, killed: Instant, longest: Duration,
     ) -> Result<Vec<Duration>, String> {
@@ -131,8 +132,8 @@ impl Phases<'_> {
         Ok(back.into_iter().filter_map(after).collect())
     }
 
-    /// Tries to change policy until that works, and waits until every agent has it; both since
-    /// `killed`.
+    /// Retries a policy change until it succeeds, and waits until every agent has it. Returns both
+    /// times, measured from `killed`.
     async fn until_in_sync(&mut self, killed: Instant) -> Result<(Duration, Duration), String> {
         self.fleet.forget_acks();
         let end = self.by(CHANGE_MAX);

@@ -1,4 +1,4 @@
-//! What is called while agents stop: HTTP/1.1 that takes its time, WebSockets and TCP that echo.
+//! Backends for the drain tests: slow HTTP/1.1, and WebSocket and TCP echo.
 
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -10,27 +10,27 @@ use std::time::Duration;
 use mesh_tests::backends::local;
 use mesh_tests::net::Host;
 
-/// How long the application takes over an answer.
+/// How long the application takes to respond.
 pub(crate) const TAKES: Duration = Duration::from_millis(300);
-/// What it answers.
+/// The response body.
 pub(crate) const BODY: &str = "slow and whole";
-/// The key of RFC 6455 §1.3, and what a server answers to it.
+/// The sample key from RFC 6455 §1.3. `ACCEPT` is the matching response.
 pub(crate) const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
 const ACCEPT: &str = "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=";
 
-/// An application on one port; it takes no more connections once this is dropped.
+/// An application on one port. It stops accepting connections when dropped.
 pub(crate) struct App {
     stop: Arc<AtomicBool>,
     accepting: Option<JoinHandle<()>>,
 }
 
 impl App {
-    /// HTTP on `port` of `host`.
+    /// Starts the HTTP application on `port` of `host`.
     pub(crate) fn http(host: &Host, port: u16) -> Self {
         Self::start(host, port, answer_each)
     }
 
-    /// What is sent comes back.
+    /// Starts the TCP echo application on `port` of `host`.
     pub(crate) fn echo(host: &Host, port: u16) -> Self {
         Self::start(host, port, echo)
     }
@@ -45,7 +45,7 @@ impl App {
                 match listener.accept() {
                     Ok((stream, _)) => {
                         stream.set_nonblocking(false).unwrap();
-                        // it ends with its connection
+                        // The thread exits when its connection closes.
                         std::thread::spawn(move || drop(serve(stream)));
                     }
                     Err(_) => sleep(Duration::from_millis(5)),
@@ -89,7 +89,7 @@ fn answer_each(mut stream: TcpStream) -> io::Result<()> {
     }
 }
 
-/// Short text frames whose mask is zero come back without it (RFC 6455 §5.2).
+/// Echoes short text frames that have a zero mask, without the mask (RFC 6455 §5.2).
 fn echo_frames(mut stream: TcpStream) -> io::Result<()> {
     loop {
         let mut head = [0; 6];

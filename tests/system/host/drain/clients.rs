@@ -1,5 +1,5 @@
-//! Clients that go on until they are told, or made, to stop, and keep when what began and how it
-//! ended.
+//! Clients that run until they are stopped or disconnected, and record when each exchange began and
+//! how it ended.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -11,21 +11,21 @@ use mesh_tests::backends::local;
 
 use super::app::{BODY, KEY};
 
-/// An exchange.
+/// One request and its response.
 #[derive(Clone, Debug)]
 pub(crate) struct Exchange {
     pub(crate) began: Instant,
-    /// Why it was not answered well.
+    /// The reason why it failed, if it did.
     pub(crate) failed: Option<String>,
 }
 
-/// What one client saw.
+/// One client's observations.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Seen {
     pub(crate) exchanges: Vec<Exchange>,
-    /// When it was told that the connection will end: `Connection: close`, or GOAWAY.
+    /// When the close was announced with `Connection: close` or GOAWAY.
     pub(crate) told: Option<Instant>,
-    /// When the connection was found ended.
+    /// When the client found the connection closed.
     pub(crate) ended: Option<Instant>,
 }
 
@@ -36,7 +36,7 @@ fn connect(port: u16) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// One request after the other on one connection of HTTP/1.1, until `stop` or its end.
+/// Sends sequential requests on one HTTP/1.1 connection until `stop` or until it closes.
 pub(crate) fn http1(port: u16, stop: &AtomicBool) -> Seen {
     let (mut seen, mut stream) = (Seen::default(), connect(port).unwrap());
     while !stop.load(Ordering::Relaxed) && seen.told.is_none() && seen.ended.is_none() {
@@ -56,7 +56,7 @@ pub(crate) fn http1(port: u16, stop: &AtomicBool) -> Seen {
         seen.exchanges.push(Exchange { began, failed });
     }
     if seen.told.is_some() {
-        // it is closed, as was said
+        // The connection must be closed as announced.
         let closed = stream.read(&mut [0; 16]);
         assert!(matches!(closed, Ok(0)), "after Connection: close came {closed:?}");
         seen.ended = Some(Instant::now());
@@ -81,7 +81,7 @@ fn get(stream: &mut TcpStream) -> io::Result<String> {
     if good { Ok(head) } else { Err(io::Error::other("another body")) }
 }
 
-/// The head of an answer, and what came with it.
+/// Reads the response headers. Also returns any body bytes read with them.
 fn head(stream: &mut TcpStream) -> io::Result<(String, Vec<u8>)> {
     let (mut seen, mut space) = (Vec::new(), [0; 1024]);
     loop {
@@ -96,7 +96,7 @@ fn head(stream: &mut TcpStream) -> io::Result<(String, Vec<u8>)> {
     }
 }
 
-/// Requests that overlap on one connection of HTTP/2, until `stop`, GOAWAY or its end.
+/// Sends overlapping requests on one HTTP/2 connection until `stop`, GOAWAY or until it closes.
 pub(crate) fn http2(port: u16, stop: &AtomicBool) -> Seen {
     let mut stream = connect(port).unwrap();
     stream.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
@@ -136,7 +136,7 @@ struct Stream {
     failed: Option<String>,
 }
 
-/// The frames of RFC 9113 that a plain client needs.
+/// A minimal HTTP/2 client (RFC 9113).
 struct Http2 {
     stream: TcpStream,
     seen: Seen,
@@ -150,7 +150,7 @@ impl Http2 {
         let fields =
             [(":method", "GET"), (":scheme", "http"), (":path", "/slow"), (":authority", "orders")];
         for (name, value) in fields {
-            // RFC 7541 §6.2.2: as it is, and not to be remembered
+            // A literal header field without indexing (RFC 7541 §6.2.2).
             block.push(0);
             for text in [name, value] {
                 block.push(u8::try_from(text.len()).unwrap());
@@ -158,7 +158,7 @@ impl Http2 {
             }
         }
         let began = Instant::now();
-        // a connection that ended is found so when it is read
+        // A closed connection is detected on the next read.
         let _sent = self.frame(1, 0x5, number, &block);
         self.open.push(Stream { number, began, body: Vec::new(), done: false, failed: None });
     }
@@ -169,7 +169,7 @@ impl Http2 {
         self.stream.write_all(&[&len[1..], &[kind, flags], &stream, content].concat())
     }
 
-    /// Reads for a moment.
+    /// Reads with a short timeout and handles any complete frames.
     fn hear(&mut self) -> io::Result<()> {
         let mut space = [0; 4096];
         match self.stream.read(&mut space) {
@@ -197,7 +197,7 @@ impl Http2 {
             7 => {
                 self.seen.told.get_or_insert_with(Instant::now);
                 let last = u32::from_be_bytes(content[..4].try_into().unwrap());
-                // RFC 9113 §6.8: these were not looked at, and are safe to ask again elsewhere
+                // RFC 9113 §6.8: later streams were not processed and are safe to retry elsewhere.
                 self.open.retain(|one| one.number <= last);
                 return Ok(());
             }
@@ -221,7 +221,7 @@ impl Http2 {
     }
 }
 
-/// A WebSocket on which a word goes there and back ten times a second, until `stop` or its end.
+/// Echoes a message over a WebSocket ten times per second until `stop` or until it closes.
 pub(crate) fn websocket(port: u16, stop: &AtomicBool) -> Seen {
     let mut stream = connect(port).unwrap();
     let asked = format!(
@@ -234,7 +234,7 @@ pub(crate) fn websocket(port: u16, stop: &AtomicBool) -> Seen {
     echoes(stream, stop, b"\x81\x84\0\0\0\0word", b"\x81\x04word")
 }
 
-/// The same by plain TCP.
+/// Like `websocket`, but over plain TCP.
 pub(crate) fn tcp(port: u16, stop: &AtomicBool) -> Seen {
     echoes(connect(port).unwrap(), stop, b"word", b"word")
 }

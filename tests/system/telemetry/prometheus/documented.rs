@@ -1,4 +1,4 @@
-//! What agents and servers show is what docs/metrics.md says, by name, type and labels.
+//! Checks that the metrics of agents and servers match docs/reference/metrics.md in name, type and labels.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -8,10 +8,10 @@ use std::time::Duration;
 use mesh_tests::cluster::Mesh;
 use mesh_tests::process::output;
 
-/// Type and labels of a metric.
+/// The type and labels of a metric.
 type Shape = (String, BTreeSet<String>);
 
-/// Holds the pages of every daemon of `mesh` to the tables.
+/// Checks the metrics of the agents and a server against the documented tables.
 pub(super) fn pages_are(mesh: &Mesh) {
     let known = tables();
     let mut seen = 0;
@@ -19,14 +19,15 @@ pub(super) fn pages_are(mesh: &Mesh) {
     for page in agents.into_iter().chain([of_server(mesh)]) {
         for (name, found) in shapes(&page) {
             let documented = known.get(&name);
-            assert_eq!(documented, Some(&found), "{name} in docs/metrics.md");
+            assert_eq!(documented, Some(&found), "{name} in docs/reference/metrics.md");
             seen += 1;
         }
     }
     assert!(seen > 60, "{seen} metrics are few");
 }
 
-/// Holds `query` to the tables: one that adds `or vector(0)` shows something whatever it asks for.
+/// Checks that `query` uses only documented metrics and labels. With `or vector(0)`, even a wrong
+/// query would return data.
 pub(super) fn is_known(query: &str) {
     let known = tables();
     let is_of_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
@@ -34,14 +35,15 @@ pub(super) fn is_known(query: &str) {
         let words = text.split(|c: char| !is_of_word(c)).filter(|word| !word.is_empty());
         words.map(str::to_owned).collect::<Vec<_>>()
     };
-    // those that Prometheus itself adds, by whom it asks, and to alerts and histograms
+    // The labels that Prometheus adds for targets, alerts and histograms.
     let mut labels: BTreeSet<String> =
         ["node", "server", "service", "alertname", "alertstate", "le"].map(str::to_owned).into();
     for name in words(query).iter().filter(|word| word.starts_with("mesh")) {
         let suffixes = ["", "_bucket", "_sum", "_count"];
         let mut names = suffixes.iter().filter_map(|suffix| name.strip_suffix(suffix));
         let found = names.find_map(|name| known.get(name));
-        let (_, of) = found.unwrap_or_else(|| panic!("{name} is not in docs/metrics.md: {query}"));
+        let (_, of) =
+            found.unwrap_or_else(|| panic!("{name} is not in docs/reference/metrics.md: {query}"));
         labels.extend(of.iter().cloned());
     }
     let grouped = query.split("by (").skip(1).filter_map(|rest| rest.split(')').next());
@@ -68,7 +70,7 @@ fn of_server(mesh: &Mesh) -> String {
     output(curl, Duration::from_secs(5)).good().stdout
 }
 
-/// The rows `| metric | type | unit | labels | meaning |`.
+/// Parses the documented rows `| metric | type | unit | labels | meaning |`.
 fn tables() -> BTreeMap<String, Shape> {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/metrics.md");
     let page = fs::read_to_string(page).unwrap();
@@ -82,7 +84,7 @@ fn tables() -> BTreeMap<String, Shape> {
     .collect()
 }
 
-/// What stands on a page of OpenMetrics, by the names that queries use.
+/// Parses an OpenMetrics exposition, keyed by the names that queries use.
 fn shapes(page: &str) -> BTreeMap<String, Shape> {
     let mut found = BTreeMap::new();
     let mut of = (String::new(), String::new());

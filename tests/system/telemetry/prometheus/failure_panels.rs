@@ -1,4 +1,5 @@
-//! Panels of alerts, circuits and gRPC. Making their series fails calls, so it waits until alerts fire.
+//! Tests the panels for alerts, circuits and gRPC. Producing their series makes requests fail, so
+//! this runs once alerts are already firing.
 
 use std::fs;
 
@@ -12,12 +13,13 @@ use super::{MORE_FILES, POLICY, SOON, Watched};
 const GRPC: &str = "[[service.orders.route]]\nrespond = { grpc = 14 }\n";
 const CIRCUIT: &str = "[service.orders.circuit]\nopen_at = \"50%\"\nopen_calls = 5\n";
 
-/// Whether `query` asks for a series that is made here.
+/// Returns whether `query` needs a series that this module produces.
 pub(super) fn is_needed_by(query: &str) -> bool {
     ["mesh_grpc_answers_total", "mesh_circuit_open", "ALERTS"].iter().any(|of| query.contains(of))
 }
 
-/// Has `orders`, whose instance was killed, fail a call of gRPC, and then the load until its circuit opens.
+/// Makes `orders`, whose instance was killed, fail a gRPC call and then the load until its circuit
+/// opens, and checks the panels.
 pub(super) fn panels_show_it(world: &Watched) {
     let mesh = &world.mesh;
     let _failing = App::start(mesh.net.host("back"), 8089, Does::Answer(503));

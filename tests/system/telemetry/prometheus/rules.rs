@@ -1,5 +1,5 @@
-//! The alert rules, by promtool: each fault raises its alerts and no other. And the dashboards, by
-//! Grafana's own types.
+//! Tests the alert rules with promtool: each fault raises its alerts and no others. Also validates
+//! the dashboards against Grafana's types.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -22,7 +22,7 @@ const HEALTHY: &[(&str, &str)] = &[
     ("mesh_requests_total{side='outbound',dst='orders',code='503',flags=''}", "0x120"),
     ("mesh_requests_total{side='outbound',dst='orders',code='499',flags='caller_gone'}", "0x120"),
     ("mesh_requests_total{side='inbound',dst='shop',code='200',flags=''}", "0+600x120"),
-    // an agent's host called it once
+    // One host with an agent called this service at some point.
     ("mesh_requests_total{side='outbound',dst='shop',code='201',flags=''}", "5x120"),
     ("mesh_requests_total{side='inbound',dst='shop',code='502',flags=''}", "0x120"),
     ("mesh_requests_total{node='web-7',side='outbound',flags='shed'}", "0x120"),
@@ -52,13 +52,14 @@ const HEALTHY: &[(&str, &str)] = &[
     ("meshd_backups_failed_total{server='ctl-1'}", "0x120"),
 ];
 
-/// A part of the series that a fault changes, to what, and the alerts that it raises.
+/// For each fault: a substring of the series that it changes, the new values, and the expected
+/// alerts.
 const FAULTS: &[(&str, &str, &[&str])] = &[
     ("nothing", "", &[]),
     ("code='503'", "0+30x120", &["MeshErrorBudgetBurnsFast", "MeshErrorBudgetBurns"]),
     ("code='503'", "0+6x120", &["MeshErrorBudgetBurns"]),
     ("grpc='UNAVAILABLE'", "0+30x120", &["MeshErrorBudgetBurnsFast", "MeshErrorBudgetBurns"]),
-    // nobody but clients without an agent calls this one
+    // Only clients without an agent call this service.
     ("code='502'", "0+30x120", &["MeshErrorBudgetBurnsFast", "MeshErrorBudgetBurns"]),
     ("caller_gone", "0+60x120", &["MeshCallersGiveUp"]),
     ("health='passing'", "0x120", &["MeshServiceDown"]),
@@ -122,7 +123,8 @@ fn each_fault_raises_its_alerts_and_no_other() {
     assert_eq!(tried.collect::<BTreeSet<_>>(), all, "every alert is tried");
 }
 
-/// What is well for an hour and wrong from then on, the alert that says so, and after how many minutes.
+/// For each alert: a series, its value during a healthy hour, its value afterwards, the alert, and
+/// its delay in minutes.
 const TIMES: &[(&str, &str, &str, &str, u32)] = &[
     ("mesh_agent_instances{service='web',health='passing'}", "1", "0", "MeshServiceDown", 1),
     ("mesh_agent_instances{service='web',health='critical'}", "0", "1", "MeshInstanceCritical", 2),
@@ -141,7 +143,7 @@ const TIMES: &[(&str, &str, &str, &str, u32)] = &[
 ];
 
 #[test]
-fn alerts_come_in_their_time_and_not_before() {
+fn alerts_fire_after_their_delay_and_not_before() {
     let _turn = turn();
     if !has(&[Needs::Program("promtool")]) {
         return;
@@ -167,14 +169,14 @@ fn alerts_come_in_their_time_and_not_before() {
 }
 
 #[test]
-fn dashboards_are_what_grafana_takes() {
+fn dashboards_are_valid_for_grafana() {
     let _turn = turn();
     if !has(&[Needs::Program("npm"), Needs::Program("python3")]) {
         return;
     }
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut check = Command::new(tests.join("../packaging/prometheus/dashboards/check"));
-    // kept for the next time
+    // Cache the download for later runs.
     check.arg(tests.join("../target/grafana"));
     output(check, Duration::from_secs(300)).good();
 }

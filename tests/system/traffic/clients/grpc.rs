@@ -1,4 +1,4 @@
-//! gRPC by the library of its makers.
+//! Tests gRPC with the official library.
 
 use std::fs;
 use std::path::Path;
@@ -13,7 +13,7 @@ use mesh_tests::{Needs, has, python};
 use super::{APP, BATCH, CALLED, Pair, gets_there};
 use crate::turn;
 
-/// What is installed from PyPI.
+/// The PyPI package to install.
 pub(crate) const LIBRARY: &str = "grpcio==1.71.0";
 
 const DENIED: &str = r#"
@@ -23,7 +23,7 @@ from = ["*"]
 http = [{ path = "/tests.App/secret" }]
 "#;
 
-/// One web service more beside the application, and a caller who is known by the user he runs as.
+/// A client service on the application's own host. `BY_USER` is one that is identified by its user.
 const BESIDE: &str = r#"
 [instance.shop-1]
 service = "shop"
@@ -39,20 +39,20 @@ user = "root"
 /// The listener that routes by Host.
 const BY_HOST: u16 = 7380;
 
-/// Puts the programs into `folder`.
+/// Writes the Python client and server into `folder`.
 pub(crate) fn write_programs(folder: &Path) {
     fs::write(folder.join("server.py"), include_str!("grpc_server.py")).unwrap();
     fs::write(folder.join("client.py"), include_str!("grpc_client.py")).unwrap();
 }
 
-/// The application on `port` of `host`, by a Python that has [`LIBRARY`].
+/// Starts the application on `port` of `host`, using a virtual environment with `LIBRARY`.
 pub(crate) fn server(venv: &Path, folder: &Path, host: &Host, port: u16) -> Process {
     let mut command = host.command(path(&venv.join("bin/python")));
     command.arg(folder.join("server.py")).arg(port.to_string());
     Process::start(command, &folder.join("server.log"))
 }
 
-/// The client, to do `what` through `port` of `host`.
+/// Returns the client command that runs the scenario `what` through `port` of `host`.
 pub(crate) fn client(venv: &Path, folder: &Path, host: &Host, what: &str, port: u16) -> Command {
     let mut command = host.command(path(&venv.join("bin/python")));
     command.arg(folder.join("client.py")).arg(what).arg(port.to_string());
@@ -60,7 +60,7 @@ pub(crate) fn client(venv: &Path, folder: &Path, host: &Host, what: &str, port: 
 }
 
 #[test]
-fn grpc_of_others_passes() {
+fn official_grpc_client_and_server_work() {
     let _turn = turn();
     let needs = ["ip", "nsenter", "curl", "python3"].map(Needs::Program);
     if !has(&[&[Needs::Root][..], &needs].concat()) {
@@ -86,7 +86,7 @@ fn grpc_of_others_passes() {
     let by_none = run(&pair.front, "denied", BATCH, &[]).good();
     assert!(by_none.stdout.contains("denied by default"), "{by_none:?}");
     println!("measured: {}; {}", by_rule.stdout.trim(), by_none.stdout.trim());
-    // by the name in :authority, and on the application's own host
+    // Also test routing by `:authority`, and a client on the application's own host.
     let files = [("front", BY_USER), ("back", BESIDE)];
     for (host, file) in files {
         fs::write(pair.mesh.folder(host).join("services.d/more.toml"), file).unwrap();

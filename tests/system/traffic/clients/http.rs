@@ -1,4 +1,5 @@
-//! curl, h2load and nghttp, which speak HTTP/1.1 and HTTP/2, to nginx, which speaks one of them.
+//! Tests curl, h2load and nghttp over HTTP/1.1 and HTTP/2 against an nginx that speaks only one of
+//! the two.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,11 +14,11 @@ use mesh_tests::{Needs, eventually, has};
 use super::{APP, BATCH, CALLED, Pair, gets_there};
 use crate::turn;
 
-/// What moves each way.
+/// The transfer size in each direction.
 const MIB: u64 = 64;
 const REQUESTS: u32 = 2000;
 
-/// A pair with nginx behind, which gives the files below `folder`, and keeps what is uploaded there.
+/// A two-host mesh with an nginx that serves files from `folder` and stores uploads there.
 struct Site {
     pair: Pair,
     folder: PathBuf,
@@ -25,7 +26,7 @@ struct Site {
 }
 
 impl Site {
-    /// With nginx speaking HTTP/2 and nothing else if `protocol` says so.
+    /// Starts the site. If `protocol` is `http2`, nginx speaks only HTTP/2.
     fn start(protocol: &str) -> Self {
         let pair = Pair::start(protocol, "");
         let folder = pair.mesh.folder("nginx");
@@ -46,7 +47,7 @@ impl Site {
         site
     }
 
-    /// curl on the callers' host; it prints the version and the status of the answer.
+    /// Runs curl on the client host. It prints the response's HTTP version and status.
     fn curl(&self, port: u16, options: &[&str], page: &str) -> Ran {
         let mut command = self.pair.front.command("curl");
         let told = "%{http_version} %{http_code}";
@@ -55,12 +56,12 @@ impl Site {
         output(command, Duration::from_secs(120))
     }
 
-    /// Where curl puts what it gets.
+    /// Returns the path of curl's output file.
     fn got(&self) -> PathBuf {
         self.folder.join("got")
     }
 
-    /// Moves a file there and one back by `version` of HTTP, and compares what arrived.
+    /// Downloads and uploads a file over HTTP `version`, and compares checksums.
     fn moves_files(&self, version: &str, option: &str) {
         let (down, up) = (self.folder.join("files/large"), self.folder.join("to-send"));
         for file in [&down, &up] {
@@ -86,7 +87,7 @@ impl Site {
         );
     }
 
-    /// nghttp has many pages at once, and an upload.
+    /// Checks concurrent requests, an upload and a denial with nghttp.
     fn serves_nghttp(&self) {
         let nghttp = |options: &[&str], port: u16, page: &str| {
             let mut command = self.pair.front.command("nghttp");
@@ -104,7 +105,7 @@ impl Site {
         assert!(denied.contains(":status: 403"), "{denied}");
     }
 
-    /// The one file that nginx kept.
+    /// Returns the single file that nginx stored.
     fn uploaded(&self) -> PathBuf {
         let files = fs::read_dir(self.folder.join("uploads")).unwrap();
         let files: Vec<_> = files.map(|file| file.unwrap().path()).collect();
@@ -112,14 +113,15 @@ impl Site {
         files[0].clone()
     }
 
-    /// Who may not call is told so, by the version of HTTP that it speaks.
+    /// Checks that an unauthorized client gets a 403 in its own HTTP version.
     fn denies(&self, version: &str, option: &str) {
         let ran = self.curl(BATCH, &[option], "small").good();
         assert_eq!(ran.stdout, format!("{version} 403"), "{ran:?}");
     }
 }
 
-/// nginx that keeps the bodies of requests to `/upload`: it writes them before it asks itself.
+/// Returns an nginx configuration that stores the bodies sent to `/upload`. nginx writes them to
+/// disk before it proxies the request to itself.
 fn config(folder: &Path, spoken: &str) -> String {
     let at = folder.display();
     let kinds = ["proxy", "fastcgi", "uwsgi", "scgi"];
@@ -138,7 +140,7 @@ fn config(folder: &Path, spoken: &str) -> String {
     )
 }
 
-/// Fills a file with what no two runs have in common.
+/// Fills a file with random bytes.
 fn noise(file: &Path) {
     let mut command = Command::new("dd");
     command.args(["if=/dev/urandom", "bs=1M", "status=none", "iflag=fullblock"]);
@@ -155,7 +157,7 @@ fn sha256(file: &Path) -> String {
 }
 
 #[test]
-fn curl_moves_files_to_and_from_http1() {
+fn curl_transfers_files_with_http1_backend() {
     let _turn = turn();
     let needs = ["ip", "nsenter", "curl", "nginx"].map(Needs::Program);
     if !has(&[&[Needs::Root][..], &needs].concat()) {
@@ -169,7 +171,7 @@ fn curl_moves_files_to_and_from_http1() {
 }
 
 #[test]
-fn curl_h2load_and_nghttp_call_http2() {
+fn curl_h2load_and_nghttp_reach_http2_backend() {
     let _turn = turn();
     let needs = ["ip", "nsenter", "curl", "nginx", "h2load", "nghttp"].map(Needs::Program);
     if !has(&[&[Needs::Root][..], &needs].concat()) {

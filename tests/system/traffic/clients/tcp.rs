@@ -1,4 +1,4 @@
-//! Opaque TCP: redis, PostgreSQL with its own TLS inside, and bulk both ways.
+//! Tests opaque TCP: redis, PostgreSQL with its own TLS, and bulk transfers in both directions.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,11 +14,11 @@ use mesh_tests::{Needs, has};
 use super::{APP, CALLED, Pair, gets_there};
 use crate::turn;
 
-/// Moved each way if `MESH_TESTS_TRANSFER_MIB` does not say how much.
+/// The transfer size in each direction, unless `MESH_TESTS_TRANSFER_MIB` overrides it.
 const TRANSFER_MIB: u64 = 256;
 
 #[test]
-fn redis_benchmark_ends_without_an_error() {
+fn redis_benchmark_completes_without_errors() {
     let _turn = turn();
     let needs = ["ip", "nsenter", "curl", "redis-server", "redis-benchmark"].map(Needs::Program);
     if !has(&[&[Needs::Root][..], &needs].concat()) {
@@ -34,7 +34,7 @@ fn redis_benchmark_ends_without_an_error() {
     };
     gets_there("redis", || {
         let ran = cli(&["ping"]);
-        // redis-cli ends well whatever it got
+        // redis-cli exits with 0 regardless of the reply.
         let code = (ran.stdout == "PONG\n").then_some(0);
         Ran { code, ..ran }
     });
@@ -47,20 +47,20 @@ fn redis_benchmark_ends_without_an_error() {
     let lines: Vec<&str> = lines.map(str::trim).collect();
     assert_eq!(lines.len(), 3, "{ran:?}");
     println!("measured: redis-benchmark of 50, pipelined by 4: {}", lines.join("; "));
-    // each of them was carried out once
+    // Each command was executed exactly once.
     assert_eq!(cli(&["get", "counter:__rand_int__"]).good().stdout, "20000\n");
 }
 
-/// PostgreSQL on a host of a test.
+/// A PostgreSQL installation for a test host.
 pub(crate) struct Postgres {
-    /// Where its programs are: some are not on the path.
+    /// The directory of its programs, some of which are not on the path.
     programs: PathBuf,
     uid: u32,
     folder: PathBuf,
 }
 
 impl Postgres {
-    /// Of the newest version that is installed.
+    /// Returns the program directory of the newest installed version.
     pub(crate) fn programs() -> Option<PathBuf> {
         let versions = fs::read_dir("/usr/lib/postgresql").ok()?;
         let found = versions.map(|version| version.unwrap().path().join("bin"));
@@ -77,12 +77,12 @@ impl Postgres {
 
     fn command(&self, host: &Host, program: &str) -> Command {
         let mut command = host.command_as(self.uid, path(&self.programs.join(program)));
-        // a home of its own, where no certificate of a client lies
+        // Use a separate home directory, so that no client certificate is picked up.
         command.current_dir(&self.folder).env("HOME", &self.folder).env("LC_ALL", "C");
         command
     }
 
-    /// The server on `host`, which takes connections by TLS alone.
+    /// Starts the server on `host`. It accepts only TLS connections.
     pub(crate) fn start(&self, host: &Host) -> Process {
         let data = self.folder.join("data");
         let mut initdb = self.command(host, "initdb");
@@ -100,7 +100,7 @@ impl Postgres {
         Process::start(command, &self.folder.join("log"))
     }
 
-    /// One of its clients on `host`, through the port to it.
+    /// Runs a PostgreSQL client on `host` through the upstream port.
     fn client(&self, host: &Host, program: &str, args: &[&str]) -> Ran {
         let mut command = self.command(host, program);
         command.env("PGSSLMODE", "require").env("PGCONNECT_TIMEOUT", "5");
@@ -110,7 +110,7 @@ impl Postgres {
 }
 
 #[test]
-fn postgres_with_its_own_tls_is_called() {
+fn postgres_with_its_own_tls_works() {
     let _turn = turn();
     let needs = ["ip", "nsenter", "curl", "setpriv", "openssl"].map(Needs::Program);
     if !has(&[&[Needs::Root][..], &needs].concat()) {
@@ -139,13 +139,13 @@ fn postgres_with_its_own_tls_is_called() {
     let number: u64 = done.rsplit(' ').next().unwrap().parse().unwrap();
     assert!(number > 0, "{ran:?}");
     assert!(line("number of failed transactions: ").contains(": 0 "), "{ran:?}");
-    // killed, it would leave memory that is shared behind
+    // Stop it cleanly, because killing it would leak shared memory.
     assert_eq!(server.stop(Duration::from_secs(30)), Some(0), "{}", server.output());
     println!("measured: pgbench of 8 for 3 s by TLS inside, {done}, {}", line("tps = "));
 }
 
 #[test]
-fn bulk_arrives_whole_both_ways() {
+fn bulk_transfer_is_intact_in_both_directions() {
     let _turn = turn();
     let needs = ["ip", "nsenter", "curl", "python3"].map(Needs::Program);
     if !has(&[&[Needs::Root][..], &needs].concat()) {

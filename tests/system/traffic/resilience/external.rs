@@ -1,4 +1,4 @@
-//! A service outside of the mesh is called by policy alone, and one of its addresses may die.
+//! Tests an external service that is defined only by policy, and the loss of one of its addresses.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -16,10 +16,10 @@ hosts = ["127.0.0.1:8081", "127.0.0.1:8082"]
 "#;
 
 #[test]
-fn an_address_outside_dies_under_load_and_no_call_fails() {
+fn external_address_dies_under_load_without_failures() {
     let _turn = turn();
     let Some(scene) = Scene::start(0) else { return };
-    // no agent is there, and no instance is registered
+    // The backends have no agent and no registered instance.
     let start = |number| nginx(&scene.mesh, &scene.front, &name(number), port(number));
     let (first, _second) = (start(1), start(2));
     scene.apply(OUTSIDE);

@@ -1,4 +1,5 @@
-//! One instance of several fails in its own way, and is left out before callers notice much.
+//! Tests outlier detection: instances that fail in different ways are ejected before clients notice
+//! much.
 
 use std::collections::BTreeMap;
 use std::thread::sleep;
@@ -14,7 +15,7 @@ use super::{Scene, name, port};
 use crate::turn;
 use crate::world::{WEB_ORDERS, local, nginx};
 
-/// In turn, so that whoever fails is asked, however soon it fails.
+/// Uses round robin, so that a failing instance gets requests however quickly it fails.
 const GUARDED: &str = r#"
 balance = { by = "round_robin", panic = "20%" }
 per_try_timeout = "1s"
@@ -31,7 +32,7 @@ to = [{ subset = "new" }]
 const RATE: u32 = 100;
 
 #[test]
-fn who_fails_hangs_or_breaks_off_is_left_out() {
+fn failing_hanging_and_resetting_instances_are_ejected() {
     let _turn = turn();
     let Some(scene) = Scene::start(4) else { return };
     let start = |number| nginx(&scene.mesh, &scene.back, &name(number), port(number));
@@ -43,7 +44,7 @@ fn who_fails_hangs_or_breaks_off_is_left_out() {
     let seen = until_left_out(&scene, &new);
     assert!(seen.failed.iter().all(|(_, what)| what.starts_with("500 ")), "{:?}", seen.failed);
     assert!(!seen.failed.is_empty());
-    // who asks for the new version, which has no other instance, gets it
+    // A request for the new subset still reaches it, because it has no other instance.
     let canary = scene.front.run(|| {
         let mut connection = Connection::open(local(WEB_ORDERS), "orders")?;
         connection.send("GET", "/", &[("x-canary", "1")], "")
@@ -69,7 +70,7 @@ fn who_fails_hangs_or_breaks_off_is_left_out() {
     assert_eq!(out, 3, "{}", ran.stdout);
 }
 
-/// Calls until `app` gets no more of them, and for a while after that: what callers saw.
+/// Sends load until `app` has received none for a while. Returns what the clients saw.
 fn until_left_out(scene: &Scene, app: &App) -> Seen {
     let load = scene.load(RATE, 10);
     let seen = || (app.asked(), load.seen().failed.len());

@@ -1,4 +1,5 @@
-//! Twice as many calls as a service bears: what policy refuses keeps the others from being late.
+//! Sends twice a service's capacity, and checks that concurrency limits keep the admitted requests
+//! from timing out.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -11,28 +12,29 @@ use crate::alone;
 
 const AT_ONCE: u32 = 4;
 const TAKES: Duration = Duration::from_millis(40);
-/// Where all of them wait for the service, most are answered later than anybody wants to know.
+/// The number of clients. If all of them queue at the service, most responses arrive after the
+/// timeout.
 const CALLERS: u32 = 80;
 const LATE: &str = "timeout = \"250ms\"";
-/// The part of its capacity that must be left in good answers, in percent.
+/// The minimum goodput, as a percentage of capacity.
 const LEFT_PERCENT: f64 = 90.0;
 
 #[test]
-fn twice_the_capacity_leaves_most_of_it_in_good_answers() {
+fn concurrency_limit_preserves_goodput_under_overload() {
     let _turn = alone();
     let Some(scene) = Scene::start(1) else { return };
     let app = App::start(&scene.back, port(1), Does::Work { takes: TAKES, at_once: AT_ONCE });
     scene.apply(LATE);
-    // each connection asks again as soon as it is answered, and some always wait
+    // Measure capacity with a closed loop in which some requests are always queued.
     let capacity = good(scene.load(1_000, 2 * AT_ONCE));
     println!("measured: {capacity:.0} calls a second, {} in all", app.asked());
     let rate = (2.0 * capacity) as u32;
     for (name, keys, is_guarded) in [
-        // Above what the service does at once: a call has its place on the way there and back too,
-        // and with just as many the service would be idle for as long as that takes on this machine.
+        // The limit exceeds the service's concurrency, because a request also holds its permit in
+        // transit. With an equal limit the service would be idle for that time.
         ("a fixed limit", "circuit = { max_requests = 8, max_pending = 4 }", true),
         ("a learned limit", "concurrency = \"adaptive\"\ncircuit = { max_pending = 8 }", true),
-        // the last, as the service goes on with what nobody waits for any more
+        // Run this last, because the service keeps working on abandoned requests.
         ("no limit", "", false),
     ] {
         scene.apply(&format!("{LATE}\n{keys}"));
@@ -43,7 +45,7 @@ fn twice_the_capacity_leaves_most_of_it_in_good_answers() {
     }
 }
 
-/// Good answers in a second, once the load has lasted a while.
+/// Returns the successful responses per second after a warm-up.
 fn good(load: Load) -> f64 {
     sleep(Duration::from_secs(3));
     let (began, before) = (Instant::now(), load.seen().ok);

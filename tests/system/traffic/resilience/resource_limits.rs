@@ -1,5 +1,5 @@
-//! An agent at the limits of its process, which the kernel sets: of memory and of open files. Clients
-//! that hold what they get ask for more than there is, and it says so, lives and serves on.
+//! Tests an agent at its kernel limits on memory and open files. Clients that hold on to their
+//! connections exceed the limits, and the agent sheds load, survives and recovers.
 
 use std::fs;
 use std::io::Write;
@@ -13,14 +13,14 @@ use super::{Scene, name, port};
 use crate::turn;
 use crate::world::{WEB_ORDERS, local, nginx};
 
-/// Not quite the largest head that is taken, so that each is kept until its end.
+/// Slightly less than the maximum header size, so that each incomplete header block stays buffered.
 const HEAD: usize = 30 << 10;
-/// Until then a head must be there.
+/// How long the flood lasts. It must not outlast the header timeout.
 const FLOOD: Duration = Duration::from_secs(6);
 const CLIENTS_MAX: usize = 900;
 
 #[test]
-fn an_agent_at_the_limits_of_its_process_sheds_and_lives() {
+fn agent_sheds_load_at_process_limits_and_survives() {
     let _turn = turn();
     if !has(&[Needs::Program("prlimit")]) {
         return;
@@ -59,15 +59,15 @@ fn an_agent_at_the_limits_of_its_process_sheds_and_lives() {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Seen {
-    /// Clients that came and stayed, with most of a head each.
+    /// The number of clients that connected and sent most of a header block.
     clients: usize,
-    /// Good answers meanwhile to one who was there before.
+    /// The number of successful responses on a connection opened before the flood.
     served: usize,
-    /// Whether he was told then that the agent is overloaded.
+    /// Whether that connection received an overload response.
     shed: bool,
 }
 
-/// Clients come as fast as they can, and each holds what it gets.
+/// Opens connections as fast as possible and keeps all of them open.
 fn flood() -> Seen {
     let mut before = http::Connection::open(local(WEB_ORDERS), "orders").unwrap();
     let (mut seen, mut clients) = (Seen::default(), Vec::new());
@@ -80,7 +80,7 @@ fn flood() -> Seen {
                     TcpStream::connect_timeout(&local(WEB_ORDERS), Duration::from_millis(100))
             {
                 stream.set_nonblocking(true).unwrap();
-                // what does not fit is not waited for
+                // Do not wait if the socket buffer is full.
                 let _ = stream.write(head.as_bytes());
                 clients.push(stream);
             }
@@ -97,7 +97,7 @@ fn flood() -> Seen {
     seen
 }
 
-/// What a process has mapped, in bytes: what `RLIMIT_AS` bounds.
+/// Returns a process's virtual memory size in bytes, which `RLIMIT_AS` limits.
 fn address_space(pid: i32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmSize:")).unwrap();

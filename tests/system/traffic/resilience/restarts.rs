@@ -1,5 +1,5 @@
-//! Instances die and come back under load, and callers notice nothing; when all are gone they get
-//! what policy says.
+//! Kills and restarts instances under load without any failed request. When all are gone, clients
+//! get the policy's fallback response.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -23,14 +23,14 @@ circuit = { fallback = { status = 503, body = "closed for today" } }
 "#;
 
 #[test]
-fn three_of_five_instances_die_in_turn_under_load_and_no_call_fails() {
+fn three_of_five_instances_die_under_load_without_failures() {
     let _turn = turn();
     let Some(scene) = Scene::start(INSTANCES) else { return };
     let start = |number| nginx(&scene.mesh, &scene.back, &name(number), port(number));
     let mut apps: BTreeMap<u16, Process> = (1..=INSTANCES).map(|n| (n, start(n))).collect();
     scene.apply(RETRYING);
     let load = scene.load(RATE, 10);
-    // one more is gone each time, until only two are left
+    // Kill one more each time, until only two are left.
     for number in [1, 3, 5] {
         sleep(Duration::from_secs(1));
         apps.remove(&number);
@@ -59,7 +59,7 @@ fn three_of_five_instances_die_in_turn_under_load_and_no_call_fails() {
     });
 }
 
-/// How often an instance was called, by the log of its own.
+/// Returns the number of requests in an instance's access log.
 fn asked(scene: &Scene, number: u16) -> usize {
     let log = scene.mesh.folder(&name(number)).join("access.log");
     fs::read_to_string(log).unwrap().lines().count()

@@ -1,4 +1,4 @@
-//! The host's agent: whether it runs, and what it says of itself.
+//! Checks for the local agent: whether it is running, and the status that it reports.
 
 use mesh_agent::status::{Life, Status};
 use mesh_core::limits::LEAF_LATE_PART;
@@ -10,7 +10,7 @@ use crate::commands::doctor::args::Topic;
 use crate::commands::doctor::facts::{Agent, Answer, Look};
 use crate::util::time::relative;
 
-/// Judges the agent's facts; `version` is this program's.
+/// Checks the local agent. `version` is the CLI's own version.
 pub(crate) fn agent(agent: &Agent, version: &str, now: UnixMillis) -> Vec<Finding> {
     let mut findings = Findings::new(Topic::Agent);
     let runs = !matches!(agent.answer, Answer::Silent);
@@ -102,7 +102,11 @@ fn services(findings: &mut Findings, status: &Status) {
     }
     for (instance, why) in &status.refused {
         let found = format!("{instance} is not registered: {why}");
-        findings.fail("services", found, "docs/how-to/manage-hosts.md explains why servers reject an instance");
+        findings.fail(
+            "services",
+            found,
+            "docs/how-to/manage-hosts.md explains why servers reject an instance",
+        );
     }
     for line in &status.listeners {
         let Some(why) = &line.error else { continue };
@@ -126,7 +130,7 @@ fn services(findings: &mut Findings, status: &Status) {
     }
 }
 
-/// Which of them are not reached, with why.
+/// Returns the unreachable peers, each formatted with its error.
 fn lost(places: &[(String, Look<()>)]) -> Vec<String> {
     let lost = places.iter().filter_map(|(name, look)| Some((name, look.as_ref().err()?)));
     lost.map(|(name, why)| format!("{name}: {why}")).collect()
@@ -166,4 +170,4 @@ fn open_files(findings: &mut Findings, agent: &Agent) {
     );
 }
 
-const HOST_FILES: &str = "mend it: docs/hosts.md has every key";
+const HOST_FILES: &str = "mend it: docs/reference/service-files.md has every key";

@@ -18,7 +18,7 @@ use crate::commands::status::problems;
 const NOW: UnixMillis = UnixMillis(1_000_000_000_000);
 const HOUR: u64 = 3_600_000;
 
-/// The verdicts in a line, such as `ok clock, fail backlog`.
+/// Formats the verdicts as one line, such as `ok clock, fail backlog`.
 fn verdicts(findings: &[Finding]) -> String {
     let word = |finding: &Finding| {
         let verdict = format!("{:?}", finding.verdict).to_lowercase();
@@ -38,7 +38,7 @@ fn at(text: &str) -> SocketAddr {
 }
 
 #[test]
-fn a_host_is_judged_by_clock_and_kernel() {
+fn host_checks_cover_clock_and_kernel() {
     let cases = [
         ("well", Ok(true), Ok(true), Ok(4096), "ok clock, ok callers, ok backlog"),
         ("loose", Ok(false), Ok(false), Ok(1023), "warn clock, warn callers, warn backlog"),
@@ -59,7 +59,7 @@ fn room(free: Look<u64>, sync_ms: u64) -> Disk {
 }
 
 #[test]
-fn a_server_is_judged_by_ports_and_disk() {
+fn server_checks_cover_ports_and_disk() {
     let ports =
         |api, raft| vec![port("api", "127.0.0.1:7300", api), port("raft", "127.0.0.1:7301", raft)];
     let (much, few, none) = (Ok(9 << 30), Ok((1 << 30) - 1), Ok((100 << 20) - 1));
@@ -106,7 +106,7 @@ fn running(status: Status) -> Agent {
 }
 
 #[test]
-fn an_agent_that_is_well_has_nothing_to_mend() {
+fn healthy_agent_passes_all_checks() {
     let found = agent(&running(status()), "0.1.0", NOW);
     let want = "ok process, ok config, ok certificates, ok ports, ok servers, ok other agents, \
          ok open files, ok disk";
@@ -114,14 +114,14 @@ fn an_agent_that_is_well_has_nothing_to_mend() {
 }
 
 #[test]
-fn a_unit_that_does_not_run_is_named() {
+fn stopped_unit_is_reported() {
     let mut facts = running(status());
     facts.idle_units = vec![("web-1".to_owned(), "wbe.service".to_owned())];
     assert!(verdicts(&agent(&facts, "0.1.0", NOW)).contains("warn units"));
 }
 
 #[test]
-fn what_an_agent_says_is_judged_line_by_line() {
+fn each_agent_problem_produces_one_finding() {
     type Change = fn(&mut Status);
     let cases: &[(&str, Change, &str)] = &[
         ("no config", |s| s.revision = Revision::ZERO, "fail process"),
@@ -169,7 +169,7 @@ fn what_an_agent_says_is_judged_line_by_line() {
     }
 }
 
-/// Has a certificate for a day that ends in so many milliseconds.
+/// Adds a 24-hour certificate that expires in `ms` milliseconds.
 fn ends(status: &mut Status, ms: u64) {
     let ends = UnixMillis(NOW.0 + ms);
     let life = Life { begins: UnixMillis(ends.0 - 24 * HOUR), ends };
@@ -196,7 +196,7 @@ fn ill() -> InstanceLine {
 }
 
 #[test]
-fn an_agent_that_does_not_run_is_told_from_one_that_may_not_be_asked() {
+fn stopped_agent_is_distinguished_from_inaccessible_agent() {
     let mut down = running(status());
     (down.answer, down.others) = (Answer::Silent, vec![]);
     down.host_files = vec!["a.toml:1:1: no".to_owned()];
@@ -218,7 +218,7 @@ fn an_agent_that_does_not_run_is_told_from_one_that_may_not_be_asked() {
 }
 
 #[test]
-fn names_are_followed_from_the_agent_to_the_programs() {
+fn dns_checks_cover_agent_and_system_resolver() {
     let well = Names {
         listener: Some(at("127.0.0.1:5354")),
         zone: "mesh".to_owned(),
@@ -242,14 +242,14 @@ fn names_are_followed_from_the_agent_to_the_programs() {
         assert_eq!(verdicts(&found), want, "case: {name}");
         let last = found.last().unwrap().fix.clone().unwrap_or_default();
         assert!(last.contains(fix), "case {name}: {last}");
-        // Who did not ask may have no use for names.
+        // A user who did not select this topic may not need DNS.
         let unasked = verdicts(&names(&names_, false));
         assert_eq!(unasked, want.replace("fail resolver", "warn resolver"), "case: {name}");
     }
 }
 
 #[test]
-fn rules_must_lead_to_somebody() {
+fn redirect_ports_must_have_a_listener() {
     let rules = |ports: &[(u16, bool)]| Ok(Interception { ports: ports.to_vec(), lost: false });
     let lost = interception(&Ok(Interception { ports: Vec::new(), lost: true }));
     assert_eq!(verdicts(&lost), "fail rules");
@@ -260,7 +260,7 @@ fn rules_must_lead_to_somebody() {
 }
 
 #[test]
-fn the_mesh_is_judged_by_its_status_versions_and_clock() {
+fn cluster_checks_cover_status_versions_and_clock() {
     let all = |versions: &[&str]| {
         versions.iter().map(|one| ((*one).to_owned(), vec!["ctl-1".to_owned()])).collect()
     };
@@ -292,7 +292,7 @@ fn the_mesh_is_judged_by_its_status_versions_and_clock() {
 }
 
 #[test]
-fn a_problem_of_the_mesh_brings_its_fix() {
+fn cluster_problems_keep_their_fix() {
     let problem = |found: &str, fix: &str| {
         vec![problems::Problem::new(found, fix).advising(", and what `mesh status` adds")]
     };

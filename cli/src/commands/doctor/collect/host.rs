@@ -1,4 +1,4 @@
-//! The host itself: its clock, its kernel, its firewall.
+//! Collects facts about the host's clock, kernel and nftables rules.
 
 use std::io;
 use std::path::Path;
@@ -11,7 +11,7 @@ use crate::commands::doctor::facts::{Host, Interception, Look};
 use crate::interception::trial::{CONFIRMED_DIR, confirmed};
 use crate::util::subprocess::query;
 
-/// Clock and kernel.
+/// Collects facts about the clock and the kernel.
 pub(crate) async fn host() -> Host {
     let callers = Callers::new(None, Vec::new()).map_err(|why| Chain(&why).to_string());
     Host {
@@ -35,11 +35,11 @@ fn number(path: &str) -> Look<u64> {
     text.trim().parse().map_err(|_| format!("{path} says {:?}", text.trim()))
 }
 
-/// The rules that redirect connections; `None` if there are none.
+/// Collects facts about the rules that redirect connections. Returns `None` if there are none.
 pub(crate) async fn interception() -> Option<Look<Interception>> {
     let said = match query("nft", &["list", "table", "inet", "mesh"]).await {
         Ok(said) => said,
-        // Without nft nobody has made such a table.
+        // If nft is not installed, the table cannot have been created.
         Err(why) if why.kind() == io::ErrorKind::NotFound => return None,
         Err(why) => return Some(Err(format!("nft does not say: {why}"))),
     };
@@ -64,8 +64,8 @@ fn first_line(text: &str) -> &str {
     text.lines().next().unwrap_or_default()
 }
 
-/// The ports to which the rules of a table lead, the first of each range, each once (nft(8), REDIRECT
-/// STATEMENT). Pure.
+/// Returns the distinct ports that a table's rules redirect to, taking the first port of each range
+/// (nft(8), REDIRECT STATEMENT).
 fn redirected(table: &str) -> Vec<u16> {
     let after = table.split("redirect to :").skip(1);
     let digits = |text: &str| {
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_ports_of_a_table_are_found() {
+    fn redirect_ports_are_parsed() {
         let table = "table inet mesh {\n chain out {\n  type nat hook output priority -100;\n  \
                      meta skuid 990 return\n  tcp dport 22 return\n  tcp dport 80 redirect to :15001\n  \
                      tcp dport 81 redirect to :15001-15032 comment \"x\"\n  redirect to :15006\n }\n}\n";

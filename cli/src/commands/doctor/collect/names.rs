@@ -1,4 +1,5 @@
-//! How names of the mesh are resolved: by the agent's DNS itself, and by what programs here use.
+//! Collects facts about how mesh names resolve, both through the agent's DNS server and through the
+//! system resolver.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -15,12 +16,12 @@ use crate::commands::doctor::dns::{Reply, question, reply};
 use crate::commands::doctor::facts::{Look, Names};
 
 const RESOLVE: Duration = Duration::from_secs(6);
-/// Names that are tried until one is known.
+/// Maximum number of names queried to find one that resolves.
 const NAMES_TRIED: usize = 16;
-/// Bytes of an answer by UDP.
+/// Maximum size of a DNS response over UDP.
 const DNS_BYTES_MAX: usize = 4096;
 
-/// Looks at both.
+/// Queries the agent's DNS server and the system resolver.
 pub(crate) async fn names(config: &Config) -> Names {
     let zone = config.dns_zone.clone();
     let services = match config.socket.as_deref() {
@@ -59,18 +60,18 @@ async fn look(
     names
 }
 
-/// The services that this host may call, as far as its agent tells.
+/// Returns the services that this host may call, according to its agent.
 async fn services(socket: &Path) -> Vec<String> {
     let view: Result<ProxyView, _> = agent_socket::ask(socket, &Request::Proxy).await;
     let routes = view.map(|view| view.routes).unwrap_or_default();
     routes.iter().map(|routes| routes.service.to_string()).collect()
 }
 
-/// Asks the server at `to` for the addresses of `name`.
+/// Queries the DNS server at `to` for the addresses of `name`.
 async fn ask(to: SocketAddr, name: &str) -> Look<Reply> {
     let asked = async {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
-        // Connected, so that a port without a listener is told at once.
+        // Connect the socket, so that a closed port fails immediately.
         socket.connect(to).await?;
         let question = question(ID, name).ok_or(std::io::ErrorKind::InvalidInput)?;
         socket.send(&question).await?;
@@ -88,7 +89,7 @@ async fn ask(to: SocketAddr, name: &str) -> Look<Reply> {
     }
 }
 
-/// What programs on this host are told of `name`.
+/// Resolves `name` with the system resolver.
 async fn resolve(name: &str) -> Look<Vec<IpAddr>> {
     match timeout(RESOLVE, lookup_host((name, 0))).await {
         Ok(Ok(found)) => Ok(found.map(|address| address.ip()).collect()),
@@ -97,7 +98,7 @@ async fn resolve(name: &str) -> Look<Vec<IpAddr>> {
     }
 }
 
-/// The nameservers of a resolv.conf(5).
+/// Parses the nameservers from the contents of a resolv.conf(5).
 fn nameservers_in(text: &str) -> Vec<String> {
     let server = |line: &str| {
         let mut words = line.split_whitespace();
@@ -106,7 +107,7 @@ fn nameservers_in(text: &str) -> Vec<String> {
     text.lines().filter_map(server).collect()
 }
 
-/// One question at a time, each from a socket of its own: any number will do.
+/// Each query has its own socket, so a fixed ID is enough.
 const ID: u16 = 0x6d65;
 const REFUSED: u8 = 5;
 
@@ -122,9 +123,9 @@ mod tests {
         assert_eq!(nameservers_in(conf), ["127.0.0.53", "10.0.0.2"]);
     }
 
-    /// A DNS server that knows `localhost`, and one that is not there.
+    /// Probes a mock DNS server that resolves the `localhost` zone, then a closed port.
     #[tokio::test]
-    async fn a_known_name_is_asked_of_both() {
+    async fn known_name_is_sent_to_both_resolvers() {
         let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let at = server.local_addr().unwrap();
         let answering = async {
@@ -141,7 +142,7 @@ mod tests {
             }
         };
         let services = ["db".to_owned(), "localhost".to_owned()];
-        // In the zone "localhost" every name is this host (RFC 6761 §6.3).
+        // Every name in the `localhost` zone resolves to this host (RFC 6761 §6.3).
         let looked = look(Some(at), "localhost".to_owned(), &services, Vec::new());
         let names = tokio::select! { names = looked => names, () = answering => unreachable!() };
         assert_eq!(names.answers, Ok(()));

@@ -1,30 +1,31 @@
-//! What is written for a unit that is taken into the mesh, and how that is known again. Pure.
+//! Generates the host file and drop-in for an adopted unit, and recognizes generated files by their
+//! header and checksum. Does no I/O.
 
 use std::path::Path;
 
 use mesh_core::hash::sha256;
 use mesh_core::name::{InstanceId, ServiceName};
 
-/// A unit on its way into the mesh.
+/// A systemd unit that is being adopted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Adopted {
     /// Its name, such as `nginx.service`.
     pub(super) unit: String,
-    /// What recognises it in a host file: that name, or its full path.
+    /// The value of `unit` in the host file: the unit's name or its full cgroup path.
     pub(super) key: String,
-    /// This program.
+    /// The path of the `mesh` executable.
     pub(super) mesh: String,
-    /// Its own commands to stop, as its files have them.
+    /// The unit's own `ExecStop` commands.
     pub(super) stops: Vec<String>,
-    /// Whether its files give each of them less time than ours takes.
+    /// Whether the unit's stop timeout is too short for a drain.
     pub(super) is_hasty: bool,
 }
 
-/// How long calls that are under way have to end, and what a command for that may take.
+/// The time that in-flight requests get to finish. `STOP_S` is the timeout for the drain command.
 const DRAIN_S: u64 = 30;
 const STOP_S: u64 = DRAIN_S + 5;
 
-/// The host file of an instance of `service` that listens on `port`.
+/// Generates the host file for an instance of `service` that listens on `port`.
 pub(super) fn host_file(
     adopted: &Adopted, id: &InstanceId, service: &ServiceName, port: u16,
 ) -> String {
@@ -37,9 +38,10 @@ pub(super) fn host_file(
     sealed(&adopted.unit, &body)
 }
 
-/// The drop-in by which systemd drains `instances` before the unit stops.
+/// Generates the drop-in that makes systemd drain `instances` before the unit stops.
 ///
-/// A unit's own commands to stop come after ours: they are taken away and put back behind it.
+/// The unit's own `ExecStop` commands are cleared and added again, so that they run after the
+/// drain.
 pub(super) fn drop_in(adopted: &Adopted, instances: &[InstanceId]) -> String {
     let mesh = &adopted.mesh;
     let mut lines = vec![
@@ -49,7 +51,8 @@ pub(super) fn drop_in(adopted: &Adopted, instances: &[InstanceId]) -> String {
         String::new(),
         "[Service]".to_owned(),
     ];
-    // As root, for the agent's socket; and what fails keeps the unit neither from starting nor stopping.
+    // `+` runs the command as root, for access to the agent's socket. `-` keeps a failure from
+    // blocking the unit's start or stop.
     lines.extend(instances.iter().map(|id| format!("ExecStartPost=-+{mesh} service undrain {id}")));
     lines.push("ExecStop=".to_owned());
     lines.extend(instances.iter().map(|id| {
@@ -62,7 +65,7 @@ pub(super) fn drop_in(adopted: &Adopted, instances: &[InstanceId]) -> String {
     sealed(&adopted.unit, &(lines.join("\n") + "\n"))
 }
 
-/// What `systemctl cat` prints, without the file at `path`.
+/// Removes the file at `path` from the output of `systemctl cat`.
 pub(super) fn without(files: &str, path: &Path) -> String {
     let (own, mut is_own) = (format!("# {}", path.display()), false);
     let mut is_others = |line: &&str| {
@@ -74,7 +77,7 @@ pub(super) fn without(files: &str, path: &Path) -> String {
     files.lines().filter(|line| is_others(line)).map(|line| format!("{line}\n")).collect()
 }
 
-/// The commands to stop of a unit, from what `systemctl cat` prints of its files (systemd.service(5)).
+/// Extracts a unit's `ExecStop` commands from the output of `systemctl cat` (systemd.service(5)).
 pub(super) fn stops(files: &str) -> Vec<String> {
     let mut stops = Vec::new();
     for (key, value) in settings(files) {
@@ -87,16 +90,16 @@ pub(super) fn stops(files: &str) -> Vec<String> {
     stops
 }
 
-/// Whether its files give a command to stop less time than it takes to drain; `usual` is what units have
-/// whose files do not say.
+/// Returns whether the unit's stop timeout is shorter than a drain takes. `usual` is systemd's
+/// default timeout.
 pub(super) fn is_hasty(files: &str, usual: &str) -> bool {
     let of_stops = |(key, _): &(String, String)| key == "TimeoutStopSec" || key == "TimeoutSec";
     let last = settings(files).into_iter().rfind(of_stops).map(|(_, value)| value);
     seconds(last.as_deref().unwrap_or(usual)).is_some_and(|seconds| seconds < STOP_S as f64)
 }
 
-/// A span of time as systemd.time(7) has it, such as `5` or `1min 30s`; `None` without a bound, or if it
-/// is none.
+/// Parses a systemd.time(7) span such as `5` or `1min 30s`. Returns `None` if it is unlimited or
+/// invalid.
 fn seconds(text: &str) -> Option<f64> {
     let mut sum = 0.0;
     for word in text.split_whitespace() {
@@ -114,7 +117,7 @@ fn seconds(text: &str) -> Option<f64> {
     (sum > 0.0).then_some(sum)
 }
 
-/// What the sections `[Service]` of a unit's files say, in order.
+/// Returns the settings in a unit's `[Service]` sections, in order.
 fn settings(files: &str) -> Vec<(String, String)> {
     let mut found = Vec::new();
     let mut is_service = false;
@@ -128,7 +131,7 @@ fn settings(files: &str) -> Vec<(String, String)> {
     found
 }
 
-/// Lines that end with a backslash go on in the next one; comments in between do not count.
+/// Joins lines that end with a backslash to the next line, skipping comments.
 fn joined(text: &str) -> String {
     let (mut out, mut open) = (String::with_capacity(text.len()), false);
     for line in text.lines() {
@@ -154,12 +157,12 @@ fn joined(text: &str) -> String {
     out
 }
 
-/// `body` below two lines that say who wrote it, and whether it is still as it was.
+/// Prefixes `body` with a header line and a checksum line that detects later edits.
 fn sealed(unit: &str, body: &str) -> String {
     format!("{}\n{}\n{body}", header(unit), seal(body))
 }
 
-/// The first line of a file that was written for `unit`.
+/// Returns the first line of a file generated for `unit`.
 pub(super) fn header(unit: &str) -> String {
     format!("# Written by `mesh service adopt {unit}`; with --undo it takes this file away.")
 }
@@ -169,18 +172,18 @@ fn seal(body: &str) -> String {
     format!("# {hash}")
 }
 
-/// Whose a file is.
+/// The origin of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Whose {
-    /// Written for the unit, and as it was.
+    /// Generated for the unit and unmodified.
     Ours,
-    /// Written for the unit, and changed since.
+    /// Generated for the unit and edited since.
     Changed,
-    /// Somebody else's.
+    /// Not generated for the unit.
     Others,
 }
 
-/// Whose the file with this `text` is.
+/// Determines a file's origin from its contents.
 pub(super) fn whose(text: &str, unit: &str) -> Whose {
     let mut parts = text.splitn(3, '\n');
     if parts.next() != Some(header(unit).as_str()) {
@@ -190,7 +193,8 @@ pub(super) fn whose(text: &str, unit: &str) -> Whose {
     if found == seal(body) { Whose::Ours } else { Whose::Changed }
 }
 
-/// The name of a service or instance for a unit: `postgresql@15-main.service` is `postgresql-15-main`.
+/// Derives a service or instance name from a unit name: `postgresql@15-main.service` becomes
+/// `postgresql-15-main`.
 pub(crate) fn name_of(unit: &str) -> String {
     let stem = unit.strip_suffix(".service").unwrap_or(unit).to_lowercase();
     let plain = |c: char| if c.is_ascii_lowercase() || c.is_ascii_digit() { c } else { '-' };
@@ -198,7 +202,7 @@ pub(crate) fn name_of(unit: &str) -> String {
     name.trim_matches('-').to_owned()
 }
 
-/// As long as a name may be.
+/// The maximum length of a name.
 const NAME_CHARS: usize = 63;
 
 #[cfg(test)]
@@ -208,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_unit_that_stops_in_haste_has_the_time_to_drain() {
+    fn short_stop_timeout_is_extended_for_the_drain() {
         let of = |line: &str| format!("# /lib/systemd/system/a.service\n[Service]\n{line}\n");
         for (line, want) in [
             ("TimeoutStopSec=5", true),
@@ -258,7 +262,7 @@ ExecStop=-/sbin/start-stop-daemon --quiet --stop --retry QUIT/5 --pidfile /run/n
     }
 
     #[test]
-    fn the_host_file_is_one() {
+    fn generated_host_file_is_valid() {
         let (id, service) = ("nginx".parse().unwrap(), "web".parse().unwrap());
         let text = host_file(&nginx(&[]), &id, &service, 80);
         let instances = mesh_core::hostfile::parse("nginx.toml", &text).unwrap();
@@ -267,7 +271,7 @@ ExecStop=-/sbin/start-stop-daemon --quiet --stop --retry QUIT/5 --pidfile /run/n
     }
 
     #[test]
-    fn what_was_written_is_known_again() {
+    fn generated_files_are_recognized() {
         let text = drop_in(&nginx(&[]), &["nginx".parse().unwrap()]);
         assert_eq!(whose(&text, "nginx.service"), Whose::Ours);
         assert_eq!(whose(&text, "web.service"), Whose::Others);
@@ -277,7 +281,7 @@ ExecStop=-/sbin/start-stop-daemon --quiet --stop --retry QUIT/5 --pidfile /run/n
     }
 
     #[test]
-    fn commands_to_stop_are_read_as_systemd_does() {
+    fn stop_commands_are_parsed_like_systemd() {
         let cases: &[(&str, &[&str])] = &[
             ("", &[]),
             ("[Service]\nExecStop=/a b\nExecStopPost=/c\nExecStop = /d\n", &["/a b", "/d"]),
@@ -291,7 +295,7 @@ ExecStop=-/sbin/start-stop-daemon --quiet --stop --retry QUIT/5 --pidfile /run/n
     }
 
     #[test]
-    fn who_is_adopted_twice_drains_once() {
+    fn unit_adopted_twice_drains_once() {
         let cat = "# /lib/nginx.service\n[Service]\nExecStop=/a\n";
         let id = ["nginx".parse().unwrap()];
         let text = drop_in(&nginx(&["/a"]), &id);
@@ -302,7 +306,7 @@ ExecStop=-/sbin/start-stop-daemon --quiet --stop --retry QUIT/5 --pidfile /run/n
     }
 
     #[test]
-    fn units_give_names() {
+    fn names_are_derived_from_units() {
         let cases = [
             ("nginx.service", "nginx"),
             ("postgresql@15-main.service", "postgresql-15-main"),

@@ -1,11 +1,11 @@
-//! Named cases.
+//! Specific authorization cases.
 
 use super::*;
 
 const READERS: &str = "[[allow.orders]]\nname = \"readers\"\nfrom = [\"web\"]\n";
 
 #[test]
-fn s_deny_nothing_matching_is_denied_and_a_deny_wins() {
+fn default_is_deny_and_deny_rule_wins() {
     let cases = [
         ("no rule", "", "web", false, "default"),
         ("another caller's allow", READERS, "batch", false, "default"),
@@ -33,7 +33,7 @@ fn s_deny_nothing_matching_is_denied_and_a_deny_wins() {
 }
 
 #[test]
-fn audit_modes_count_and_decide_nothing() {
+fn audit_modes_record_without_enforcing() {
     let allow = "[[allow.orders]]\nname = \"a\"\nfrom = [\"*\"]\n";
     let deny = "[[deny.orders]]\nname = \"d\"\nfrom = [\"*\"]\n";
     let audit = "mode = \"audit\"\n";
@@ -78,7 +78,7 @@ fn audit_modes_count_and_decide_nothing() {
 }
 
 #[test]
-fn the_meshs_default_is_overruled_by_the_service() {
+fn service_mode_overrides_mesh_default() {
     let mut world = World::with_access(AccessMode::Audit);
     let audits = crate::compile::access(&world.state, &name("orders")).unwrap();
     assert!(ask(&audits, &service("web"), None).allowed);
@@ -88,7 +88,7 @@ fn the_meshs_default_is_overruled_by_the_service() {
 }
 
 #[test]
-fn s_match_compares_literally() {
+fn methods_paths_and_names_match_literally() {
     let access = http_access(
         "[[allow.orders]]\nfrom = [\"web\"]\nhttp = [{ methods = [\"GET\"], path_prefix = \"/v2.0/a*\" }]\n",
     );
@@ -113,8 +113,8 @@ fn s_match_compares_literally() {
 }
 
 #[test]
-fn s_match_names_have_one_alphabet() {
-    // a Cyrillic e, a full stop, a full-width letter: none can be a name, in policy or identity
+fn lookalike_names_are_rejected() {
+    // Neither policies nor identities accept a Cyrillic e, a dot or a full-width letter in a name.
     for other in ["w\u{0435}b", "we.b", "\u{ff57}eb", "Web", "web\u{200b}"] {
         let toml = format!("[[allow.orders]]\nfrom = [\"{other}\"]\n");
         assert!(text::parse("a.toml", &toml).is_err(), "policy took {other:?}");
@@ -124,7 +124,7 @@ fn s_match_names_have_one_alphabet() {
 }
 
 #[test]
-fn s_multihdr_looks_at_every_value() {
+fn header_match_checks_every_value() {
     let allow = http_access(
         "[[allow.orders]]\nfrom = [\"*\"]\nhttp = [{ header = { \"x-env\" = \"prod\" } }]\n",
     );
@@ -134,7 +134,7 @@ fn s_multihdr_looks_at_every_value() {
     let pair = http_access(
         "[[allow.orders]]\nfrom = [\"*\"]\n[[deny.orders]]\nfrom = [\"*\"]\nhttp = [{ header = { \"x-env\" = \"a, b\" } }]\n",
     );
-    // (values of x-env, the allow grants, the deny refuses, the deny of the pair refuses)
+    // (values of x-env, allow rule matches, deny rule matches, deny rule for "a, b" matches)
     let cases: &[(&[&[u8]], bool, bool, bool)] = &[
         (&[], false, false, false),
         (&[b"prod"], true, true, false),
@@ -162,8 +162,8 @@ fn s_multihdr_looks_at_every_value() {
 }
 
 #[test]
-fn s_host_a_port_is_no_way_around_a_deny() {
-    // (the rule's host, the request's, the allow grants, the deny refuses, a route takes it)
+fn host_port_does_not_bypass_deny() {
+    // (rule's host, request's host, allow rule matches, deny rule matches, route matches)
     let cases = [
         ("admin.shop", "admin.shop", true, true, true),
         ("admin.shop", "admin.shop:80", false, true, true),
@@ -194,7 +194,7 @@ fn s_host_a_port_is_no_way_around_a_deny() {
 }
 
 #[test]
-fn s_failclosed_values_that_are_no_text_grant_nothing() {
+fn non_text_header_values_match_no_allow() {
     let allow = http_access(
         "[[allow.orders]]\nfrom = [\"*\"]\nhttp = [{ header = { \"x-env\" = \"prod\" } }]\n",
     );
@@ -207,7 +207,7 @@ fn s_failclosed_values_that_are_no_text_grant_nothing() {
 }
 
 #[test]
-fn s_failclosed_an_opaque_connection_passes_no_http_rule() {
+fn opaque_connection_fails_closed_on_http_rules() {
     let narrow = "from = [\"web\"]\nhttp = [{ methods = [\"GET\"] }]\n";
     let allow = http_access(&format!("[[allow.orders]]\n{narrow}"));
     assert!(ask(&allow, &service("web"), get("/", &[])).allowed);
@@ -218,7 +218,7 @@ fn s_failclosed_an_opaque_connection_passes_no_http_rule() {
 }
 
 #[test]
-fn sources_name_whom_they_say() {
+fn sources_match_expected_identities() {
     let foreign: SpiffeId = name("spiffe://td2.mesh.internal/ns/default/dc/dc1/svc/web");
     let callers = [
         ("service", service("web")),
@@ -247,7 +247,7 @@ fn sources_name_whom_they_say() {
 }
 
 #[test]
-fn a_deny_of_all_denies_also_whom_an_allow_names() {
+fn wildcard_deny_overrides_allow_by_spiffe_id() {
     let server = id("dc/dc1/server/ctl-1");
     let toml = format!("[[allow.orders]]\nfrom = [\"{server}\"]\n");
     assert!(ask(&access(&toml), &server, None).allowed);

@@ -1,4 +1,4 @@
-//! Properties over drawn rules and requests.
+//! Property tests over generated rules and requests.
 
 use proptest::prelude::*;
 
@@ -50,7 +50,7 @@ fn path_match() -> impl Strategy<Value = PathMatch> {
     ]
 }
 
-/// One that does not compile is among them: what it says cannot be told.
+/// `texts` includes a pattern that does not compile, and so cannot be evaluated.
 fn pattern(texts: &'static [&'static str]) -> impl Strategy<Value = Pattern> {
     prop::sample::select(texts).prop_map(|text| Pattern::from(text.to_owned()))
 }
@@ -133,7 +133,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn decide_is_the_reference(access in any_access(), asked in asked()) {
+    fn decide_matches_reference(access in any_access(), asked in asked()) {
         asked.of(&access, |access, request| {
             let decision = decide(access, request);
             assert_eq!(decision.allowed, reference::allowed(access, request));
@@ -143,9 +143,9 @@ proptest! {
         });
     }
 
-    /// Headers that no rule looks at need not be there.
+    /// Headers can be omitted if no rule matches on them.
     #[test]
-    fn headers_count_only_if_a_rule_looks_at_them(access in any_access(), asked in asked()) {
+    fn headers_are_ignored_unless_a_rule_uses_them(access in any_access(), asked in asked()) {
         asked.of(&access, |access, request| {
             let http = request.http.map(|http| HttpRequest { headers: &[], ..http });
             let without = AccessRequest { http, ..*request };
@@ -155,9 +155,10 @@ proptest! {
         });
     }
 
-    /// A rule in audit mode is named exactly if, put in force, it would turn the verdict alone.
+    /// An audit-mode rule is reported if and only if enforcing that rule alone would reverse the
+    /// verdict.
     #[test]
-    fn audited_rules_are_those_that_would_turn_the_verdict(access in any_access(), asked in asked()) {
+    fn audited_rules_would_reverse_the_verdict(access in any_access(), asked in asked()) {
         let mut seen = std::collections::BTreeSet::new();
         prop_assume!(access.rules.iter().all(|rule| seen.insert(rule.id.clone())));
         asked.of(&access, |access, request| {
@@ -174,7 +175,7 @@ proptest! {
     }
 
     #[test]
-    fn an_allow_never_takes_away(access in any_access(), more in rule(RuleKind::Allow), at: prop::sample::Index, asked in asked()) {
+    fn adding_allow_never_removes_access(access in any_access(), more in rule(RuleKind::Allow), at: prop::sample::Index, asked in asked()) {
         asked.of(&access, |access, request| {
             let mut wider = access.clone();
             wider.rules.insert(at.index(access.rules.len() + 1), more.clone());
@@ -183,7 +184,7 @@ proptest! {
     }
 
     #[test]
-    fn a_deny_never_adds(access in any_access(), more in rule(RuleKind::Deny), at: prop::sample::Index, asked in asked()) {
+    fn adding_deny_never_grants_access(access in any_access(), more in rule(RuleKind::Deny), at: prop::sample::Index, asked in asked()) {
         asked.of(&access, |access, request| {
             let mut narrower = access.clone();
             narrower.rules.insert(at.index(access.rules.len() + 1), more.clone());
@@ -192,7 +193,7 @@ proptest! {
     }
 
     #[test]
-    fn order_never_matters(
+    fn rule_order_does_not_affect_verdict(
         (access, rules) in any_access().prop_flat_map(|access| {
             let rules = Just(access.rules.clone()).prop_shuffle();
             (Just(access), rules)
@@ -205,9 +206,9 @@ proptest! {
         });
     }
 
-    /// The compiled rules stand in one order, so reasons do not depend on files' order either.
+    /// Compiled rules are sorted, so the reported reason does not depend on file order either.
     #[test]
-    fn files_in_any_order_give_one_answer(names in Just(vec!["a", "b", "c", "d"]).prop_shuffle()) {
+    fn file_order_does_not_affect_reason(names in Just(vec!["a", "b", "c", "d"]).prop_shuffle()) {
         let texts = [
             "[[allow.orders]]\nname = \"x\"\nfrom = [\"web\"]\n",
             "[[allow.orders]]\nname = \"y\"\nfrom = [\"*\"]\n",

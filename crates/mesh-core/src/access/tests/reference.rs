@@ -1,8 +1,8 @@
-//! The reference: clumsy on purpose, and without a line of the evaluator's.
+//! A deliberately naive reference implementation that shares no code with the evaluator.
 
 use super::*;
 
-/// What the design says of this call: whether it passes, by rule texts alone.
+/// Returns whether the specification allows this request, based only on the text of the rules.
 pub(super) fn allowed(access: &ServiceAccess, request: &AccessRequest<'_>) -> bool {
     access.mode == AccessMode::Audit || allowed_by_rules(access, request)
 }
@@ -32,7 +32,8 @@ pub(super) fn applies(rule: &CompiledRule, request: &AccessRequest<'_>) -> bool 
         return false;
     }
     let Some(http) = &request.http else {
-        // fail closed: what is not seen passes no HTTP allow and no HTTP deny
+        // Fail closed: on an opaque connection, HTTP allow rules never match and HTTP deny rules
+        // always do.
         return rule.http.is_empty() || deny;
     };
     let mut any = rule.http.is_empty();
@@ -48,7 +49,7 @@ pub(super) fn applies(rule: &CompiledRule, request: &AccessRequest<'_>) -> bool 
     any
 }
 
-/// Works on the printed forms, as a reader of the policy would.
+/// Compares the string forms, as someone reading the policy would.
 fn names(source: &str, caller: &str, deny: bool) -> bool {
     let ours = caller.strip_prefix("spiffe://td.mesh.internal/");
     let parts: Vec<&str> = ours.map(|path| path.split('/').collect()).unwrap_or_default();
@@ -119,7 +120,7 @@ fn header_fits(wanted: &HeaderMatch, http: &HttpRequest<'_>, deny: bool) -> bool
         }
     }
     if wanted.name == "host" {
-        // the one port of these tests
+        // These tests use only this port.
         let hosts = readings.iter().filter_map(|reading| reading.strip_suffix(b":80"));
         let hosts: Vec<Vec<u8>> = hosts.map(<[u8]>::to_vec).collect();
         readings.extend(hosts);
@@ -143,7 +144,7 @@ fn wanted_pattern(wanted: &HeaderMatch) -> &str {
     }
 }
 
-/// The few patterns of these tests, by hand; `(` is none.
+/// Evaluates the few patterns of these tests without a regex engine. `(` is an invalid pattern.
 fn whole(pattern: &str, value: &[u8], deny: bool) -> bool {
     match pattern {
         "1.*" => value.first() == Some(&b'1'),

@@ -1,4 +1,4 @@
-//! Reads and writes `balance` of a service.
+//! Parses and prints a service's `balance`.
 
 use std::fmt;
 
@@ -15,7 +15,7 @@ const BALANCE_TEXT: &str = "a balancer such as \"ewma\", or { by = \"maglev\", k
 const KEY_TEXT: &str = "\"caller\", { header = \"x-user\" } or { cookie = \"sid\", ttl = \"1h\" }";
 const LOCALITY_TEXT: &str = "such as { prefer = \"zone\", spill = \"70%\" }";
 
-/// By what, as written; two of them look at a key.
+/// The value of `by`, before it is combined with a hash key.
 #[derive(Clone, Copy)]
 enum By {
     Ewma,
@@ -26,7 +26,8 @@ enum By {
     Maglev,
 }
 
-/// Each balancer is called in one way, and `weighted` is for who looks for it: all honour weights.
+/// The algorithm names. `weighted` is an alias for users who look for it, although all algorithms
+/// honor weights.
 const NAMES: [(&str, By); 7] = [
     ("ewma", By::Ewma),
     ("round_robin", By::RoundRobin),
@@ -44,7 +45,7 @@ const COOKIE_MS_MIN: u64 = 1_000;
 const COOKIE_MS_MAX: u64 = 365 * 24 * 3_600_000;
 const NAME_BYTES_MAX: usize = 128;
 
-/// Reads the value of `balance`.
+/// Parses the value of `balance`.
 pub(super) fn balance(walk: &mut Walk<'_>, value: &Value<'_>) -> Balance {
     if let DeValue::String(_) = value.get_ref() {
         let by = walk.choice("balance", value, &NAMES).unwrap_or(By::Ewma);
@@ -137,7 +138,7 @@ fn locality(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Locality> {
     Some(Locality { spill_percent: spill.unwrap_or(SPILL_PERCENT) })
 }
 
-/// A text from `LEAST%` to `100%`.
+/// Parses a percentage string from `least` to 100, such as `70%`.
 fn percent(walk: &mut Walk<'_>, what: &str, value: &Value<'_>, least: u32) -> Option<u32> {
     let expected = format!("a percentage from \"{least}%\" to \"100%\"");
     let text = walk.string(what, value, &expected)?;
@@ -148,7 +149,7 @@ fn percent(walk: &mut Walk<'_>, what: &str, value: &Value<'_>, least: u32) -> Op
     }
 }
 
-/// As policy writes it, in its shortest form.
+/// Formats the value as TOML, in its shortest form.
 impl fmt::Display for Balance {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { by, slow_start_ms, panic_percent, locality } = self;
@@ -166,7 +167,7 @@ impl fmt::Display for Balance {
 }
 
 impl Balancer {
-    /// The balancer as written in policy.
+    /// Returns the name used in policy files.
     pub fn as_str(&self) -> &'static str {
         match self {
             Self::Ewma => "ewma",

@@ -1,4 +1,4 @@
-//! Checks that need more than one object: over all policy files of an apply.
+//! Validation that involves several objects, across all policy files of an apply.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -15,16 +15,18 @@ use crate::policy::{
     RuleKind, ServiceOptions, ServicePolicy, Steering, Target, ValueMatch,
 };
 
-/// Checks `files` as a whole: ids, protocols, subsets and bounds.
+/// Validates `files` as a whole: IDs, protocols, subsets and limits.
 ///
-/// Empty if nothing is wrong; at most [`DIAGNOSTICS_MAX`], in the order of files and lines.
+/// Returns up to `DIAGNOSTICS_MAX` diagnostics, sorted by file and line. An empty result means that
+/// the policy is valid.
 pub fn check(files: &[PolicyFile]) -> Vec<Diagnostic> {
     check_by(files, false)
 }
 
-/// [`check()`] of policy that somebody proposes: it also refuses what would have no effect.
+/// Like `check`, for newly proposed policy. It also rejects settings that would have no effect.
 ///
-/// Replicas never run this on their log, so it may refuse more without a new feature level.
+/// Replicas never run this when applying the log, so it can become stricter without a new feature
+/// level.
 pub fn check_proposed(files: &[PolicyFile]) -> Vec<Diagnostic> {
     check_by(files, true)
 }
@@ -63,7 +65,7 @@ fn check_by(files: &[PolicyFile], is_proposed: bool) -> Vec<Diagnostic> {
     checker.found.into_iter().filter_map(diagnostic).collect()
 }
 
-/// A message about one line of the file at an index.
+/// An error at one line of the file with index `file`.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Found {
     file: usize,
@@ -82,7 +84,7 @@ impl<'a> Checker<'a> {
         self.found.push(Found { file, line, message });
     }
 
-    /// Names and bounds of the files.
+    /// Checks the names, number and total size of the files.
     fn files(&mut self, files: &[PolicyFile]) {
         if files.len() > POLICY_FILES_MAX {
             let found = files.len();
@@ -105,7 +107,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Every id stands once; fills `services` with the first of each.
+    /// Checks that IDs are unique, and fills `services` with the first declaration of each service.
     fn ids(&mut self, files: &'a [PolicyFile]) {
         let mut first: BTreeMap<String, &Origin> = BTreeMap::new();
         let mut rules: BTreeMap<(RuleKind, &ServiceName), usize> = BTreeMap::new();
@@ -118,7 +120,7 @@ impl<'a> Checker<'a> {
                 Entry::Vacant(entry) => {
                     entry.insert(origin);
                 }
-                // The error about its service says it.
+                // The duplicate service is already reported.
                 Entry::Occupied(_) if matches!(object, PolicyObject::Options(_)) => {}
                 Entry::Occupied(entry) => {
                     let message = twice(object, entry.key(), entry.get());
@@ -158,7 +160,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// A rule with HTTP matches needs a service whose requests can be told apart.
+    /// Checks that a rule with HTTP matches is for an HTTP service.
     fn rule(&mut self, file: usize, rule: &Rule) {
         if rule.http.is_empty() {
             return;
@@ -169,7 +171,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// So does a limit that looks at them.
+    /// Checks that a limit that inspects requests is for an HTTP service.
     fn limit(&mut self, file: usize, limit: &Limit) {
         if let Some(why) = limit.needs_http().then(|| self.not_http(&limit.id.service)).flatten() {
             let message = format!("{} looks at requests, but {why}", limit.id);
@@ -198,7 +200,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// A key that is part of a request needs requests.
+    /// Checks that a header or cookie hash key is used only with an HTTP service.
     fn balance(&mut self, file: usize, policy: &ServicePolicy) {
         let key = policy.balance.by.key().filter(|key| key.needs_http());
         if key.is_some()
@@ -209,7 +211,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Connections take the routes that ask nothing of a request.
+    /// Checks a service's routes. A TCP service may only have routes without HTTP matches or
+    /// actions.
     fn routes(&mut self, file: usize, policy: &'a ServicePolicy) {
         for route in &policy.routes {
             let Steering { answer, rewrite, headers, cors, mirror, fault } = &route.steering;
@@ -244,7 +247,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// What is outside of the mesh is asked for by its own name.
+    /// Rejects `rewrite.host` for an external service, whose requests always use the external
+    /// host's name.
     fn host(&mut self, file: usize, policy: &ServicePolicy) {
         let name = &policy.service;
         let Some(at) = self.externals.get(name).copied() else { return };
@@ -260,7 +264,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// A connection that is refused gets no status.
+    /// Checks that a fault's abort has no status on a TCP service, where the connection is simply
+    /// closed.
     fn fault(&mut self, file: usize, policy: &ServicePolicy) {
         let abort = policy.fault.as_ref().and_then(|fault| fault.abort);
         let status = abort.is_some_and(|abort| abort.status.or(abort.grpc).is_some());
@@ -270,7 +275,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Each takes memory on every host that calls or runs the service.
+    /// Limits the number of regexes, because each uses memory on every host that calls or runs the
+    /// service.
     fn patterns(&mut self, files: &[PolicyFile]) {
         let mut counts: BTreeMap<&ServiceName, usize> = BTreeMap::new();
         for (at, file) in files.iter().enumerate() {
@@ -321,8 +327,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Why what is meant for `service` cannot go `to` another: requests go where requests are
-    /// understood, connections where they are not looked into.
+    /// Returns why traffic for `service` cannot be routed to `to`. Both must be HTTP services, or
+    /// both TCP.
     fn other_kind(&self, service: &ServiceName, to: &ServiceName) -> Option<String> {
         match (self.not_http(service), self.not_http(to)) {
             (None, Some(why)) => Some(format!("route sends requests to {to}, but {why}")),
@@ -333,8 +339,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// What looks at requests needs a service whose requests can be told apart, and what answers
-    /// for a service must speak as it does.
+    /// Checks that HTTP-only settings are used with an HTTP service, and that a fallback uses the
+    /// service's protocol.
     fn resilience(&mut self, file: usize, policy: &'a ServicePolicy) {
         let Resilience { circuit, adaptive, .. } = &policy.resilience;
         let name = &policy.service;
@@ -374,7 +380,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Why `service` does not speak HTTP, as far as policy says.
+    /// Returns why `service` is not an HTTP service, or `None` if it is.
     fn not_http(&self, service: &ServiceName) -> Option<String> {
         let expected = "expected protocol = \"http\", \"http2\" or \"grpc\"";
         let declared = self.services.get(service);
@@ -393,7 +399,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Why `service` has no subset `name`.
+    /// Returns an explanation if `service` has no subset `name`.
     fn no_subset(&self, service: &ServiceName, name: &SubsetName) -> Option<String> {
         let subsets = self.services.get(service).map(|policy| &policy.subsets);
         if subsets.is_some_and(|subsets| subsets.contains_key(name)) {
@@ -408,7 +414,7 @@ impl<'a> Checker<'a> {
     }
 }
 
-/// How many patterns stand in `object`.
+/// Counts the regexes in `object`.
 fn patterns(object: &PolicyObject) -> usize {
     let path = |path: &PathMatch| usize::from(matches!(path, PathMatch::Regex(_)));
     let value = |value: &ValueMatch| usize::from(matches!(value, ValueMatch::Regex(_)));

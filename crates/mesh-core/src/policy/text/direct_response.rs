@@ -1,12 +1,12 @@
-//! Reads and writes the answers that policy gives by itself: `respond` of a route, and the
-//! `fallback` of a circuit.
+//! Parses and prints fixed responses: a route's `respond` and a circuit breaker's `fallback`.
 
 use super::route_action::{fields, print_fields};
 use crate::limits::RESPOND_BODY_BYTES_MAX;
 use crate::policy::Respond;
 use crate::tomltext::{Table, Value, Walk, string};
 
-/// `{ status, body, headers }` or `{ grpc, message, headers }` in `table`, whose keys were looked at.
+/// Parses `{ status, body, headers }` or `{ grpc, message, headers }`. The caller has already
+/// checked the keys of `table`.
 pub(super) fn read(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Respond {
     if let Some(code) = table.get("grpc") {
         return grpc(walk, table, code);
@@ -64,12 +64,12 @@ fn grpc(walk: &mut Walk<'_>, table: &Table<'_, '_>, code: &Value<'_>) -> Respond
     }
 }
 
-/// The status of an answer.
+/// Parses a response status.
 pub(super) fn status(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<u16> {
     walk.integer("status", value, 200..=599).and_then(|status| u16::try_from(status).ok())
 }
 
-/// The keys of such an answer with their values.
+/// Returns the TOML keys and values of a fixed response.
 pub(super) fn print(answer: &Respond) -> Vec<(&'static str, String)> {
     if let Some((code, message, headers)) = answer.as_grpc() {
         let mut pairs = vec![("grpc", code.to_string())];

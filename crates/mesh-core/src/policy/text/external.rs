@@ -1,4 +1,4 @@
-//! Reads `[external.NAME]`.
+//! Parses `[external.NAME]`.
 
 use super::Placed;
 use crate::limits::OUTSIDE_HOSTS_MAX;
@@ -11,7 +11,7 @@ const EXTERNAL: Keys = Keys { known: &["hosts", "tls"], later: &["cert", "key", 
 const TLS: Keys = Keys { known: &["name", "ca"], later: &["cert", "key"] };
 const HOSTS: &str = "a list such as [\"api.example.com:443\"]";
 
-/// Reads the tables below `external`.
+/// Parses the tables under `external`.
 pub(super) fn externals(walk: &mut Walk<'_>, value: &Value<'_>, found: &mut Vec<Placed>) {
     let expected = "a table for each service outside the mesh, written [external.NAME]";
     let Some(services) = walk.table("external", value, expected) else { return };

@@ -1,4 +1,4 @@
-//! Reads the matches on requests that rules and routes share.
+//! Parses the request matches that rules and routes share.
 
 use toml::de::DeValue;
 
@@ -22,14 +22,15 @@ const VALUE: Keys =
     Keys { known: &["present", "exact", "prefix", "regex", "ignore_case"], later: &[] };
 const EXPECTED: &str = "a table such as { path_prefix = \"/v2\" }";
 
-/// Reads `{ methods, path | path_prefix | path_regex, header }`; `None` if it is no table.
+/// Parses `{ methods, path | path_prefix | path_regex, header }`. Returns `None` if the value is
+/// not a table.
 pub(super) fn read_match(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> Option<HttpMatch> {
     let table = walk.table(what, value, EXPECTED)?;
     walk.keys(&table, &MATCH);
     Some(request(walk, &table))
 }
 
-/// Reads a route's match, which may look at the query and at who calls too.
+/// Parses a route's match, which may also use the query and the caller.
 pub(super) fn read_route_match(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<RouteMatch> {
     let table = walk.table("match", value, EXPECTED)?;
     walk.keys(&table, &ROUTE);
@@ -77,7 +78,7 @@ fn path(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> PathMatch {
     found.map(|(_, path)| path).unwrap_or_default()
 }
 
-/// Reads a table of names with what the value of each must be.
+/// Parses a table that maps names to value matchers.
 fn pairs<T>(
     walk: &mut Walk<'_>, what: &str, value: &Value<'_>,
     read: fn(&str, ValueMatch) -> Result<T, InvalidMatch>,
@@ -98,7 +99,7 @@ fn pairs<T>(
     pairs
 }
 
-/// Reads a text that the value must be, or a table that says more.
+/// Parses a value matcher: a string for an exact match, or a table.
 fn value_match(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> Option<ValueMatch> {
     let DeValue::Table(_) = value.get_ref() else {
         let expected = "a text, or a table such as { prefix = \"a\" }";
@@ -122,7 +123,7 @@ fn value_match(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> Option<Val
         (None, Some((text, _)), None, None) => Some(ValueMatch::Exact { text, ignore_case }),
         (None, None, Some((text, _)), None) => Some(ValueMatch::Prefix { text, ignore_case }),
         (None, None, None, Some((text, span))) => {
-            // one way to say it, which holds for path_regex too
+            // Normalize to the `(?i)` flag, which is also the only form that path_regex has.
             let text = if ignore_case { format!("(?i){text}") } else { text };
             walk.accept(span, Pattern::new(&text)).map(ValueMatch::Regex)
         }

@@ -8,11 +8,11 @@ use crate::tomltext::{Table, Value, Walk, list, string};
 
 const UPGRADES_MAX: usize = 64;
 const UPGRADE_BYTES_MAX: usize = 64;
-/// One for each byte, and a few to spare for repetitions.
+/// One entry for each byte, plus some allowance for duplicates.
 const PATH_ALLOWS_MAX: usize = 300;
 
-/// Reads the options of a service. `%2F` and `;` of `path_allows` are returned apart, because
-/// [`ServicePolicy`](crate::policy::ServicePolicy) holds them.
+/// Parses the options of a service. The `%2F` and `;` entries of `path_allows` are returned
+/// separately, because `ServicePolicy` stores them.
 pub(super) fn read(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> (Spellings, ProxyOptions) {
     let (mut spellings, mut options) = (Spellings::NONE, ProxyOptions::default());
     if let Some(value) = table.get("path_allows") {
@@ -92,7 +92,7 @@ fn path_allows(
     }
 }
 
-/// The keys and values that say `spellings` and `options`, as they are written in a file.
+/// Returns the TOML keys and values for `spellings` and `options`.
 pub(super) fn print(spellings: Spellings, options: &ProxyOptions) -> Vec<(&'static str, String)> {
     let ProxyOptions {
         trusted_proxies,

@@ -1,4 +1,4 @@
-//! Writes policy objects as text.
+//! Serializes policy objects as TOML.
 
 use super::route_action::{print_fault, print_steering};
 use super::{options, resilience};
@@ -10,9 +10,9 @@ use crate::policy::{
 };
 use crate::tomltext::{format_duration, inline, key, list, string};
 
-/// `objects` as the text of a policy file, in their order.
+/// Serializes `objects` as a policy file, in order.
 ///
-/// Deterministic; [`parse`](super::parse) gives the same objects but for their origin.
+/// The output is deterministic, and parsing it gives the same objects apart from their origin.
 pub fn print(objects: &[PolicyObject]) -> String {
     let mut out = String::new();
     let mut objects = objects.iter().peekable();
@@ -142,7 +142,7 @@ fn print_match(methods: &[Method], path: &PathMatch, headers: &[HeaderMatch]) ->
     inline(match_pairs(methods, path, headers))
 }
 
-/// Which requests a route takes, as policy says it; `{}` is all.
+/// Formats a route's match as TOML. `{}` matches every request.
 pub fn print_route_match(matches: &RouteMatch) -> String {
     let RouteMatch { path, methods, headers, query, from } = matches;
     let mut pairs = match_pairs(methods, path, headers);

@@ -1,4 +1,4 @@
-//! Reads `[[limit.NAME]]`.
+//! Parses `[[limit.NAME]]`.
 
 use super::Placed;
 use super::print::print_limit;
@@ -18,7 +18,7 @@ const LOSSES: [(&str, OnLoss); 3] =
     [("share", OnLoss::Share), ("open", OnLoss::Open), ("closed", OnLoss::Closed)];
 const RATE: &str = "a text such as \"100/s\", \"30/m\" or \"5/h\"";
 
-/// Reads the tables below `limit`.
+/// Parses the tables under `limit`.
 pub(super) fn limits(walk: &mut Walk<'_>, value: &Value<'_>, found: &mut Vec<Placed>) {
     let expected = "limits for each service, each written [[limit.NAME]]";
     let Some(services) = walk.table("limit", value, expected) else { return };

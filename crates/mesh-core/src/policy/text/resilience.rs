@@ -1,4 +1,4 @@
-//! Reads and writes what callers do about a service that is slow, failing or busy.
+//! Parses and prints timeouts, retries, hedging, outlier detection and circuit breaking.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -44,10 +44,10 @@ const CIRCUIT: Keys = Keys {
 const FALLBACK: Keys =
     Keys { known: &["status", "body", "grpc", "message", "headers", "service"], later: &[] };
 
-/// More calls than one agent carries.
+/// The upper limit for request counts, which is more than one agent can handle.
 const CALLS_MAX: u32 = 1_000_000;
 
-/// Reads the keys of a service's table.
+/// Parses the resilience keys of a service.
 pub(super) fn of_service(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Resilience {
     let adaptive = [("adaptive", true), ("fixed", false)];
     let adaptive = table.get("concurrency").and_then(|v| walk.choice("concurrency", v, &adaptive));
@@ -59,7 +59,7 @@ pub(super) fn of_service(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Resilien
     }
 }
 
-/// Reads the keys that a route's table may have too.
+/// Parses the resilience keys that a route may also have.
 pub(super) fn of_route(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Resilience {
     Resilience {
         per_try_timeout_ms: timeout(walk, table, "per_try_timeout", TIMEOUT_MS_MAX),
@@ -71,7 +71,7 @@ pub(super) fn of_route(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Resilience
     }
 }
 
-/// What `resilience` says, one key a line, as policy is written.
+/// Formats `resilience` as TOML, one key per line.
 pub fn lines(resilience: &Resilience) -> Vec<String> {
     let Resilience {
         per_try_timeout_ms,
@@ -105,7 +105,7 @@ fn retry(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Retry> {
     walk.keys(&table, &RETRY);
     let usual = Retry::default();
     let mut on = table.get("on").map(|value| conditions(walk, value)).unwrap_or_default();
-    // what surely nobody saw can always be sent elsewhere
+    // A request that never reached the application is always safe to retry.
     on.insert(RetryOn::Connect);
     let mut read = Reader { walk, table: &table };
     let backoff_ms = read.time("backoff", usual.backoff_ms);
@@ -113,7 +113,7 @@ fn retry(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Retry> {
         attempts: read.number("attempts", 0..=RETRIES_MAX, usual.attempts),
         on,
         backoff_ms,
-        // what is not written cuts nothing that is
+        // The default maximum never lowers an explicit backoff.
         max_backoff_ms: read.time("max_backoff", usual.max_backoff_ms.max(backoff_ms)),
         budget_percent: read.percent("budget", usual.budget_percent),
         unsafe_methods: read.flag("unsafe_methods"),
@@ -139,7 +139,7 @@ fn condition(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<RetryOn> {
     if let Ok(status @ 400..=599) = text.parse() {
         return Some(RetryOn::Status(status));
     }
-    // a stream that was refused is one that nobody saw
+    // A refused stream never reached the application, so `refused` is an alias of `connect`.
     let known = RetryOn::NAMED.into_iter().chain([("refused", RetryOn::Connect)]);
     if let Some((_, on)) = known.into_iter().find(|(name, _)| *name == text) {
         return Some(on);
@@ -215,7 +215,7 @@ fn fallback(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Fallback> {
     Some(Fallback::Answer(direct_response::read(walk, &table)))
 }
 
-/// Reads keys of one table that have a usual value.
+/// Parses optional keys of one table, falling back to defaults.
 struct Reader<'w, 'x, 'a, 't> {
     walk: &'w mut Walk<'x>,
     table: &'a Table<'a, 't>,
@@ -245,7 +245,7 @@ impl Reader<'_, '_, '_, '_> {
         flag.or_else(|| self.walk.mismatch(key, value, "true or false")).unwrap_or_default()
     }
 
-    /// A number with its unit, such as `20%`.
+    /// Parses a number with a unit, such as `20%`.
     fn measured(&mut self, key: &str, unit: &str, range: RangeInclusive<u32>, usual: u32) -> u32 {
         let Some(value) = self.table.get(key) else { return usual };
         let expected = format!("\"{}{unit}\" to \"{}{unit}\"", range.start(), range.end());
@@ -277,7 +277,7 @@ fn print_condition(on: RetryOn) -> String {
     match (RetryOn::NAMED.iter().find(|(_, named)| *named == on), on) {
         (Some((name, _)), _) => (*name).to_owned(),
         (None, RetryOn::Status(status)) => status.to_string(),
-        // no text reads as another
+        // The parser never produces any other condition.
         (None, other) => format!("{other:?}"),
     }
 }

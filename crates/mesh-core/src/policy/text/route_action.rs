@@ -1,4 +1,4 @@
-//! Reads what a route does to requests, and faults.
+//! Parses route actions and fault injection.
 
 mod print;
 
@@ -35,7 +35,7 @@ const SCHEMES: [(&str, Scheme); 2] = [("http", Scheme::Http), ("https", Scheme::
 const REDIRECTS: [u32; 5] = [301, 302, 303, 307, 308];
 const MAX_AGE_MS_MAX: u64 = 24 * 3_600_000;
 
-/// What the route `table`, whose match names `matched`, does to its requests.
+/// Parses the actions of the route in `table`, whose path match is `matched`.
 pub(super) fn read(walk: &mut Walk<'_>, table: &Table<'_, '_>, matched: &PathMatch) -> Steering {
     let answer = own_answer(walk, table);
     if answers(table) {
@@ -56,7 +56,7 @@ pub(super) fn read(walk: &mut Walk<'_>, table: &Table<'_, '_>, matched: &PathMat
     }
 }
 
-/// Whether the route `table` answers by itself.
+/// Returns whether the route in `table` has a direct response.
 pub(super) fn answers(table: &Table<'_, '_>) -> bool {
     ["redirect", "respond"].iter().any(|key| table.get(key).is_some())
 }
@@ -93,7 +93,7 @@ fn redirect(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Redirect> {
         walk.missing(table.span, message.to_owned());
     }
     let status = status.flatten().and_then(|status| u16::try_from(status).ok());
-    // the one that changes neither method nor what is remembered
+    // The default is 307, which preserves the method and is not cached.
     Some(Redirect { scheme, host, path, status: status.unwrap_or(307) })
 }
 
@@ -106,7 +106,7 @@ fn respond(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Respond> {
     Some(direct_response::read(walk, &table))
 }
 
-/// A host in canonical form, perhaps with a port.
+/// Parses a canonical host with an optional port.
 fn host(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<String> {
     let text = walk.string("host", value, "a text such as \"new.example\"")?;
     let (name, port) = walk.accept(value.span(), host_and_port(text))?;
@@ -166,7 +166,7 @@ fn changes(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> FieldChanges {
     }
 }
 
-/// A table of header fields.
+/// Parses a table of headers.
 pub(super) fn fields(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> Vec<Field> {
     let expected = "a table such as { x-tier = \"gold\" }";
     let Some(table) = walk.table(what, value, expected) else { return Vec::new() };
@@ -184,7 +184,7 @@ pub(super) fn fields(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> Vec<
     fields
 }
 
-/// A list of texts that each are a `T`.
+/// Parses a list of strings, each as a `T`.
 fn texts<T: std::str::FromStr<Err: std::fmt::Display>>(
     walk: &mut Walk<'_>, what: &str, value: &Value<'_>,
 ) -> Vec<T> {
@@ -231,7 +231,8 @@ fn cors(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Cors> {
     Some(Cors { origins, methods, headers, expose, credentials, max_age_s })
 }
 
-/// Names of headers that are only spoken of, or `*`.
+/// Parses a list of header names or `*`. Reserved names are allowed, because these headers are not
+/// changed.
 fn names(walk: &mut Walk<'_>, what: &str, value: &Value<'_>) -> Vec<String> {
     let items = walk.array(what, value, "a list of names, or [\"*\"]", MATCH_PARTS_MAX);
     let mut names = Vec::new();
@@ -257,7 +258,7 @@ fn mirror(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Mirror> {
     Some(Mirror { service, subset, percent: percent(walk, &table) })
 }
 
-/// The key `percent`; all where it is not given.
+/// Parses the key `percent`, which defaults to 100.
 fn percent(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Percent {
     let Some(value) = table.get("percent") else { return Percent::ALL };
     let text = match value.get_ref() {
@@ -271,7 +272,7 @@ fn percent(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Percent {
     walk.accept(value.span(), text.parse()).unwrap_or(Percent::ALL)
 }
 
-/// Reads `{ abort, delay, bandwidth, from }`, of a route or a service.
+/// Parses `{ abort, delay, bandwidth, from }` for a route or a service.
 pub(super) fn fault(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Fault> {
     let expected = "a table such as { delay = { time = \"250ms\", percent = 10 } }";
     let table = walk.table("fault", value, expected)?;
@@ -308,7 +309,7 @@ fn delay(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Delay> {
     Some(Delay { time_ms, percent: percent(walk, &table) })
 }
 
-/// Reads a rate, or `{ rate, percent }`.
+/// Parses a rate, or `{ rate, percent }`.
 fn throttle(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Throttle> {
     let expected = "a text such as \"64KiB/s\"";
     if !matches!(value.get_ref(), DeValue::Table(_)) {

@@ -1,4 +1,4 @@
-//! Reads `[[allow.NAME]]` and `[[deny.NAME]]`.
+//! Parses `[[allow.NAME]]` and `[[deny.NAME]]`.
 
 use super::Placed;
 use super::matches::read_match;
@@ -16,7 +16,7 @@ const RULE: Keys = Keys {
 const MODES: [(&str, Mode); 2] = [("enforce", Mode::Enforce), ("audit", Mode::Audit)];
 const FROM: &str = "at least one caller such as \"web\", \"web@dc2\", \"node:web-7\" or \"*\"";
 
-/// Reads the tables below `allow` or `deny`.
+/// Parses the tables under `allow` or `deny`.
 pub(super) fn rules(walk: &mut Walk<'_>, key: &str, value: &Value<'_>, found: &mut Vec<Placed>) {
     let kind = if key == RuleKind::Deny.as_str() { RuleKind::Deny } else { RuleKind::Allow };
     let expected = format!("rules for each service, each written [[{key}.NAME]]");
@@ -63,7 +63,7 @@ pub(super) fn sources(walk: &mut Walk<'_>, value: &Value<'_>) -> Vec<Source> {
     sources_of(walk, "from", value)
 }
 
-/// The list of callers under `key`.
+/// Parses the list of callers under `key`.
 pub(super) fn sources_of(walk: &mut Walk<'_>, key: &str, value: &Value<'_>) -> Vec<Source> {
     let Some(items) = walk.array(key, value, FROM, SOURCES_PER_RULE_MAX) else {
         return Vec::new();
@@ -77,7 +77,7 @@ pub(super) fn sources_of(walk: &mut Walk<'_>, key: &str, value: &Value<'_>) -> V
     sources
 }
 
-/// One caller, as written in `from`.
+/// Parses one caller of a `from` list.
 fn source(text: &str) -> Result<Source, String> {
     if text == "*" {
         return Ok(Source::Any);
@@ -108,7 +108,7 @@ fn to_text(why: impl std::fmt::Display) -> String {
     why.to_string()
 }
 
-/// Reads `http`: any of these requests.
+/// Parses the `http` list of matches.
 pub(super) fn http(walk: &mut Walk<'_>, value: &Value<'_>) -> Vec<HttpMatch> {
     let expected = "a list such as [{ methods = [\"GET\"] }]; leave the key out for any request";
     let Some(items) = walk.array("http", value, expected, HTTP_MATCHES_PER_RULE_MAX) else {
@@ -117,9 +117,11 @@ pub(super) fn http(walk: &mut Walk<'_>, value: &Value<'_>) -> Vec<HttpMatch> {
     items.iter().filter_map(|item| read_match(walk, "http match", item)).collect()
 }
 
-/// The name of a rule without one: `h-` and eight hex digits of a hash of its normalised text.
+/// Returns the generated name of an unnamed rule: `h-` and eight hex digits of a hash of its
+/// normalized text.
 ///
-/// Its own name and origin do not count, nor the order of callers, matches, methods and headers.
+/// The hash ignores the rule's name and origin, and the order of its callers, matches, methods and
+/// headers.
 pub fn content_name(rule: &Rule) -> RuleName {
     let mut rule = Rule { named: false, ..rule.clone() };
     sort(&mut rule.from);
@@ -133,10 +135,10 @@ pub fn content_name(rule: &Rule) -> RuleName {
     named_by(&text)
 }
 
-/// `h-` and eight hex digits of a hash of `text`.
+/// Returns `h-` followed by eight hex digits of a hash of `text`.
 pub(super) fn named_by(text: &str) -> RuleName {
     let hash = fnv1a(text.as_bytes());
-    // Folding keeps more of FNV's quality than cutting.
+    // XOR folding preserves more of FNV's quality than truncation.
     name(&format!("h-{:08x}", (hash >> 32) ^ (hash & 0xffff_ffff)))
 }
 
@@ -145,7 +147,8 @@ fn sort<T: Ord>(items: &mut Vec<T>) {
     items.dedup();
 }
 
-/// The name until the content's is known, or where the one given was refused, and so the file is.
+/// Returns a placeholder name. It is used until the content hash is known, or when the given name
+/// is invalid and the file will be rejected anyway.
 pub(super) fn provisional() -> RuleName {
     name("h-0")
 }

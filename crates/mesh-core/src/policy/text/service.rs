@@ -1,4 +1,4 @@
-//! Reads `[service.NAME]`, its subsets and its routes.
+//! Parses `[service.NAME]`, its subsets and its routes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -78,12 +78,12 @@ const ACCESS: [(&str, AccessMode); 2] =
     [("enforce", AccessMode::Enforce), ("audit", AccessMode::Audit)];
 
 pub(super) const TIMEOUT_MS_MAX: u64 = 3_600_000;
-/// Of what lasts on after it was answered.
+/// The maximum for `idle_timeout` and `stream_timeout`.
 pub(super) const LASTING_MS_MAX: u64 = 24 * TIMEOUT_MS_MAX;
 const CONNECT_TIMEOUT_MS_MAX: u64 = 60_000;
 const WEIGHT_MAX: u32 = 1_000_000;
 
-/// Reads the tables below `service`.
+/// Parses the tables under `service`.
 pub(super) fn services(walk: &mut Walk<'_>, value: &Value<'_>, found: &mut Vec<Placed>) {
     let expected = "a table for each service, written [service.NAME]";
     let Some(services) = walk.table("service", value, expected) else { return };
@@ -132,7 +132,7 @@ fn service(
     })
 }
 
-/// `trace`: a text from `0%` to `100%`.
+/// Parses `trace`, a string from `0%` to `100%`.
 fn share(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Percent> {
     let text = value.get_ref().as_str().and_then(|text| text.strip_suffix('%'));
     let expected = "a text from \"0%\" to \"100%\" such as \"5%\"";
@@ -140,7 +140,7 @@ fn share(walk: &mut Walk<'_>, value: &Value<'_>) -> Option<Percent> {
     share.or_else(|| walk.mismatch("trace", value, expected))
 }
 
-/// `table`'s `key` as a time of 1 to `max` milliseconds.
+/// Parses `key` as a duration of 1 to `max` milliseconds.
 pub(super) fn timeout(
     walk: &mut Walk<'_>, table: &Table<'_, '_>, key: &str, max: u64,
 ) -> Option<u64> {
@@ -241,7 +241,7 @@ fn target(walk: &mut Walk<'_>, table: &Table<'_, '_>) -> Target {
     let service = table.get("service").and_then(|v| walk.parsed("service", v, "a service's name"));
     let subset = table.get("subset").and_then(|v| walk.parsed("subset", v, "a subset's name"));
     let weight = table.get("weight").map(|v| walk.integer("weight", v, 0..=WEIGHT_MAX));
-    // Without a weight every destination has the same share.
+    // The default weight is 1, so unweighted destinations get equal shares.
     Target { service, subset, weight: weight.unwrap_or(Some(1)).unwrap_or(1) }
 }
 

@@ -71,7 +71,7 @@ fn rules(file: &PolicyFile) -> Vec<&Rule> {
         .collect()
 }
 
-/// `objects` without their places.
+/// Returns `objects` with their origins cleared.
 fn unplaced(mut objects: Vec<PolicyObject>) -> Vec<PolicyObject> {
     for object in &mut objects {
         match object {
@@ -133,12 +133,12 @@ fn every_key_of_a_limit_is_read() {
     let header = LimitKey::Header("x-user".to_owned());
     assert_eq!(limits[0].key, [LimitKey::Identity, header, LimitKey::Route]);
     assert_eq!((limits[1].scope, limits[1].burst), (LimitScope::Host, None));
-    // ids stand in logs and in users' scripts: they must not change between versions
+    // IDs appear in logs and in users' scripts, so they must not change between versions.
     assert_eq!(limits[1].id.to_string(), "limit.orders/h-9f82773b");
 }
 
 #[test]
-fn origins_are_the_lines_of_headers() {
+fn origin_is_line_of_table_header() {
     let file = parse("orders.toml", FULL).unwrap();
     let lines: Vec<u32> = file.objects.iter().map(|object| object.origin().line).collect();
     let headers: Vec<u32> = FULL
@@ -272,7 +272,7 @@ fn unnamed_rules_are_named_by_content() {
     ] {
         assert_ne!(name(base), name(&other), "{other}");
     }
-    // Ids stand in logs and in users' scripts: they must not change between versions.
+    // IDs appear in logs and in users' scripts, so they must not change between versions.
     assert_eq!(name("[[allow.a]]\nfrom = [\"web\"]"), "allow.a/h-c76cc6ac");
     let named = parse("a", "[[allow.a]]\nname = \"r\"\nfrom = [\"web\"]").unwrap();
     let unnamed = parse("a", "[[allow.a]]\nfrom = [\"web\"]").unwrap();
@@ -280,7 +280,7 @@ fn unnamed_rules_are_named_by_content() {
 }
 
 #[test]
-fn other_ways_to_write_the_same_are_read() {
+fn equivalent_toml_forms_parse_alike() {
     let plain = "[service.a]\nprotocol = \"http\"\n[[allow.a]]\nfrom = [\"b\"]\n";
     let want = unplaced(parse("a", plain).unwrap().objects);
     for text in [
@@ -299,7 +299,7 @@ fn other_ways_to_write_the_same_are_read() {
 }
 
 #[test]
-fn services_outside_are_read_with_and_without_tls() {
+fn external_services_parse_with_and_without_tls() {
     for (tls, want, printed) in [
         ("", None, ""),
         ("tls = false\n", None, ""),
@@ -314,7 +314,7 @@ fn services_outside_are_read_with_and_without_tls() {
 }
 
 #[test]
-fn header_less_services_have_an_origin() {
+fn service_without_table_header_has_origin() {
     let file = parse("a", "\n[service.a.subset.v1]\nmeta = { v = \"1\" }\n").unwrap();
     assert_eq!(file.objects[0].origin().line, 2);
 }

@@ -6,9 +6,9 @@ use crate::compile;
 use crate::state::MeshState;
 use crate::testing::{Draw, World, agent, command, name, set_health, sync};
 
-/// Whoever holds the endpoints of any state and gets what changed, holds those of any later state.
+/// Applying a delta to the endpoints of any state yields those of the later state.
 #[test]
-fn the_whole_is_the_base_and_its_deltas() {
+fn base_plus_delta_equals_full_state() {
     let services: [ServiceName; 3] = [name("web"), name("orders"), name("batch-a")];
     let mut deltas = 0;
     for seed in 0..60 {
@@ -18,7 +18,7 @@ fn the_whole_is_the_base_and_its_deltas() {
             let command = command(&mut draw, &state);
             state.apply(index, &command);
             for held in &mut held {
-                // an agent is told of some states only
+                // An agent receives only some of the states.
                 if draw.below(3) > 0 {
                     continue;
                 }
@@ -35,7 +35,7 @@ fn the_whole_is_the_base_and_its_deltas() {
 }
 
 #[test]
-fn one_of_many_is_sent_alone_and_fits_its_base_only() {
+fn delta_holds_only_the_change_and_needs_its_base() {
     let mut world = World::new();
     world.node("n-1", &["*"], 1);
     let specs = (0..500).map(|n| crate::testing::spec(&format!("i-{n}"), "web", &[])).collect();

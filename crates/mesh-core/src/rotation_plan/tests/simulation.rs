@@ -1,14 +1,15 @@
-//! Rotations among agents that are cut off, switched off and come back, under leaders that change,
-//! hear late, propose twice, and whose clocks are wrong. The seed is the whole run.
+//! Simulates rotations with agents that are partitioned, shut down and restarted, and with leaders
+//! that change, get late reports, propose twice and have wrong clocks. The seed determines the
+//! whole run.
 //!
-//! Certificates are modelled by what verifies them: the anchor they are below, and the
-//! certificates of it by other anchors that stand in the chain.
+//! A certificate is modeled by what is needed to verify it: its root, and the cross-signed
+//! certificates in its chain.
 
 use super::*;
 use crate::command::Outcome;
 use crate::trust::CertDer;
 
-/// A leaf: its anchor, what its chain carries beside, and its end.
+/// A leaf certificate: its root, the cross-signed certificates in its chain, and its validity.
 #[derive(Clone, Debug)]
 struct Leaf {
     root: CertDer,
@@ -33,21 +34,21 @@ struct Sim {
     draw: Draw,
     world: World,
     now: UnixMillis,
-    /// How far the leader's clock is ahead, or behind.
+    /// The offset of the leader's clock, which may be negative.
     skew: i64,
-    /// Whether a leader's clock was ever wrong by more than the rules bear.
+    /// Whether a leader's clock was ever off by more than the allowed skew.
     was_wrong: bool,
     hosts: Vec<Host>,
-    /// What the leader has heard.
+    /// The reports that the leader has received.
     heard: Vec<AgentStatus>,
     anchors: u8,
     forced: bool,
-    /// Proposals that are still on their way.
+    /// Delayed proposals.
     late: Vec<CommandKind>,
     done: u64,
 }
 
-/// Whether `roots` verify a chain that ends below `root` and carries `crosses`.
+/// Returns whether `roots` can verify a chain that was issued under `root` and includes `crosses`.
 fn verifies(roots: &[CertDer], root: &CertDer, crosses: &[CertDer]) -> bool {
     let vouched = |known: &CertDer| {
         let number = root.0.get(1).copied().filter(|_| root.0.len() == 2);
@@ -92,7 +93,7 @@ impl Sim {
         }
     }
 
-    /// In every other run all clocks are right.
+    /// Takes one random step. Runs with an even seed have no clock errors.
     fn step(&mut self) {
         match self.draw.below(15 + self.seed % 2) {
             0..=3 => {
@@ -114,7 +115,8 @@ impl Sim {
         [1_000, 60_000, HOUR, 5 * HOUR][usize::try_from(self.draw.below(4)).unwrap()]
     }
 
-    /// Time passes in steps in which agents that can work do: a day is not skipped.
+    /// Advances time in steps short enough for healthy agents to renew, so that a whole day is
+    /// never skipped.
     fn pass(&mut self, time: u64) {
         self.now = self.now.plus(time);
         self.agents_work();
@@ -141,7 +143,8 @@ impl Sim {
         }
     }
 
-    /// One agent renews what is due and takes the bundle, if it and a server believe each other.
+    /// Lets one agent renew its leaf if due and fetch the bundle, provided that it and the server
+    /// trust each other.
     fn agent_works(&mut self, at: usize) {
         let (state, now) = (&self.world.state, self.now);
         if !self.meets_a_server(&self.hosts[at]) {
@@ -156,7 +159,7 @@ impl Sim {
             host.leaf = Leaf { root, crosses, not_before: now, not_after: now.plus(DAY) };
         }
         let roots = state.bundle().unwrap().roots;
-        // one that only a former anchor vouches for may renew, and nothing else
+        // A leaf that only a retired root vouches for can be used for renewal and nothing else.
         if verifies(&roots, &host.leaf.root, &host.leaf.crosses) {
             (host.roots, host.applied) = (roots, state.revision);
         }
@@ -197,9 +200,9 @@ impl Sim {
             Next::RenewIntermediates => stage(&self.world.state, Scope::Intermediates, 0),
         };
         match self.draw.below(4) {
-            // it dies before the command is in the log
+            // The leader dies before the command reaches the log.
             0 => {}
-            // or it is, but nobody learns, and it comes once more
+            // The command is committed without the leader learning of it, and is proposed again.
             1 => {
                 self.late.push(kind.clone());
                 self.propose(&server(), kind);
@@ -212,8 +215,8 @@ impl Sim {
     fn late_proposal_arrives(&mut self) {
         if !self.late.is_empty() {
             let kind = self.late.remove(0);
-            // acknowledging and retiring hold for the moment they were found in; those of a leader
-            // that leads no more never enter the log
+            // Acknowledge and retire are valid only when they are decided, and a deposed leader's
+            // proposals never enter the log.
             let stale = matches!(&kind, CommandKind::StepCa1(step)
                 if matches!(step.step, CaStep::Acknowledge { .. } | CaStep::Retire));
             if !stale {
@@ -281,7 +284,7 @@ impl Sim {
         self.done += u64::from(retires && !matches!(outcome, Outcome::Rejected(_)));
     }
 
-    /// Nobody who is taken for alive, or is reached, does not know the anchor that signs now.
+    /// Checks that every live, reachable host trusts the root that has started signing.
     fn check_activation(&mut self) {
         let forced = self.forced;
         let root = &self.world.state.mesh.as_ref().unwrap().ca.root;
@@ -303,7 +306,7 @@ impl Sim {
         for (one, other) in
             self.hosts.iter().flat_map(|one| self.hosts.iter().map(move |o| (one, o)))
         {
-            // a wrong clock may retire an anchor too early for who is cut off, for nobody else
+            // A wrong clock may retire a root too early, but only for partitioned hosts.
             let judged = |host: &Host| !self.was_wrong || host.heard == self.now;
             if lives(&one) && lives(&other) && judged(one) && judged(other) {
                 let ok = verifies(&one.roots, &other.leaf.root, &other.leaf.crosses);
@@ -312,7 +315,7 @@ impl Sim {
         }
     }
 
-    /// All is well from here on: whatever was under way ends, and nothing is left of it.
+    /// Removes all faults and runs until any rotation has finished and left no state behind.
     fn heal(&mut self) {
         self.skew = 0;
         self.late.clear();
@@ -334,7 +337,7 @@ impl Sim {
 }
 
 #[test]
-fn no_host_is_stranded_and_every_rotation_ends() {
+fn no_host_is_stranded_and_every_rotation_finishes() {
     let mut retired = 0;
     for seed in 0..300 {
         let mut sim = Sim::new(seed);

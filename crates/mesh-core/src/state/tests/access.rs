@@ -1,4 +1,4 @@
-//! The mode of the mesh: who may change it, and whom it is about.
+//! Tests of the mesh-wide access mode.
 
 use super::*;
 use crate::audit::AuditOf;
@@ -8,7 +8,7 @@ fn set_access(mode: AccessMode) -> CommandKind {
 }
 
 #[test]
-fn admins_change_the_mode_from_level_3_on_and_the_audit_log_says_so() {
+fn mode_change_needs_admin_and_level_3_and_is_audited() {
     let enforce = || set_access(AccessMode::Enforce);
     let mut world = World::with_access(AccessMode::Audit);
     world.level(2);
@@ -32,7 +32,7 @@ fn admins_change_the_mode_from_level_3_on_and_the_audit_log_says_so() {
 }
 
 #[test]
-fn services_that_nobody_may_call_by_a_rule_are_named() {
+fn services_without_allow_are_listed() {
     let mut world = World::with_access(AccessMode::Audit);
     world.node("n-1", &["*"], 1);
     world.host("n-1", "i-1", "bare", &[]);

@@ -1,10 +1,10 @@
-//! Where the names of services lead.
+//! Tests of virtual IP allocation.
 
 use std::net::Ipv4Addr;
 
 use super::*;
 
-/// A world whose servers speak of addresses.
+/// Returns a world at a feature level that supports virtual IPs.
 fn world() -> World {
     let mut world = World::new();
     world.node("n-1", &["*"], 1);
@@ -17,7 +17,7 @@ fn address(world: &World, service: &str) -> Option<Ipv4Addr> {
 }
 
 #[test]
-fn a_service_has_an_address_of_its_own_and_keeps_it() {
+fn service_gets_and_keeps_its_own_address() {
     let mut world = world();
     assert_eq!(address(&world, "web"), None);
     world.host("n-1", "i-1", "web", &[]);
@@ -37,7 +37,7 @@ fn a_service_has_an_address_of_its_own_and_keeps_it() {
 }
 
 #[test]
-fn services_from_before_get_theirs_when_the_level_rises() {
+fn existing_services_get_addresses_when_level_rises() {
     let mut world = World::new();
     world.node("n-1", &["*"], 1);
     world.host("n-1", "i-1", "web", &[]);
@@ -49,7 +49,7 @@ fn services_from_before_get_theirs_when_the_level_rises() {
 }
 
 #[test]
-fn what_a_backup_does_not_know_of_is_not_given_again() {
+fn addresses_are_not_reused_after_restore() {
     let mut world = world();
     world.host("n-1", "i-1", "web", &[]);
     let backup = world.state.clone();
@@ -62,7 +62,7 @@ fn what_a_backup_does_not_know_of_is_not_given_again() {
     assert_eq!(address(&world, "orders"), orders);
     assert_ne!(address(&world, "cache"), orders);
 
-    // a server that goes on alone may not know of the last ones
+    // A server that recovers alone may not know the latest addresses.
     let mut alone = backup.recovered(&name("ctl-1"), 9, 1).unwrap();
     assert_eq!(alone.address_of(&name("web")), backup.address_of(&name("web")));
     let next = sync("n-1", vec![spec("i-9", "billing", &[])], &[]);

@@ -1,4 +1,4 @@
-//! What becomes of the audit log.
+//! Tests of the audit log in the state.
 
 use super::*;
 use crate::audit::{AuditEntry, AuditLog};
@@ -39,7 +39,7 @@ fn changes_are_audited_from_level_two_on() {
 }
 
 #[test]
-fn an_entry_says_who_asked_what_was_and_what_is() {
+fn entry_records_actor_request_before_and_after() {
     let mut world = audited();
     world.node("n-1", &["web"], 1);
     let policy = node_policy(&["web", "batch-*"]);
@@ -55,7 +55,7 @@ fn an_entry_says_who_asked_what_was_and_what_is() {
 }
 
 #[test]
-fn what_changes_nothing_and_what_is_only_observed_is_no_change() {
+fn no_ops_and_observations_are_not_audited() {
     let mut world = audited();
     world.node("n-1", &["web"], 1);
     world.host("n-1", "web-1", "web", &[]);
@@ -70,7 +70,7 @@ fn what_changes_nothing_and_what_is_only_observed_is_no_change() {
 }
 
 #[test]
-fn a_request_holds_no_request_and_gives_no_rights() {
+fn request_wrapper_cannot_nest_or_grant_rights() {
     let mut world = audited();
     let delete = || CommandKind::DeleteToken1(name("root"));
     for kind in [asked(asked(delete())), asked(delete())] {
@@ -88,7 +88,7 @@ fn a_request_holds_no_request_and_gives_no_rights() {
 }
 
 #[test]
-fn a_restore_undoes_no_entry() {
+fn restore_keeps_audit_entries() {
     let mut world = audited();
     world.node("n-1", &["web"], 1);
     let backup = world.state.clone();
@@ -104,7 +104,7 @@ fn a_restore_undoes_no_entry() {
 }
 
 #[test]
-fn no_node_pushes_out_what_people_did() {
+fn node_entries_do_not_evict_admin_entries() {
     let mut world = audited();
     world.node("n-1", &["web"], 1);
     world.node("n-2", &["web"], 2);
@@ -120,10 +120,10 @@ fn no_node_pushes_out_what_people_did() {
     assert_eq!((newest.by.as_str(), newest.what.as_str()), ("node:n-1", "sync_instances"));
 }
 
-/// A backup of another mesh by this one's name brings its own audit log: where both ended stays
-/// on record.
+/// A backup of another mesh with the same trust domain brings its own audit log. The heads of both
+/// logs are recorded.
 #[test]
-fn a_log_that_is_replaced_leaves_its_end() {
+fn replaced_log_has_its_head_recorded() {
     let mut other = World::blank();
     other.at = START.plus(1);
     other.done(&server(), init(AccessMode::Enforce));
@@ -142,7 +142,7 @@ fn a_log_that_is_replaced_leaves_its_end() {
 }
 
 #[test]
-fn a_mesh_made_anew_goes_on_with_the_log_of_the_lost_one() {
+fn recreated_mesh_continues_lost_audit_log() {
     let mut lost = audited();
     lost.node("n-1", &["web"], 1);
     let mut world = World::blank();
@@ -156,7 +156,7 @@ fn a_mesh_made_anew_goes_on_with_the_log_of_the_lost_one() {
 }
 
 #[test]
-fn going_on_alone_is_audited() {
+fn single_server_recovery_is_audited() {
     let mut world = audited();
     let mut enrol = enrol_server("s", "ctl-2", 2);
     enrol.feature_level = 2;

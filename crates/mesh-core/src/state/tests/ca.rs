@@ -1,4 +1,4 @@
-//! The CA's rotation, command by command.
+//! Tests of each CA rotation command.
 
 use super::*;
 use crate::command::{CaStep, StageCa1};
@@ -19,7 +19,7 @@ fn roots(world: &World) -> Vec<CertDer> {
     world.state.bundle().unwrap().roots
 }
 
-/// Takes a rotation to the anchor `number` through; it ends in retiring.
+/// Runs a rotation to the root `number` until it is retiring.
 fn rotate(world: &mut World, number: u8) {
     world.done(&admin(), stage(&world.state, Scope::Root, number));
     let rotation = world.state.ca.as_ref().unwrap().rotations;
@@ -29,7 +29,7 @@ fn rotate(world: &mut World, number: u8) {
 }
 
 #[test]
-fn both_anchors_are_trusted_until_the_old_one_retires() {
+fn both_roots_are_trusted_until_old_one_retires() {
     let mut world = world();
     let before = world.state.trust_modified;
     world.done(&admin(), stage(&world.state, Scope::Root, 1));
@@ -59,7 +59,7 @@ fn both_anchors_are_trusted_until_the_old_one_retires() {
 }
 
 #[test]
-fn every_anchor_that_a_host_may_know_vouches_for_the_newest() {
+fn every_retired_root_cross_signs_the_newest() {
     let mut world = world();
     rotate(&mut world, 1);
     rotate(&mut world, 2);
@@ -75,7 +75,7 @@ fn every_anchor_that_a_host_may_know_vouches_for_the_newest() {
 }
 
 #[test]
-fn a_rotation_goes_one_way_and_back_only_until_the_new_ca_signs() {
+fn steps_are_ordered_and_abort_only_before_activation() {
     let steps = [
         ("acknowledge", acknowledge()),
         ("activate", CaStep::Activate),
@@ -105,7 +105,7 @@ fn a_rotation_goes_one_way_and_back_only_until_the_new_ca_signs() {
 }
 
 #[test]
-fn an_aborted_rotation_leaves_nothing_but_its_number() {
+fn aborted_rotation_leaves_only_its_number() {
     let mut world = world();
     let before = roots(&world);
     world.done(&admin(), stage(&world.state, Scope::Root, 1));
@@ -120,7 +120,7 @@ fn an_aborted_rotation_leaves_nothing_but_its_number() {
 }
 
 #[test]
-fn a_compromised_ca_is_out_of_force_at_once() {
+fn compromised_ca_is_replaced_immediately() {
     let mut world = world();
     rotate(&mut world, 1);
     rotate(&mut world, 2);
@@ -132,7 +132,7 @@ fn a_compromised_ca_is_out_of_force_at_once() {
     assert_eq!((world.state.rotation(), world.state.trust_modified > known), (None, true));
     let denied = |with| world.state.revoked.iter().any(|one| one.what == Revoked::Key(key(with)));
     assert!(denied(71) && denied(72));
-    // three anchors were before, and there is room for two: this does not wait for the oldest
+    // There are three previous roots and room for two, so the oldest is dropped without waiting.
     let former: Vec<_> = world.state.former_anchors().iter().map(|f| f.root.clone()).collect();
     assert_eq!(former, [anchor(1), anchor(2)]);
     assert_eq!(world.state.crosses_of_servers()[0], cross(3, anchor(1)).cert);
@@ -163,7 +163,8 @@ fn intermediates_rotate_without_a_change_of_trust() {
     assert_eq!(world.state.mesh.as_ref().unwrap().ca, next);
     assert_eq!((world.state.trust_modified, roots(&world)), (trust, anchors));
     assert_eq!((world.state.crosses(), world.state.crosses_of_servers()), (vec![], vec![]));
-    // an operator need not wait a day until the anchor can be rotated too
+    // An operator can rotate the root without waiting a day for the intermediate rotation to
+    // finish.
     world.done(&admin(), stage(&world.state, Scope::Root, 1));
     assert_eq!(world.state.rotation().unwrap().number, 2);
     let busy = stage(&world.state, Scope::Intermediates, 0);
@@ -171,7 +172,7 @@ fn intermediates_rotate_without_a_change_of_trust() {
 }
 
 #[test]
-fn what_is_staged_is_whole() {
+fn invalid_staged_ca_is_rejected() {
     let whole = |scope| match stage(&world().state, scope, 1) {
         CommandKind::StageCa1(stage) => *stage,
         other => panic!("{other:?}"),
@@ -205,7 +206,7 @@ fn what_is_staged_is_whole() {
 }
 
 #[test]
-fn a_request_is_used_up_by_the_anchor_of_its_key() {
+fn csr_is_consumed_by_root_with_its_key() {
     let mut world = world();
     world.done(&admin(), request_anchor());
     let kept = |world: &World| world.state.ca.as_ref().unwrap().request.is_some();
@@ -217,7 +218,7 @@ fn a_request_is_used_up_by_the_anchor_of_its_key() {
 }
 
 #[test]
-fn a_restore_does_not_bring_an_old_ca_back() {
+fn restore_keeps_current_ca() {
     let mut world = world();
     let backup = world.state.clone();
     rotate(&mut world, 1);
@@ -229,7 +230,7 @@ fn a_restore_does_not_bring_an_old_ca_back() {
     let rotation = world.state.rotation().unwrap();
     assert!(rotation.staged_in > staged, "agents acknowledge anew in the new epoch");
     assert_eq!(rotation.staged_in, world.state.revision);
-    // a mesh that was lost and made anew has another CA, and gets its own back
+    // A recreated mesh has a different CA, and gets the lost mesh's CA from the backup.
     let saved = world.state.clone();
     let mut anew = World::blank();
     anew.at = START.plus(1);
@@ -241,7 +242,7 @@ fn a_restore_does_not_bring_an_old_ca_back() {
 }
 
 #[test]
-fn what_level_one_cannot_read_is_not_written_at_level_one() {
+fn level_two_commands_are_rejected_at_level_one() {
     let mut rotating = world();
     rotating.done(&admin(), request_anchor());
     let mut world = World::new();

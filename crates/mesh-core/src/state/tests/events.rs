@@ -1,10 +1,10 @@
-//! What happened, as people are told it.
+//! Tests of the events derived from state changes.
 
 use super::*;
 use crate::catalog::{Health, Liveness};
 
 #[test]
-fn what_happened_is_told_once_and_in_order() {
+fn events_are_reported_once_and_in_order() {
     let mut world = World::new();
     world.level(2);
     world.node("n-1", &["*"], 1);
@@ -26,7 +26,7 @@ fn what_happened_is_told_once_and_in_order() {
     ];
     assert_eq!(told(after.events_since(&before)), want);
     assert_eq!(told(after.events_since(&after)), []);
-    // who begins with this state knows what the audit logs have, and nothing of how things fared
+    // Starting from this state yields the audit entries, but no past liveness or health changes.
     let first = told(after.events_since(&MeshState::default()));
     assert!(first.contains(&want[2]) && !first.contains(&want[1]), "{first:?}");
 }

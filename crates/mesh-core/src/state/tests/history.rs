@@ -1,4 +1,4 @@
-//! Versions of policy, and the way back to each.
+//! Tests of the policy history.
 
 use std::collections::BTreeMap;
 
@@ -6,10 +6,11 @@ use super::*;
 use crate::policy::PolicyFile;
 use crate::state::PolicyVersion;
 
-/// Files to put in force, and files to remove.
+/// Files to apply and files to remove.
 type Step<'a> = (&'a [(&'a str, &'a str)], &'a [&'a str]);
 
-/// A mesh of level 2 with a policy of four versions: one file comes, changes, gets company, goes.
+/// Returns a level 2 mesh with four policy versions: a file is added, changed, joined by another,
+/// and removed.
 fn changed() -> World {
     let mut world = World::new();
     world.level(2);
@@ -32,7 +33,7 @@ fn at(state: &MeshState, version: u64) -> Option<Vec<(&str, &str)>> {
 }
 
 #[test]
-fn every_version_is_found_again() {
+fn every_version_can_be_rebuilt() {
     let world = changed();
     let want: [&[(&str, &str)]; 5] = [
         &[],
@@ -55,7 +56,7 @@ fn every_version_is_found_again() {
 }
 
 #[test]
-fn the_oldest_versions_go_first_and_the_others_stay_whole() {
+fn oldest_version_is_dropped_first() {
     let mut world = changed();
     let now = |world: &World| world.state.policy.version;
     while world.state.policy.versions.len() < limits::POLICY_VERSIONS_MAX {
@@ -70,7 +71,7 @@ fn the_oldest_versions_go_first_and_the_others_stay_whole() {
 }
 
 #[test]
-fn operators_push_out_nothing_but_steps_of_their_own() {
+fn operator_versions_merge_instead_of_evicting_others() {
     let mut world = changed();
     let pay = operator(&["pay"]);
     let own = |world: &mut World, round: usize| {
@@ -94,7 +95,7 @@ fn operators_push_out_nothing_but_steps_of_their_own() {
 }
 
 #[test]
-fn large_texts_push_older_ones_out_and_the_newest_stays() {
+fn size_limit_evicts_old_versions_but_keeps_newest() {
     let mut world = changed();
     let count = limits::POLICY_HISTORY_BYTES_MAX / limits::POLICY_FILE_BYTES_MAX + 2;
     let text = "a".repeat(limits::POLICY_FILE_BYTES_MAX - 20);
@@ -103,7 +104,7 @@ fn large_texts_push_older_ones_out_and_the_newest_stays() {
     let large = FileInForce { file: large, version: 1 };
     before.insert("large.toml".to_owned(), Arc::new(large));
     for _ in 0..count {
-        // by itself: an apply would hash the texts, too
+        // Record the version directly, because an apply would also hash the large texts.
         world.state.policy.version += 1;
         world.state.record_version(&before, &admin(), "");
     }
@@ -115,7 +116,7 @@ fn large_texts_push_older_ones_out_and_the_newest_stays() {
 }
 
 #[test]
-fn a_restore_is_one_more_version() {
+fn restore_creates_a_version() {
     let mut world = changed();
     let backup = world.state.clone();
     world.policy("d.toml", "# 5\n");
@@ -124,7 +125,7 @@ fn a_restore_is_one_more_version() {
     assert_eq!(at(&world.state, 6), at(&backup, 4));
     assert_eq!(at(&world.state, 5).unwrap().len(), 3, "what the restore undid is known");
     assert_eq!(at(&world.state, 1), at(&backup, 1));
-    // a mesh that was lost, and made anew
+    // A mesh that was lost and recreated.
     let mut anew = World::blank();
     anew.at = START.plus(1);
     anew.done(&server(), init(AccessMode::Enforce));
@@ -136,7 +137,7 @@ fn a_restore_is_one_more_version() {
 }
 
 #[test]
-fn releases_of_level_one_read_the_state() {
+fn no_history_is_kept_at_level_one() {
     let mut world = World::new();
     world.policy("a.toml", "# 1\n");
     assert!(world.state.policy.versions.is_empty());

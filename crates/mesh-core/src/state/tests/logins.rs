@@ -1,4 +1,4 @@
-//! Certificates of operators.
+//! Tests of operator logins.
 
 use super::*;
 use crate::time::UnixMillis;
@@ -6,7 +6,7 @@ use crate::trust::{Login, Role};
 
 const HOUR: u64 = 3_600_000;
 
-/// Tokens `a` and `b` of admins, good for an hour.
+/// Returns a world with the admin tokens `a` and `b`, valid for an hour.
 fn with_tokens() -> World {
     let mut world = World::new();
     world.level(2);
@@ -26,7 +26,7 @@ fn log_in(world: &mut World, token: &str, operator: &str, with: u8) -> Outcome {
 }
 
 #[test]
-fn s_rbac_a_certificate_gives_what_its_own_token_gives_and_no_longer() {
+fn login_is_limited_to_its_tokens_role_and_lifetime() {
     let mut world = with_tokens();
     let own = login("a", "alice", 1);
     let cases = [
@@ -39,7 +39,7 @@ fn s_rbac_a_certificate_gives_what_its_own_token_gives_and_no_longer() {
         let why = rejected(world.apply(&by, CommandKind::LogIn1(login)));
         assert!(matches!(why, Rejected::Forbidden { .. }), "{case}: {why}");
     }
-    // a server that took it for what it was once
+    // A server authenticated the token with an outdated role.
     let role = Role::Operator { services: vec![name("web")] };
     let operator = Principal::Token { id: name("a"), role: role.clone() };
     let login = Login { role, ..own.clone() };
@@ -75,7 +75,7 @@ fn a_name_belongs_to_one_token_at_a_time() {
 }
 
 #[test]
-fn s_rbac_who_only_reads_takes_nobodys_name() {
+fn read_only_roles_cannot_log_in() {
     let mut world = with_tokens();
     for (id, role) in [("v", Role::Viewer), ("m", Role::Metrics)] {
         let grant = TokenGrant::Api { role: role.clone() };
@@ -88,7 +88,7 @@ fn s_rbac_who_only_reads_takes_nobodys_name() {
 }
 
 #[test]
-fn logins_of_operators_push_out_nothing_that_people_did() {
+fn operator_logins_go_to_operator_audit_log() {
     let mut world = with_tokens();
     let role = Role::Operator { services: vec![name("web")] };
     let grant = TokenGrant::Api { role: role.clone() };
@@ -101,7 +101,7 @@ fn logins_of_operators_push_out_nothing_that_people_did() {
 }
 
 #[test]
-fn a_leader_whose_clock_was_ahead_ends_no_token() {
+fn leader_clock_ahead_does_not_expire_tokens() {
     let mut world = with_tokens();
     world.done(&admin(), CommandKind::CreateToken1(token("n", join_node(None, &[]))));
     world.at = START.plus(2 * HOUR);
@@ -114,7 +114,7 @@ fn a_leader_whose_clock_was_ahead_ends_no_token() {
 }
 
 #[test]
-fn who_is_denied_does_not_log_in() {
+fn revoked_operator_cannot_log_in() {
     let mut world = with_tokens();
     world.done(
         &admin(),
@@ -130,7 +130,7 @@ fn who_is_denied_does_not_log_in() {
 }
 
 #[test]
-fn logins_have_a_bound_and_ended_ones_make_room() {
+fn logins_are_limited_and_expired_ones_are_evicted() {
     let mut world = with_tokens();
     for with in 1..=limits::LOGINS_PER_TOKEN_MAX {
         log_in(&mut world, "root", "root", u8::try_from(with).unwrap());
@@ -145,7 +145,7 @@ fn logins_have_a_bound_and_ended_ones_make_room() {
 }
 
 #[test]
-fn a_restore_brings_no_certificate_back() {
+fn restore_does_not_revive_logins() {
     let mut world = with_tokens();
     log_in(&mut world, "a", "alice", 1);
     let backup = world.state.clone();

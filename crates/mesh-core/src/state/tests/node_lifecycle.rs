@@ -1,4 +1,4 @@
-//! Nodes out of service, given up and forgotten.
+//! Tests of draining, accepting loss and pruning.
 
 use super::*;
 use crate::catalog::Liveness;
@@ -23,7 +23,7 @@ fn states(world: &World) -> Vec<EndpointState> {
 }
 
 #[test]
-fn a_drained_node_takes_no_new_calls_until_it_is_back() {
+fn drained_node_gets_no_traffic_until_undrained() {
     use EndpointState::{Draining, Healthy};
     let mut world = world();
     world.done(&admin(), drain("n-1", Some("a disk")));
@@ -32,7 +32,7 @@ fn a_drained_node_takes_no_new_calls_until_it_is_back() {
     let drained = world.state.revision;
     world.done(&admin(), drain("n-1", Some("a disk")));
     assert_eq!(world.state.services.get("web").unwrap().modified, drained, "nothing new");
-    // what its agent says does not bring it back
+    // A health report from its agent does not end the drain.
     world.done(&agent("n-1"), set_health("n-1", &[("a", crate::catalog::Health::Passing)]));
     assert_eq!(states(&world), [Draining, Healthy]);
     world.done(&admin(), drain("n-1", None));
@@ -44,7 +44,7 @@ fn a_drained_node_takes_no_new_calls_until_it_is_back() {
 }
 
 #[test]
-fn only_suspect_nodes_are_given_up() {
+fn accept_loss_affects_only_suspect_nodes() {
     let mut world = world();
     world.done(&server(), set_liveness("n-2", Liveness::Suspect));
     let nodes = vec![name("n-1"), name("n-2"), name("n-9")];
@@ -53,7 +53,7 @@ fn only_suspect_nodes_are_given_up() {
 }
 
 #[test]
-fn who_was_silent_for_long_is_forgotten_and_nobody_else() {
+fn only_long_unreachable_nodes_are_pruned() {
     let mut world = world();
     let began = world.at;
     let left = |world: &World| (world.state.nodes.len(), states(world).len());

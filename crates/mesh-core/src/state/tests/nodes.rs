@@ -18,7 +18,7 @@ fn ids(world: &World, node: &str) -> Vec<String> {
 }
 
 #[test]
-fn s_nodescope_a_node_hosts_what_its_policy_allows() {
+fn node_hosts_only_what_its_policy_allows() {
     let mut world = world();
     for (service, ok) in [("web", true), ("batch-7", true), ("orders", false), ("web-2", false)] {
         let outcome = world.apply(&agent("n-1"), sync("n-1", vec![spec("i", service, &[])], &[]));
@@ -29,14 +29,14 @@ fn s_nodescope_a_node_hosts_what_its_policy_allows() {
             assert_eq!(why, Rejected::NodePolicy { node, service: service.to_owned(), allowed });
         }
     }
-    // one bad instance refuses the whole difference
+    // One invalid instance rejects the whole command.
     let both = sync("n-1", vec![spec("a", "web", &[]), spec("b", "orders", &[])], &["i"]);
     rejected(world.apply(&agent("n-1"), both));
     assert_eq!(ids(&world, "n-1"), ["batch-7:i"]);
 }
 
 #[test]
-fn s_nodescope_a_node_acts_for_itself_alone() {
+fn node_can_act_only_for_itself() {
     let mut world = world();
     let set = SetNodeAddress1 {
         node: name("n-2"),
@@ -58,7 +58,7 @@ fn s_nodescope_a_node_acts_for_itself_alone() {
 }
 
 #[test]
-fn a_narrower_policy_removes_what_it_bars() {
+fn narrower_node_policy_removes_disallowed_instances() {
     let mut world = world();
     world.done(
         &agent("n-1"),
@@ -72,30 +72,30 @@ fn a_narrower_policy_removes_what_it_bars() {
 }
 
 #[test]
-fn sync_is_a_difference() {
+fn sync_applies_only_differences() {
     let mut world = world();
     world.host("n-1", "a", "web", &[]);
     world.host("n-1", "b", "web", &[]);
     world.host("n-2", "a", "web", &[]);
     let web = |world: &World| world.state.services.get("web").unwrap().modified;
     let before = web(&world);
-    // the same again, and what is not there, changes nothing
+    // Repeating a registration and removing an unknown instance change nothing.
     world.done(&agent("n-1"), sync("n-1", vec![spec("a", "web", &[])], &["zz"]));
     assert_eq!(web(&world), before);
-    // a changed fact, a move to another service, a removal; the other node stays
+    // Move an instance to another service and remove another. The other node is unaffected.
     world.done(&agent("n-1"), sync("n-1", vec![spec("a", "batch-1", &[])], &["b"]));
     assert_eq!(ids(&world, "n-1"), ["batch-1:a"]);
     assert_eq!(ids(&world, "n-2"), ["web:a"]);
     assert_eq!(web(&world), world.state.revision);
     assert_eq!(world.state.nodes.get("n-1").unwrap().modified, world.state.revision);
-    // both removed and registered: it is registered
+    // An instance that is both removed and registered ends up registered.
     world.done(&agent("n-1"), sync("n-1", vec![spec("a", "web", &[])], &["a"]));
     assert_eq!(ids(&world, "n-1"), ["web:a"]);
     assert_eq!(world.flaw(), None);
 }
 
 #[test]
-fn instances_keep_their_bounds() {
+fn instance_limits_are_enforced() {
     let mut world = world();
     let no_port = InstanceSpec { port: 0, ..spec("i", "web", &[]) };
     let why = rejected(world.apply(&agent("n-1"), sync("n-1", vec![no_port], &[])));
@@ -184,7 +184,7 @@ fn addresses_change_endpoints() {
 }
 
 #[test]
-fn a_removed_node_leaves_nothing_but_its_denied_key() {
+fn removing_node_removes_instances_and_revokes_key() {
     let mut world = world();
     world.host("n-1", "a", "web", &[]);
     world.done(&admin(), CommandKind::RemoveNode1(name("n-1")));
@@ -197,7 +197,7 @@ fn a_removed_node_leaves_nothing_but_its_denied_key() {
 }
 
 #[test]
-fn a_removed_node_is_refused_with_all_that_it_holds() {
+fn removing_node_revokes_its_certificates() {
     for (level, denied) in [(1, 1), (2, 2)] {
         let mut world = World::new();
         if level > 1 {

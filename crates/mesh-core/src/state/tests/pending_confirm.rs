@@ -1,4 +1,4 @@
-//! Versions that are taken back unless they are confirmed.
+//! Tests of policy versions that are rolled back unless they are confirmed.
 
 use super::*;
 use crate::command::EndTrial1;
@@ -7,7 +7,8 @@ use crate::time::UnixMillis;
 const WEB: &str = "[service.web]\nprotocol = \"http\"\n";
 const READERS: &str = "[[allow.web]]\nname = \"readers\"\nfrom = [\"web\"]\n";
 
-/// v1 holds two files; v2, on trial for a minute, changes one, drops one and brings one.
+/// Returns a world in which v1 has two files, and v2 changes one, removes one and adds one. v2 is
+/// pending confirmation for a minute.
 fn on_trial_now() -> World {
     let mut world = World::new();
     world.level(2);
@@ -27,7 +28,7 @@ fn texts(world: &World) -> Vec<(String, String)> {
 }
 
 #[test]
-fn what_nobody_confirms_is_taken_back_by_whoever_leads() {
+fn any_leader_rolls_back_unconfirmed_version() {
     let mut world = on_trial_now();
     let until = START.plus(60_000);
     assert_eq!(world.state.overdue(UnixMillis(until.0 - 1)), None);
@@ -46,12 +47,12 @@ fn what_nobody_confirms_is_taken_back_by_whoever_leads() {
     assert_eq!(world.flaw(), None);
     assert_eq!(world.state.overdue(until), None);
     assert_eq!(world.state.policy.versions[&3].message, "v2 was not confirmed in time");
-    // two leaders one after the other
+    // Two successive leaders propose the same rollback.
     assert_eq!(rejected(world.apply(&server(), kind)), not_found("policy on trial", "v2"));
 }
 
 #[test]
-fn what_is_confirmed_stays() {
+fn confirmed_version_stays() {
     let mut world = on_trial_now();
     let before = texts(&world);
     assert!(matches!(rejected(world.apply(&server(), end(2, true))), Rejected::Forbidden { .. }));
@@ -62,7 +63,7 @@ fn what_is_confirmed_stays() {
 }
 
 #[test]
-fn nothing_else_changes_policy_during_a_trial() {
+fn pending_version_blocks_other_applies() {
     let mut world = on_trial_now();
     let why = rejected(world.apply(&admin(), files(vec![file("d.toml", "")], &[])));
     assert_eq!(why, Rejected::OnTrial { version: 2, until: START.plus(60_000) });
@@ -72,7 +73,7 @@ fn nothing_else_changes_policy_during_a_trial() {
 }
 
 #[test]
-fn s_rbac_a_trial_is_ended_by_who_may_write_what_it_changed() {
+fn only_writers_of_changed_services_can_confirm() {
     let mut world = on_trial_now();
     for (globs, keep) in [(&["orders"], true), (&["orders"], false)] {
         let why = rejected(world.apply(&operator(globs), end(2, keep)));
@@ -82,7 +83,7 @@ fn s_rbac_a_trial_is_ended_by_who_may_write_what_it_changed() {
 }
 
 #[test]
-fn a_trial_has_a_bound_and_needs_a_change() {
+fn confirmation_is_time_limited_and_needs_a_change() {
     let mut world = World::new();
     world.level(2);
     let kind = files(vec![file("a.toml", WEB)], &[]);
@@ -94,7 +95,7 @@ fn a_trial_has_a_bound_and_needs_a_change() {
 }
 
 #[test]
-fn a_restore_ends_a_trial() {
+fn restore_rolls_back_pending_version() {
     let mut world = on_trial_now();
     let (backup, on_trial) = (world.state.clone(), texts(&world));
     world.done(&admin(), end(2, false));
@@ -108,7 +109,7 @@ fn a_restore_ends_a_trial() {
 }
 
 #[test]
-fn a_leader_whose_clock_was_ahead_shortens_no_trial() {
+fn leader_clock_ahead_does_not_shorten_deadline() {
     let mut world = World::new();
     world.level(2);
     world.at = START.plus(7 * 86_400_000);

@@ -1,4 +1,4 @@
-//! Applies of policy.
+//! Tests of applying policy.
 
 use super::*;
 use crate::command::ApplyPolicy1;
@@ -18,7 +18,7 @@ fn put(world: &mut World, name: &str, toml: &str) -> u64 {
 }
 
 #[test]
-fn applies_that_change_something_are_versions() {
+fn only_effective_applies_create_versions() {
     let mut world = World::new();
     assert_eq!(put(&mut world, "a.toml", WEB), 1);
     let modified = world.state.policy.services.get("web").unwrap().modified;
@@ -37,7 +37,7 @@ fn applies_that_change_something_are_versions() {
 }
 
 #[test]
-fn an_unchanged_apply_answers_with_its_revision() {
+fn unchanged_apply_returns_current_version() {
     let mut world = World::new();
     put(&mut world, "a.toml", WEB);
     let again = world.done(&admin(), files(vec![file("a.toml", WEB)], &[]));
@@ -46,7 +46,7 @@ fn an_unchanged_apply_answers_with_its_revision() {
 }
 
 #[test]
-fn the_second_writer_learns_of_the_first() {
+fn stale_expected_version_conflicts() {
     let mut world = World::new();
     let apply = |expected, toml| {
         let CommandKind::ApplyPolicy1(apply) = files(vec![file("a.toml", toml)], &[]) else {
@@ -61,7 +61,7 @@ fn the_second_writer_learns_of_the_first() {
 }
 
 #[test]
-fn s_rbac_operators_touch_only_their_services() {
+fn operators_can_change_only_their_services() {
     let mut world = World::new();
     put(&mut world, "a.toml", WEB);
     let by = operator(&["orders"]);
@@ -81,7 +81,7 @@ fn s_rbac_operators_touch_only_their_services() {
 }
 
 #[test]
-fn files_must_fit_together() {
+fn files_must_be_consistent_as_a_set() {
     let mut world = World::new();
     let http_rule = "[[allow.orders]]\nfrom = [\"web\"]\nhttp = [{ methods = [\"GET\"] }]\n";
     let cases = [
@@ -101,7 +101,7 @@ fn files_must_fit_together() {
         let why = rejected(world.apply(&admin(), files(set, &[])));
         assert!(matches!(why, Rejected::Policy(_)), "{case}: {why}");
     }
-    // each apply alone is sound, the second does not fit the first
+    // Each apply is valid by itself, but the last conflicts with the earlier ones.
     let orders = "[service.orders]\nprotocol = \"http\"\n";
     put(&mut world, "a.toml", orders);
     put(&mut world, "b.toml", http_rule);

@@ -1,11 +1,11 @@
-//! Properties over drawn logs.
+//! Property tests over generated logs.
 
 use proptest::prelude::*;
 use serde::Serialize;
 
 use super::*;
 
-/// Each word is a command; a shorter list is a shorter log, so failures shrink.
+/// Each number seeds one command. A shorter list is a shorter log, so failures shrink.
 fn log() -> impl Strategy<Value = Vec<u64>> {
     prop::collection::vec(any::<u64>(), 0..80)
 }
@@ -25,7 +25,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_log_keeps_the_promises_of_the_state(words in log()) {
+    fn any_log_preserves_state_invariants(words in log()) {
         run(&words, |before, after, outcome| {
             assert!(before.revision <= after.revision && before.clock <= after.clock);
             assert!(before.server_id_last <= after.server_id_last);
@@ -47,7 +47,7 @@ proptest! {
     }
 
     #[test]
-    fn states_come_back_as_they_were(words in log()) {
+    fn state_round_trips_through_msgpack(words in log()) {
         let state = run(&words, |_, _, _| {});
         let bytes = rmp_serde::to_vec_named(&state).unwrap();
         let back: MeshState = rmp_serde::from_slice(&bytes).unwrap();
@@ -55,9 +55,10 @@ proptest! {
         prop_assert_eq!(rmp_serde::to_vec_named(&back).unwrap(), bytes);
     }
 
-    /// A replica that starts from a checkpoint ends as one that read the whole log.
+    /// A replica that starts from a checkpoint ends in the same state as one that applied the whole
+    /// log.
     #[test]
-    fn a_checkpoint_stands_for_the_log_before_it(words in log(), at: prop::sample::Index) {
+    fn checkpoint_plus_tail_equals_full_log(words in log(), at: prop::sample::Index) {
         let cut = at.index(words.len() + 1);
         let mut replica = run(&words[..cut], |_, _, _| {});
         let bytes = rmp_serde::to_vec_named(&replica).unwrap();
@@ -69,8 +70,8 @@ proptest! {
         prop_assert_eq!(replica, run(&words, |_, _, _| {}));
     }
 
-    /// What the changes say, taken together, is what the state says: each is told of once, with
-    /// what it was, and with the husk they leave nothing out.
+    /// The reported changes add up to the state. Each is reported once with its old value, and
+    /// together with the husk they cover every field.
     #[test]
     fn changes_add_up_to_the_state(words in log()) {
         let mut objects = Objects::default();
@@ -90,10 +91,10 @@ proptest! {
         prop_assert_eq!(objects, whole);
     }
 
-    /// A resource that differs has a newer revision and is among what was touched, so that no receiver
-    /// misses a change.
+    /// A changed resource has a newer revision and is reported as touched, so that no agent misses
+    /// a change.
     #[test]
-    fn changed_resources_have_risen(words in log()) {
+    fn changed_resources_get_newer_revisions(words in log()) {
         use crate::compile::Touched;
         use crate::resource::ResourceKey as Key;
         run(&words, |before, after, _| {
@@ -115,7 +116,7 @@ proptest! {
     }
 }
 
-/// Whether every service has an address, no two share one, and who had one has it still.
+/// Returns whether every service has a unique address and no existing address changed.
 fn addresses_hold(before: &MeshState, after: &MeshState) -> bool {
     let given = &after.addresses.by_service;
     let distinct: BTreeSet<_> = given.values().collect();
@@ -125,7 +126,7 @@ fn addresses_hold(before: &MeshState, after: &MeshState) -> bool {
         && (after.feature_level < 2 || after.service_names().iter().all(has))
 }
 
-/// `after`, but for one part each, which is as it was `before`.
+/// Returns variants of `after`, each with one part taken from `before`.
 fn mixes(before: &MeshState, after: &MeshState) -> [MeshState; 14] {
     let mut all = std::array::from_fn(|_| after.clone());
     let [
@@ -178,7 +179,7 @@ impl Changes for Objects {
 }
 
 #[test]
-fn a_registration_in_place_does_what_one_in_a_copy_does() {
+fn in_place_sync_matches_sync_on_copy() {
     let (mut changed, mut same) = (0, 0);
     for seed in 0..300 {
         let (mut draw, mut state) = (Draw(seed), World::new().state);
@@ -199,9 +200,9 @@ fn a_registration_in_place_does_what_one_in_a_copy_does() {
     assert!(changed > 100 && same > 10, "{changed} and {same} were made in place");
 }
 
-/// The drawn logs reach most of what can happen; else they would prove little.
+/// The generated logs must reach most outcomes, or the properties would prove little.
 #[test]
-fn drawn_logs_reach_every_kind_of_outcome() {
+fn generated_logs_reach_every_kind_of_outcome() {
     let mut seen = BTreeSet::new();
     for seed in 0..150 {
         let mut draw = Draw(seed);

@@ -1,4 +1,4 @@
-//! Who may propose what, and every reason to reject.
+//! Tests of who may propose each command, and of each reason for rejection.
 
 use super::*;
 use crate::catalog::Liveness;
@@ -42,7 +42,7 @@ fn kinds(state: &MeshState) -> Vec<(&'static str, CommandKind)> {
 }
 
 #[test]
-fn s_rbac_every_kind_has_its_proposers() {
+fn each_command_accepts_only_its_principals() {
     let node = agent("n-1");
     let expired = Principal::ExpiredNode(name("n-1"));
     let viewer = Principal::Token { id: name("v"), role: crate::trust::Role::Viewer };
@@ -87,7 +87,7 @@ fn s_rbac_every_kind_has_its_proposers() {
 }
 
 #[test]
-fn things_that_are_not_there_are_named() {
+fn missing_objects_are_named_in_errors() {
     let mut world = World::new();
     let cases = [
         (admin(), CommandKind::DeleteToken1(name("x")), not_found("token", "x")),
@@ -110,7 +110,7 @@ fn things_that_are_not_there_are_named() {
 }
 
 #[test]
-fn services_that_are_gone_make_room_for_new_ones() {
+fn empty_services_are_evicted_for_new_ones() {
     let mut world = World::new();
     world.node("n-1", &["*"], 1);
     world.host("n-1", "a-1", "a", &[]);
@@ -135,7 +135,7 @@ fn services_that_are_gone_make_room_for_new_ones() {
 }
 
 #[test]
-fn services_that_policy_left_make_room_for_new_ones() {
+fn services_without_policy_are_evicted_for_new_ones() {
     let key = crate::resource::ResourceKey::Routes(name("s0"));
     for level in [2, 3] {
         let mut world = World::new();
@@ -171,7 +171,7 @@ fn services_that_policy_left_make_room_for_new_ones() {
 }
 
 #[test]
-fn everything_has_a_bound() {
+fn token_revocation_and_file_counts_are_limited() {
     let mut world = World::new();
     for n in 1..limits::TOKENS_MAX {
         let id = name(&format!("t{n}"));

@@ -1,4 +1,4 @@
-//! Restores of backups.
+//! Tests of restoring backups and of recovery.
 
 use super::*;
 
@@ -7,7 +7,7 @@ fn why(world: &mut World, epoch: u64, backup: &MeshState) -> String {
 }
 
 #[test]
-fn restores_refuse_what_is_not_a_higher_epoch_of_this_mesh() {
+fn restore_needs_higher_epoch_and_same_trust_domain() {
     let mut world = World::new();
     let backup = world.state.clone();
     let blank = why(&mut world, 2, &MeshState::default());
@@ -22,7 +22,7 @@ fn restores_refuse_what_is_not_a_higher_epoch_of_this_mesh() {
 }
 
 #[test]
-fn a_restore_raises_the_epoch_and_touches_everything() {
+fn restore_raises_epoch_and_marks_everything_changed() {
     let mut world = World::new();
     world.node("n-1", &["*"], 1);
     world.host("n-1", "i", "web", &[]);
@@ -54,7 +54,7 @@ fn a_restore_raises_the_epoch_and_touches_everything() {
 }
 
 #[test]
-fn a_restore_into_the_same_mesh_needs_no_history() {
+fn restore_into_same_mesh_needs_no_history() {
     let mut world = World::new();
     world.level(2);
     world.node("n-1", &["*"], 1);
@@ -76,7 +76,7 @@ fn a_restore_into_the_same_mesh_needs_no_history() {
 }
 
 #[test]
-fn a_restore_brings_no_access_back() {
+fn restore_keeps_current_tokens_and_revocations() {
     let mut world = World::new();
     world.node("n-1", &["*"], 1);
     for id in ["used", "deleted"] {
@@ -96,7 +96,7 @@ fn a_restore_brings_no_access_back() {
 }
 
 #[test]
-fn a_restore_gives_no_node_back_what_it_may_host_no_more() {
+fn restore_keeps_current_node_policies() {
     for (level, hosted) in [(2, 2), (3, 1)] {
         let mut world = World::new();
         world.level(level);
@@ -116,7 +116,7 @@ fn a_restore_gives_no_node_back_what_it_may_host_no_more() {
 }
 
 #[test]
-fn a_restore_leaves_the_mode_of_the_mesh() {
+fn restore_keeps_current_access_mode() {
     let mode = |state: &MeshState| state.mesh.as_ref().unwrap().access;
     let mut world = World::with_access(AccessMode::Audit);
     world.level(3);
@@ -126,7 +126,7 @@ fn a_restore_leaves_the_mode_of_the_mesh() {
     world.done(&admin(), restore(2, &backup));
     assert_eq!(mode(&world.state), AccessMode::Enforce);
     assert_eq!((world.state.access_modified, world.state.level()), (changed, 3));
-    // another mesh has none to keep
+    // A different mesh takes the backup's mode.
     let mut world = World::blank();
     world.at = START.plus(1);
     world.done(&server(), init(AccessMode::Enforce));
@@ -136,7 +136,7 @@ fn a_restore_leaves_the_mode_of_the_mesh() {
 }
 
 #[test]
-fn a_restore_into_a_new_mesh_of_the_same_name_brings_its_tokens() {
+fn restore_into_recreated_mesh_brings_backup_tokens() {
     let mut lost = World::new();
     lost.done(
         &admin(),
@@ -156,7 +156,7 @@ fn a_restore_into_a_new_mesh_of_the_same_name_brings_its_tokens() {
 }
 
 #[test]
-fn server_ids_are_used_once_over_restores() {
+fn server_ids_are_not_reused_after_restore() {
     let mut world = World::new();
     let backup = world.state.clone();
     let enrol = |world: &mut World, id: &str, name_: &str, with| {
@@ -176,7 +176,7 @@ fn server_ids_are_used_once_over_restores() {
 }
 
 #[test]
-fn a_backup_whose_index_lies_is_indexed_anew() {
+fn restore_rebuilds_policy_index() {
     let mut world = World::new();
     world.policy("a.toml", "[[deny.web]]\nfrom = [\"*\"]\n");
     let mut backup = world.state.clone();
@@ -187,8 +187,8 @@ fn a_backup_whose_index_lies_is_indexed_anew() {
 }
 
 #[test]
-fn a_backup_that_counted_to_the_end_is_refused() {
-    // accepted, the next apply or server would overflow on every replica
+fn backup_with_huge_counters_is_rejected() {
+    // If this were accepted, the next apply or server enrollment would overflow on every replica.
     let mut world = World::new();
     let mut versions = world.state.clone();
     versions.policy.version = u64::MAX;
@@ -217,7 +217,7 @@ fn a_backup_that_counted_to_the_end_is_refused() {
 }
 
 #[test]
-fn who_goes_on_alone_forgets_and_denies_the_others_in_a_higher_epoch() {
+fn recovery_removes_and_revokes_other_servers() {
     let mut world = World::new();
     world.node("n-1", &["web"], 1);
     world.host("n-1", "web-1", "web", &[]);
@@ -236,7 +236,7 @@ fn who_goes_on_alone_forgets_and_denies_the_others_in_a_higher_epoch() {
         after.revoked.iter().any(|denied| denied.what == Revoked::Key(key))
     };
     assert_eq!(["ctl-1", "ctl-2", "ctl-3"].map(denied), [true, false, true]);
-    // one that joined after what ctl-2 knows has id 4, or some more
+    // A server that joined after this state was saved has ID 4 or higher.
     assert_eq!(after.server_id_last, before.server_id_last + limits::SERVER_IDS_SKIPPED);
     assert_eq!(after.tokens, before.tokens);
     assert!(after.services.values().all(|entry| entry.modified == after.revision));
@@ -246,7 +246,7 @@ fn who_goes_on_alone_forgets_and_denies_the_others_in_a_higher_epoch() {
 }
 
 #[test]
-fn a_newcomer_begins_a_lost_mesh_under_an_id_that_nobody_had() {
+fn new_server_recovers_lost_mesh_under_unused_id() {
     let world = World::new();
     let lost = ServerRecord::clone(&world.state.servers[&name::<ServerName>("ctl-1")]);
     let me = ServerRecord { key: key(9), ..lost.clone() };

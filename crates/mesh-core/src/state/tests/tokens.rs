@@ -1,4 +1,4 @@
-//! Tokens, enrolment and servers.
+//! Tests of tokens, enrollment and server membership.
 
 use super::*;
 use crate::trust::serials_of;
@@ -17,7 +17,7 @@ fn join_server(world: &mut World, token: &str, server: &str, with: u8) -> Outcom
 }
 
 #[test]
-fn s_join_two_uses_of_one_token_have_one_winner() {
+fn only_first_use_of_join_token_succeeds() {
     for first in [1, 2] {
         let mut world = World::new();
         create(&mut world, "t", join_node(Some("n-1"), &["web"]));
@@ -26,7 +26,7 @@ fn s_join_two_uses_of_one_token_have_one_winner() {
         let loser = rejected(join(&mut world, "t", "n-1", second));
         assert_eq!(loser, Rejected::TokenUsed(START));
         assert_eq!(world.state.nodes.get("n-1").unwrap().key, key(first));
-        // an answer lost on the way costs no token, also once it has expired
+        // Retrying after a lost response succeeds, even if the token has since expired.
         world.at = START.plus(7_200_000);
         let before = world.state.nodes.clone();
         assert!(matches!(join(&mut world, "t", "n-1", first), Outcome::Done(_)));
@@ -35,7 +35,7 @@ fn s_join_two_uses_of_one_token_have_one_winner() {
 }
 
 #[test]
-fn a_used_token_enrols_nothing_else() {
+fn used_token_enrols_nothing_else() {
     let mut world = World::new();
     create(&mut world, "t", join_node(None, &["web"]));
     join(&mut world, "t", "n-1", 1);
@@ -46,7 +46,7 @@ fn a_used_token_enrols_nothing_else() {
 }
 
 #[test]
-fn s_join_refuses_what_the_token_is_not_for() {
+fn join_token_is_limited_to_its_scope() {
     let mut world = World::new();
     create(&mut world, "node", join_node(Some("n-1"), &["web"]));
     create(&mut world, "server", TokenGrant::JoinServer { server: Some(name("ctl-2")) });
@@ -76,12 +76,12 @@ fn s_join_refuses_what_the_token_is_not_for() {
     let wrong = crate::command::EnrolNode1 { secret: key(8), ..enrol("node", "n-1", 1) };
     let wrong = world.apply(&Principal::Anonymous, CommandKind::EnrolNode1(wrong));
     assert_eq!(rejected(wrong), Rejected::TokenInvalid);
-    // none of these used it up
+    // None of these attempts consumed the token.
     assert!(matches!(join(&mut world, "node", "n-1", 1), Outcome::Done(_)));
 }
 
 #[test]
-fn tokens_end() {
+fn tokens_expire() {
     let mut world = World::new();
     create(&mut world, "t", join_node(None, &["web"]));
     let end = START.plus(3_600_000);
@@ -89,7 +89,7 @@ fn tokens_end() {
     assert_eq!(rejected(join(&mut world, "t", "n-1", 1)), Rejected::TokenExpired(end));
     world.at = UnixMillis(end.0 - 1);
     assert!(matches!(join(&mut world, "t", "n-1", 1), Outcome::Done(_)));
-    // forgotten a day later, when the next one is made
+    // A token is dropped a day after expiry, when the next one is created.
     world.at = end.plus(24 * 3_600_000 + 1);
     create(&mut world, "next", join_node(None, &["web"]));
     assert!(!world.state.tokens.contains_key("t"));
@@ -97,7 +97,7 @@ fn tokens_end() {
 }
 
 #[test]
-fn no_token_lasts_for_more_than_a_year() {
+fn token_lifetime_is_at_most_a_year() {
     let year = limits::TOKEN_SECONDS_MAX * 1000;
     let day = 24 * 3_600_000;
     for (life, good) in [(0, true), (1, true), (year, true), (year + day, false), (u64::MAX, false)]
@@ -114,7 +114,7 @@ fn no_token_lasts_for_more_than_a_year() {
 }
 
 #[test]
-fn names_and_denied_keys_are_not_enrolled_again() {
+fn taken_names_and_revoked_keys_cannot_enrol() {
     let mut world = World::new();
     world.node("n-1", &["web"], 1);
     create(&mut world, "t", join_node(None, &["web"]));
@@ -125,12 +125,12 @@ fn names_and_denied_keys_are_not_enrolled_again() {
         matches!(&denied, Rejected::Forbidden { by } if by.contains("key is denied")),
         "{denied}"
     );
-    // the host makes a new key, and the token is still good
+    // The host generates a new key, and the token is still valid.
     assert!(matches!(join(&mut world, "t", "n-1", 2), Outcome::Done(_)));
 }
 
 #[test]
-fn server_ids_are_used_once() {
+fn server_ids_are_never_reused() {
     let mut world = World::new();
     let id = |outcome: Outcome| match outcome {
         Outcome::Server { id, .. } => id,
@@ -150,7 +150,7 @@ fn server_ids_are_used_once() {
 }
 
 #[test]
-fn a_server_whose_disk_is_lost_comes_back_under_a_new_id() {
+fn server_with_lost_disk_rejoins_under_new_id() {
     let mut world = World::new();
     let join = |server: Option<&str>| TokenGrant::JoinServer { server: server.map(name) };
     create(&mut world, "first", join(None));
@@ -196,7 +196,7 @@ fn a_server_whose_disk_is_lost_comes_back_under_a_new_id() {
 }
 
 #[test]
-fn a_server_must_speak_the_feature_level_in_force() {
+fn joining_server_must_support_active_level() {
     let mut world = World::new();
     create(&mut world, "s", TokenGrant::JoinServer { server: None });
     world.done(&server(), set_server_level("ctl-1", 2));
@@ -206,7 +206,7 @@ fn a_server_must_speak_the_feature_level_in_force() {
 }
 
 #[test]
-fn a_denied_server_gets_in_by_no_token() {
+fn revoked_server_cannot_join_with_any_token() {
     let mut world = World::new();
     for token in ["s-2", "s-3", "s-4"] {
         create(&mut world, token, TokenGrant::JoinServer { server: None });
@@ -215,7 +215,8 @@ fn a_denied_server_gets_in_by_no_token() {
     world.done(&admin(), CommandKind::RemoveServer1(name("ctl-2")));
     let denied = |outcome| matches!(rejected(outcome), Rejected::Forbidden { by } if by.contains("is denied"));
     assert!(denied(join_server(&mut world, "s-3", "ctl-2", 2)), "its key was denied");
-    // a member whose key is denied is not answered again either: the answer holds a secret
+    // A member with a revoked key cannot repeat its join either, because the response contains a
+    // secret.
     assert!(matches!(join_server(&mut world, "s-3", "ctl-3", 3), Outcome::Server { .. }));
     world.done(&admin(), revoke(Revoked::Key(key(3))));
     assert!(denied(join_server(&mut world, "s-3", "ctl-3", 3)));
@@ -229,7 +230,7 @@ fn a_denied_server_gets_in_by_no_token() {
 }
 
 #[test]
-fn a_full_deny_list_forgets_what_no_certificate_can_use() {
+fn full_deny_list_drops_expired_entries() {
     let mut world = World::new();
     world.node("n-1", &["*"], 1);
     let old = (0..limits::REVOCATIONS_MAX as u64).map(|n| Revocation {
@@ -245,10 +246,10 @@ fn a_full_deny_list_forgets_what_no_certificate_can_use() {
     assert_eq!(world.state.revoked.len(), 1);
 }
 
-/// Removed nodes can renew nothing: after a day their entries make room, while a node that is still
-/// there stays denied for as long as it could renew.
+/// Removed nodes cannot renew, so their entries can be dropped after a day. A node that is still
+/// enrolled stays revoked for as long as it could renew.
 #[test]
-fn a_fleet_that_comes_and_goes_does_not_fill_the_deny_list() {
+fn node_churn_does_not_fill_deny_list() {
     let mut world = World::new();
     world.level(2);
     world.node("n-1", &["*"], 1);

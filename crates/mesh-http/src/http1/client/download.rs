@@ -1,4 +1,4 @@
-//! [`Answering`]: an answer on its way, with what is left to send of its request.
+//! Reads a response body while sending whatever remains of the request.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,15 +17,15 @@ use crate::limits::LATE_UPLOAD_PAUSE;
 use crate::message::{Body, Part};
 use crate::{Transport, Uploading};
 
-/// The body of an answer.
+/// The source of a response body.
 pub(super) struct Answering<B, IO> {
-    /// It came before the end of its request.
+    /// Whether the response arrived before the request was fully sent.
     uploads: bool,
-    /// `None` once it has ended.
+    /// `None` once the exchange has ended.
     download: Mutex<Option<Download<B, IO>>>,
 }
 
-/// A connection whose answer is not read to its end.
+/// A connection whose response is not fully read yet.
 pub(super) struct Download<B, IO> {
     state: Box<State<IO>>,
     call: Call<B, IO>,
@@ -35,13 +35,14 @@ pub(super) struct Download<B, IO> {
     /// Whether the application wants the rest of the request even after the end of its response. One
     /// that rejects it and closes does not (RFC 9112 §9.5).
     wants_rest: bool,
-    /// Sends the rest of the request; without one that is done as the answer is read.
+    /// The task that sends the rest of the request. Without one, the rest is sent as the response
+    /// is read.
     uploader: Option<Uploader>,
     /// Holds back the next request of the client connection that owns this one.
     _reserved: Option<watch::Sender<()>>,
 }
 
-/// A task that is woken when there is nothing more to send.
+/// Wakes the upload task on drop, when there is nothing more to send.
 struct Uploader(Waker);
 
 impl Drop for Uploader {
@@ -68,7 +69,7 @@ where
         }
     }
 
-    /// The whole body, if it came with its head and nothing more of the request is to be sent.
+    /// Returns the whole body if it arrived with the head and no more of the request needs sending.
     pub(super) fn take_whole(&mut self) -> Option<Bytes> {
         if self.is_uploading() && self.wants_rest {
             return None;
@@ -76,7 +77,8 @@ where
         if self.state.is_read() { Some(Bytes::new()) } else { self.state.take_whole() }
     }
 
-    /// Keeps the connection, if the request was sent and nothing else came.
+    /// Returns the connection to the pool, if the request was fully sent and the connection is
+    /// reusable.
     pub(super) fn finish_now(self) {
         if self.keep && self.call.upload.writer.ended && !self.call.upload.broken {
             self.call.client.0.put(self.call.key, self.state, self.keep_for);
@@ -94,7 +96,7 @@ where
         self.state.is_read() && !(self.uploader.is_some() && self.wants_rest && self.is_uploading())
     }
 
-    /// Sends what can be sent of the request; ready once no more of it will be.
+    /// Sends as much of the request as possible. Ready once no more will be sent.
     fn poll_upload(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let Self { state, call, .. } = self;
         let sent = call.upload.poll(state, cx);
@@ -119,7 +121,7 @@ where
         self.download.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends what can be sent of the request for a task that does nothing else.
+    /// Sends as much of the request as possible, on behalf of the dedicated upload task.
     fn poll_apart(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut slot = self.lock();
         let Some(download) = slot.as_mut() else { return Poll::Ready(()) };

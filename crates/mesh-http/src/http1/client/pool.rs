@@ -1,6 +1,6 @@
-//! [`Pool`]: idle connections to applications.
+//! A pool of idle connections to applications.
 //!
-//! A connection is reused only under the [`PoolKey`] that it was made for, only after a complete
+//! A connection is reused only under the `PoolKey` that it was opened for, only after a complete
 //! request and response, and only well before the application would close it.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -21,7 +21,7 @@ use crate::{PoolKey, Transport};
 /// For each key, the idle connections from the oldest to the newest.
 pub(super) struct Pool<IO> {
     idle: Mutex<HashMap<PoolKey, Vec<Idle<IO>>>>,
-    /// The owned connections that have responded and still send their request.
+    /// The owned connections that have a response but are still sending their request.
     uploading: Mutex<HashMap<PoolKey, watch::Receiver<()>>>,
 }
 
@@ -48,14 +48,15 @@ impl<IO> Pool<IO> {
         self.uploading.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Has the next request of `key` wait for its connection until the result is dropped.
+    /// Makes the next request for `key` wait for its connection until the result is dropped.
     pub(super) fn reserve(&self, key: &PoolKey) -> watch::Sender<()> {
         let (reserved, waiting) = watch::channel(());
         self.uploading().insert(key.clone(), waiting);
         reserved
     }
 
-    /// Waits for the connection of `key` to finish its upload. A new one would have lost the login.
+    /// Waits for the connection of `key` to finish its upload. A new connection would lose the NTLM
+    /// or Negotiate authentication.
     pub(super) async fn wait_for_upload(&self, key: &PoolKey) {
         let waiting = self.uploading().remove(key);
         if let Some(mut waiting) = waiting {
@@ -79,15 +80,18 @@ impl<IO> Pool<IO> {
 }
 
 impl<IO: Transport> Pool<IO> {
-    /// The newest connection of `key` that is fit for a request, which `can_retry` or not.
+    /// Takes the newest usable connection of `key`. Requests that cannot be retried only get
+    /// recently used ones.
     pub(super) fn take(&self, key: &PoolKey, can_retry: bool) -> Option<Box<State<IO>>> {
         let mut pool = self.lock();
         let idle = pool.get_mut(key)?;
         loop {
             let age = idle.last()?.since.elapsed();
-            // An owned connection is used all the same: a new one would have lost the login.
+            // An owned connection is used regardless, because a new one would lose the
+            // authentication.
             if age >= APP_IDLE_NO_RETRY && !can_retry && key.owner.is_none() {
-                // Closed, because an application that serves one connection at a time waits for that.
+                // Close them, because an application that serves one connection at a time would
+                // block on them.
                 idle.clear();
                 return None;
             }
@@ -100,7 +104,8 @@ impl<IO: Transport> Pool<IO> {
         }
     }
 
-    /// Keeps a connection whose application `announced` how long it keeps it, or did not.
+    /// Adds a connection to the pool. `announced` is the application's keep-alive timeout, if it
+    /// sent one.
     pub(super) fn put(&self, key: PoolKey, mut state: Box<State<IO>>, announced: Option<Duration>) {
         if !state.is_at_rest() {
             return;
@@ -137,7 +142,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_is_not_reused_when_its_application_may_be_closing_it() {
+    async fn connection_is_not_reused_near_keep_alive_timeout() {
         // Keep-Alive timeout in seconds, milliseconds idle, whether the request can be retried.
         let cases = [
             ((None, 900, false), true),

@@ -1,5 +1,5 @@
-//! The client against applications that answer in plain bytes: what they see, and what of their
-//! answers may be taken for another's.
+//! Tests of the client against raw-byte applications: what they receive, and that no response is
+//! attributed to the wrong request.
 
 use tokio::net::{TcpListener, TcpStream};
 
@@ -40,7 +40,7 @@ impl World {
         self.send("GET", Fields::new(), Parts::empty())
     }
 
-    /// The next connection, whose first request is answered with `answer`.
+    /// Accepts the next connection and responds to its first request with `answer`.
     async fn answers(&self, answer: &str) -> TcpStream {
         let (mut stream, _) = within(self.listener.accept()).await.unwrap();
         head(&mut stream).await;
@@ -48,7 +48,7 @@ impl World {
         stream
     }
 
-    /// The next request goes over a connection of its own.
+    /// Asserts that the next request uses a new connection.
     async fn is_asked_anew(&self) {
         let (answer, _app) = tokio::join!(self.get(), self.answers(OK));
         assert_eq!(text(answer).await, "200 ok");
@@ -75,7 +75,7 @@ async fn text(answer: Result<Response<RecvBody>, SendError>) -> String {
 }
 
 #[tokio::test]
-async fn b_smug_no_answer_is_taken_for_that_of_another_request() {
+async fn smuggling_response_is_never_matched_to_another_request() {
     let many = |n: usize| "HTTP/1.1 103 Early Hints\r\n\r\n".repeat(n);
     let evil = "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nevil";
     let ten = || "HTTP/1.1 200 OK\r\ncontent-length: 10\r\n\r\n0123456789".to_owned();
@@ -101,7 +101,7 @@ async fn b_smug_no_answer_is_taken_for_that_of_another_request() {
     for (name, first, want) in cases {
         let world = World::new().await;
         let (answer, app) = tokio::join!(world.get(), world.answers(&first));
-        // an answer without a length ends with its connection
+        // A response without a length ends when its connection closes.
         let mut app = Some(app).filter(|_| name != "no length");
         match want {
             Some(want) => assert_eq!(text(answer).await, want, "{name}"),
@@ -117,7 +117,7 @@ async fn b_smug_no_answer_is_taken_for_that_of_another_request() {
             assert_eq!(text(answer).await, "200 ok", "a good connection is kept");
             continue;
         }
-        // and then comes what nobody asked for
+        // Then the application sends an unsolicited response.
         let next = world.get();
         if let Some(app) = &mut app {
             drop(app.write_all(evil.as_bytes()).await);
@@ -128,14 +128,14 @@ async fn b_smug_no_answer_is_taken_for_that_of_another_request() {
 }
 
 #[tokio::test]
-async fn a_kept_connection_that_breaks_is_replaced_for_what_may_be_repeated() {
+async fn broken_pooled_connection_is_retried_only_if_idempotent() {
     for (method, body, repeated) in
         [("GET", "", true), ("DELETE", "", true), ("POST", "", false), ("PUT", "x", false)]
     {
         let world = World::new().await;
         let (answer, app) = tokio::join!(world.get(), world.answers(OK));
         assert_eq!(text(answer).await, "200 ok");
-        // a reset that is not noticed before the request is written
+        // This reset is not noticed before the request is written.
         app.set_zero_linger().unwrap();
         drop(app);
         let sending = world.send(method, Fields::new(), Parts::full(body));
@@ -152,13 +152,13 @@ async fn a_kept_connection_that_breaks_is_replaced_for_what_may_be_repeated() {
 }
 
 #[tokio::test]
-async fn a_request_whose_body_was_not_begun_is_sent_again() {
+async fn request_with_untouched_body_is_retried() {
     let world = World::new().await;
     let (answer, app) = tokio::join!(world.get(), world.answers(OK));
     assert_eq!(text(answer).await, "200 ok");
     app.set_zero_linger().unwrap();
     drop(app);
-    // its first byte comes once the connection was seen to be closed
+    // The body's first byte arrives after the closed connection was detected.
     let (give, body) = tokio::sync::oneshot::channel::<Bytes>();
     let sending = world.send("POST", Fields::new(), Late::new(body));
     let app = async {
@@ -175,7 +175,7 @@ async fn a_request_whose_body_was_not_begun_is_sent_again() {
 }
 
 #[tokio::test]
-async fn a_request_whose_body_was_begun_is_not_sent_again() {
+async fn request_with_partly_sent_body_is_not_retried() {
     let world = World::new().await;
     let (answer, app) = tokio::join!(world.get(), world.answers(OK));
     assert_eq!(text(answer).await, "200 ok");
@@ -189,7 +189,7 @@ async fn a_request_whose_body_was_begun_is_not_sent_again() {
 }
 
 #[tokio::test]
-async fn an_answer_during_the_upload_ends_both() {
+async fn response_during_upload_ends_request_and_connection() {
     let world = World::new().await;
     let (answer, mut app) =
         tokio::join!(world.send("POST", Fields::new(), Parts::open()), world.answers(OK));
@@ -198,9 +198,9 @@ async fn an_answer_during_the_upload_ends_both() {
     world.is_asked_anew().await;
 }
 
-/// Who sends may read later, or never.
+/// A sender may read the response later, or never.
 #[tokio::test]
-async fn the_rest_of_a_request_waits_for_no_reader_of_its_answer() {
+async fn upload_continues_without_response_being_read() {
     let begun = "HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nbegun";
     let world = World::new().await;
     let (give, body) = tokio::sync::oneshot::channel::<Bytes>();
@@ -216,14 +216,14 @@ async fn the_rest_of_a_request_waits_for_no_reader_of_its_answer() {
     within(uploading).await.unwrap();
     app.write_all(b"done").await.unwrap();
     assert_eq!(text(Ok(answer)).await, "200 begundone");
-    // it was sent in time: its connection serves the next request
+    // The request was sent in time, so its connection serves the next one.
     let next = async {
         head(&mut app).await;
         app.write_all(OK.as_bytes()).await.unwrap();
     };
     assert_eq!(text(tokio::join!(world.get(), next).0).await, "200 ok");
 
-    // nobody wants the answer any more: what is left of the request is not waited for
+    // Once the response is dropped, the rest of the request is not waited for.
     let sending = world.send("POST", Fields::new(), Parts::open());
     let answering = async {
         head(&mut app).await;
@@ -234,13 +234,13 @@ async fn the_rest_of_a_request_waits_for_no_reader_of_its_answer() {
     tokio::time::sleep(SHORT).await;
     drop(answer);
     within(uploading).await.unwrap();
-    // and one that was sent before is none of this
+    // A request that was already complete needs no upload task.
     let (answer, _app) = tokio::join!(world.get(), world.answers(begun));
     assert!(answer.unwrap().body.uploading().is_none());
 }
 
 #[tokio::test]
-async fn b_smug_a_request_has_one_framing_and_clean_trailers() {
+async fn smuggling_request_has_one_framing_and_filtered_trailers() {
     let world = World::new().await;
     let fields = |pairs: &[(&str, &str)]| -> Fields { pairs.iter().copied().collect() };
     let length = "content-length";

@@ -1,4 +1,5 @@
-//! Bounds: of heads, chunks and trailers, and of what a sender in small parts can make us hold.
+//! Tests of the limits on heads, chunks and trailers, and on the memory that a slow sender can tie
+//! up.
 
 use std::future::poll_fn;
 
@@ -9,7 +10,7 @@ use crate::http1::head::Parsing;
 use crate::limits::{CHUNK_LINE_MAX, HEAD_BYTES_MAX, HEADERS_MAX, PIPELINED_MAX, READ_SIZE};
 
 #[tokio::test]
-async fn b_limits_heads_and_bodies_are_bounded() {
+async fn head_chunk_and_trailer_sizes_are_limited() {
     let head = |fields: &str| format!("GET /a HTTP/1.1\r\n{fields}Connection: close\r\n\r\n");
     let filled = |len: usize| {
         let rest = head("A: \r\n").len();
@@ -48,7 +49,7 @@ async fn b_limits_heads_and_bodies_are_bounded() {
 }
 
 #[tokio::test]
-async fn b_limits_requests_ahead_are_taken_within_bounds() {
+async fn pipelined_input_is_limited() {
     let (mut io, server) = duplex(4096);
     let (app, closing) = (Arc::<App>::default(), CancellationToken::new());
     let _server = serving(server, &app, Duration::from_secs(5), &closing);
@@ -62,7 +63,7 @@ async fn b_limits_requests_ahead_are_taken_within_bounds() {
 }
 
 #[tokio::test]
-async fn b_slow_a_body_in_bytes_takes_no_buffer_for_each() {
+async fn slow_body_bytes_share_one_buffer() {
     let (mut io, server) = duplex(64);
     let mut state = State::new(server);
     state.receives(Ending::Length(1_000), Parsing::DEFAULT);
@@ -74,13 +75,13 @@ async fn b_slow_a_body_in_bytes_takes_no_buffer_for_each() {
             other => panic!("{other:?}"),
         }
     }
-    // parts that are still held lie side by side in one buffer
+    // Parts that are still held are adjacent in one buffer.
     let span = |held: &[Bytes]| held[999].as_ptr().addr().abs_diff(held[0].as_ptr().addr());
     assert!(span(&parts) < READ_SIZE, "they are {} bytes apart", span(&parts));
 }
 
 #[tokio::test]
-async fn b_limits_a_body_that_is_waited_for_holds_no_buffer() {
+async fn stalled_body_holds_no_buffer() {
     let (mut io, server) = duplex(64);
     let mut state = State::new(server);
     state.receives(Ending::Chunked, Parsing::DEFAULT);
@@ -97,7 +98,7 @@ async fn b_limits_a_body_that_is_waited_for_holds_no_buffer() {
         poll_fn(waits).await;
         assert_eq!(held.len(), part.len() / 6);
         drop(held);
-        // what was read is held by nobody any more, which the next wait sees
+        // The data is no longer referenced, so the next poll releases the buffer.
         assert!(poll_fn(|cx| std::task::Poll::Ready(state.poll_body(cx).is_pending())).await);
         assert_eq!(state.input.capacity(), 0, "after {part:?}");
     }

@@ -1,4 +1,5 @@
-//! What lasts: calls whose client leaves, bodies read by another task, closes that lose nothing.
+//! Tests of long-running exchanges: client disconnects, bodies read by another task, and closing
+//! without data loss.
 
 use tokio::net::{TcpListener, TcpStream};
 
@@ -11,7 +12,7 @@ async fn within<T>(what: impl Future<Output = T>) -> T {
 }
 
 #[tokio::test]
-async fn a_client_that_leaves_is_noticed_though_another_task_read_its_body() {
+async fn disconnect_is_detected_when_another_task_reads_body() {
     let mut client = Client::new();
     client.send("POST /elsewhere HTTP/1.1\r\nContent-Length: 2\r\n\r\nh").await;
     tokio::time::sleep(SHORT).await;
@@ -19,7 +20,7 @@ async fn a_client_that_leaves_is_noticed_though_another_task_read_its_body() {
     tokio::time::sleep(SHORT).await;
     drop(client.io);
     assert_eq!(within(client.server).await.unwrap(), Served::Gone);
-    // and when it leaves within the body
+    // The same applies to a disconnect in the middle of the body.
     let mut client = Client::new();
     client.send("POST /elsewhere HTTP/1.1\r\nContent-Length: 2\r\n\r\nh").await;
     tokio::time::sleep(SHORT).await;
@@ -28,7 +29,7 @@ async fn a_client_that_leaves_is_noticed_though_another_task_read_its_body() {
 }
 
 #[tokio::test]
-async fn a_client_that_leaves_a_silent_answer_is_noticed() {
+async fn disconnect_during_stalled_response_is_detected() {
     let mut client = Client::new();
     client.send("GET /silent HTTP/1.1\r\n\r\n").await;
     assert!(client.until("\r\n\r\n").await.starts_with("HTTP/1.1 200 "));
@@ -37,17 +38,17 @@ async fn a_client_that_leaves_a_silent_answer_is_noticed() {
 }
 
 #[tokio::test]
-async fn a_body_read_by_another_task_keeps_no_connection_open() {
+async fn body_reader_task_does_not_keep_connection_open() {
     let mut client = Client::new();
     client.send("POST /elsewhere HTTP/1.1\r\nContent-Length: 2\r\n\r\nh").await;
     tokio::time::sleep(SHORT).await;
-    // as when a connection is closed because it is no longer allowed
+    // This is what happens when a connection is closed because it is no longer authorized.
     client.server.abort();
     assert_eq!(within(client.io.read(&mut [0; 8])).await.unwrap(), 0);
 }
 
 #[tokio::test]
-async fn what_asks_for_a_body_goes_out_whole() {
+async fn continue_survives_partial_writes() {
     let (mut io, server) = duplex(10);
     let (app, closing) = (Arc::<App>::default(), CancellationToken::new());
     let server = serving(server, &app, Duration::from_secs(5), &closing);
@@ -66,14 +67,14 @@ async fn what_asks_for_a_body_goes_out_whole() {
 }
 
 #[tokio::test]
-async fn a_close_does_not_take_the_answer_back() {
+async fn close_with_unread_input_does_not_lose_response() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     for (says, drains) in [("Connection: close\r\n", false), ("", true)] {
         let mut io = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (server, _) = listener.accept().await.unwrap();
         let (app, closing) = (Arc::<App>::default(), CancellationToken::new());
         if drains {
-            // after the head, or it would be a resting connection
+            // Cancel after the head has started, or the connection would count as idle.
             let closing = closing.clone();
             tokio::spawn(async move {
                 tokio::time::sleep(SHORT).await;
@@ -83,7 +84,7 @@ async fn a_close_does_not_take_the_answer_back() {
         io.write_all(b"GET /big HTT").await.unwrap();
         let server = serving(server, &app, Duration::from_secs(5), &closing);
         tokio::time::sleep(SHORT * 3).await;
-        // more than is taken while a request is answered: something stays in the kernel
+        // Send more than the server buffers during a response, so that some stays in the kernel.
         let sent = format!("P/1.1\r\n{says}\r\n{}", "x".repeat(60_000));
         io.write_all(sent.as_bytes()).await.unwrap();
         tokio::time::sleep(SHORT * 5).await;
@@ -96,7 +97,7 @@ async fn a_close_does_not_take_the_answer_back() {
 }
 
 #[tokio::test]
-async fn an_empty_line_after_a_body_begins_no_request() {
+async fn empty_line_after_body_does_not_start_request() {
     let mut client = Client::with(Duration::from_millis(200));
     client.send("POST /a HTTP/1.1\r\nContent-Length: 2\r\n\r\nhi\r\n").await;
     client.until("POST /a hi").await;

@@ -1,4 +1,4 @@
-//! [`Call`]: a request on its way, and its answer.
+//! One HTTP/2 client request and its response.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,28 +18,29 @@ use crate::http2::stream::Gone;
 use crate::message::{Body, Fields, Part, Request, Response, name};
 use crate::{Interim, RecvBody, Uploading};
 
-/// A request that is sent.
+/// A request in flight.
 pub(super) struct Call<B> {
     head: Bytes,
     bodiless: bool,
-    /// The request ends with its head.
+    /// The request ends with its headers.
     ended: bool,
-    /// It may be acted on twice.
+    /// The request is safe to process twice.
     repeatable: bool,
     upload: Upload<B>,
 }
 
-/// What became of a call on one stream.
+/// The result of one attempt on one stream.
 pub(super) enum Outcome<B> {
     Answered(Response<RecvBody>),
-    /// The application surely has not looked at it, or may do so twice, and it is whole.
+    /// The request can be retried: the application did not process it or it is idempotent, and its
+    /// body is untouched.
     Unseen(Box<Call<B>>),
-    /// Likewise, but part of its body is spent.
+    /// The application did not process the request, but part of its body is consumed.
     Lost,
     Failed(SendError),
 }
 
-/// A stream as long as somebody wants what comes on it.
+/// A guard that cancels its stream on drop.
 struct Opened {
     conn: Arc<Conn>,
     id: u32,
@@ -68,12 +69,12 @@ where
         }
     }
 
-    /// Opens a stream with the head.
+    /// Opens a stream by sending the headers.
     pub(super) fn open(&self, state: &mut State) -> u32 {
         state.open(&self.head, self.ended, self.bodiless)
     }
 
-    /// Sends the body and waits for the answer's head.
+    /// Sends the body and waits for the response headers.
     pub(super) async fn answer(
         mut self, (conn, id): (Arc<Conn>, u32), interim: &dyn Interim,
     ) -> Outcome<B> {
@@ -94,7 +95,7 @@ where
                 Outcome::Unseen(Box::new(self))
             }
             Err(Broken::Gone(Gone::Unseen)) => Outcome::Lost,
-            // a kept connection may turn out to be closed
+            // A pooled connection may turn out to be closed.
             Err(Broken::Gone(Gone::Closed)) if self.repeatable => Outcome::Unseen(Box::new(self)),
             Err(Broken::Gone(Gone::Malformed(why))) => Outcome::Failed(SendError::Answer(why)),
             Err(Broken::Gone(Gone::Reset(_) | Gone::Closed)) => Outcome::Failed(SendError::Closed),
@@ -104,7 +105,7 @@ where
     fn answered(self, opened: Opened, head: Response<()>, ended: bool) -> Response<RecvBody> {
         head.map(|()| {
             if ended {
-                // what of the request was not sent is not wanted
+                // Any unsent part of the request is no longer needed.
                 return RecvBody::empty();
             }
             let id = opened.id.into();
@@ -115,26 +116,26 @@ where
     }
 }
 
-/// How long a request's body is, and a head that says so.
+/// Returns the length of a request's body, and sets the headers to match.
 fn frame(method: &Method, fields: &mut Fields, body: &impl Body) -> Option<u64> {
     let length = settle_length(fields);
     if length.is_some() {
         return length;
     }
     let says = [Method::POST, Method::PUT, Method::PATCH].contains(method);
-    // RFC 9110 §8.6: methods that mean something by a body say when there is none
+    // RFC 9110 §8.6: methods that define a meaning for a body declare when it is empty.
     if says && body.is_end() {
         fields.set(name::CONTENT_LENGTH, b"0");
     }
     None
 }
 
-/// An answer's body, with what is left to send of the request. Dropped, it ends the stream.
+/// A response body, with whatever remains of the request to send. Dropping it ends the stream.
 struct Answer<B> {
     opened: Opened,
-    /// It came before the end of its request.
+    /// Whether the response arrived before the request was fully sent.
     uploads: bool,
-    /// `None` once that was sent, or somebody else sends it.
+    /// `None` once the request is sent, or another task is sending it.
     upload: Mutex<Option<Upload<B>>>,
 }
 
@@ -164,13 +165,15 @@ where
             return None;
         }
         let mut upload = self.upload().take()?;
-        // not the answer itself, which ends the stream, and so this, when it is dropped
+        // Do not capture the response itself: dropping it must end the stream, and with it this
+        // future.
         let (conn, id) = (Arc::clone(&self.opened.conn), self.opened.id);
         Some(Box::pin(poll_fn(move |cx| poll_rest(&mut upload, &conn, id, cx))))
     }
 }
 
-/// Sends what can be sent of a request that was answered; ready once no more of it will be.
+/// Sends as much as possible of a request that already has a response. Ready once no more will be
+/// sent.
 fn poll_rest<B: Body>(
     upload: &mut Upload<B>, conn: &Conn, id: u32, cx: &mut Context<'_>,
 ) -> Poll<()> {

@@ -1,4 +1,4 @@
-//! What comes on streams: heads, bodies, trailers, their end.
+//! Handles incoming frames on streams: headers, data, trailers and resets.
 
 use std::task::{Context, Poll};
 
@@ -43,7 +43,7 @@ impl State {
         };
         block.frames += 1;
         block.bytes.extend_from_slice(bytes);
-        // CVE-2024-30255: what is dropped for its size must still end
+        // CVE-2024-30255: a block that will be discarded for its size must still end.
         let max_bytes = 2 * self.accepts.header_bytes;
         if block.frames > max_bytes / BLOCK_FRAME_LEAST || block.bytes.len() > max_bytes {
             return Err(Fault::connection(Code::Calm, "a block of fields is too large"));
@@ -54,14 +54,14 @@ impl State {
         }
     }
 
-    /// Takes a whole block.
+    /// Handles a complete header block.
     fn fields(
         &mut self, id: u32, bytes: &[u8], end: bool, fault: Option<&'static str>,
     ) -> Result<(), Fault> {
         let block = head::block(&mut self.decoder, bytes, self.accepts.header_bytes)
             .map_err(|why| Fault::connection(Code::Compression, why))?;
         if self.is_late(id) {
-            // it was told, and will send this elsewhere
+            // The client received GOAWAY and will retry this request elsewhere.
             return self.budget.frame();
         }
         let is_new = self.role == Role::Server && id > self.last;
@@ -99,7 +99,7 @@ impl State {
         }
     }
 
-    /// Takes the head of a request.
+    /// Handles a request's headers.
     fn request(&mut self, id: u32, block: head::Block, end: bool) -> Result<(), Fault> {
         if self.live >= self.accepts.streams {
             return Err(Fault::stream(
@@ -128,15 +128,15 @@ impl State {
         Ok(())
     }
 
-    /// Something came on a stream that is no more: so much data, or fields.
+    /// Handles a frame on a closed stream. `data` is its flow-controlled size, or 0 for headers.
     fn on_ended(&mut self, id: u32, data: u32) -> Result<(), Fault> {
         if self.is_idle(id) {
             return Err(protocol("a frame is on a stream that was not opened"));
         }
-        // a client opened every one up to the last: one that it does not remember has ended
+        // A client opened every stream up to the last, so one that it does not remember is closed.
         let late = self.is_late(id) || self.role == Role::Client || id <= self.forgotten;
         match self.how_ended(id) {
-            // it was on its way, and is paid for by its bytes
+            // The frame was already in transit, and is large enough not to count as a flood.
             Some(true) if data >= LATE_DATA_LEAST => Ok(()),
             None if late && data >= LATE_DATA_LEAST => Ok(()),
             Some(true) => self.budget.frame(),
@@ -164,14 +164,13 @@ impl State {
         if !data.is_empty() {
             self.budget.message();
         }
-        // paddings are taken at once; the rest when somebody takes it
+        // Padding counts as consumed immediately, and data when it is read.
         stream.incoming.taken += flow.saturating_sub(u32::try_from(data.len()).unwrap_or(flow));
         take_data(id, stream, data, flow, end, whole_read)
     }
 
-    /// Lets as much more come on the connection as came, once it is worth a frame. It does so
-    /// whether that is read or not: a body that nobody reads stops its own stream, by its window,
-    /// and no other.
+    /// Replenishes the connection window once enough data has arrived to justify a frame. This does
+    /// not depend on the data being read, so an unread body blocks only its own stream.
     fn allow(&mut self, came: u32) {
         self.came += came;
         if self.came >= CONNECTION_WINDOW / 2 {
@@ -180,7 +179,7 @@ impl State {
         }
     }
 
-    /// The client gave a stream up, or the application did.
+    /// Handles RST_STREAM from the peer.
     pub(super) fn reset_by_peer(&mut self, id: u32, code: Code) -> Result<(), Fault> {
         if self.is_idle(id) {
             return Err(protocol("a stream is reset that was not opened"));
@@ -188,7 +187,7 @@ impl State {
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| stream.gone.is_none()) else {
             return self.budget.frame();
         };
-        // an answer that is whole stands, though the request was not taken to its end
+        // A complete response stays valid even though the peer did not read the whole request.
         if self.role == Role::Client && stream.incoming.ended && code == Code::No {
             stream.sent = true;
             wake(&mut stream.sender);
@@ -206,7 +205,7 @@ impl State {
         if is_rapid && !answered { self.budget.reset() } else { Ok(()) }
     }
 
-    /// The next part of a stream's body.
+    /// Polls for the next part of a stream's body.
     pub(crate) fn poll_body(
         &mut self, id: u32, cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Part, BodyError>>> {
@@ -226,7 +225,7 @@ impl State {
         if let Some(data) = incoming.pop() {
             let len = u32::try_from(data.len()).unwrap_or(u32::MAX);
             incoming.taken += len;
-            // nothing more comes on a stream that has ended
+            // A stream that has ended needs no more window.
             if !incoming.ended && incoming.taken >= STREAM_WINDOW / 2 {
                 let taken = std::mem::take(&mut incoming.taken);
                 incoming.window += i64::from(taken);
@@ -242,7 +241,7 @@ impl State {
         Poll::Pending
     }
 
-    /// What is wrong with a stream's body, if something is.
+    /// Returns the error in a stream's body, if any.
     pub(crate) fn malformed(&self, id: u32) -> Option<&'static str> {
         match self.streams.get(&id)?.gone? {
             Gone::Malformed(why) => Some(why),
@@ -250,7 +249,7 @@ impl State {
         }
     }
 
-    /// Nobody reads a stream's body any more.
+    /// Discards a stream's body, because its reader was dropped.
     pub(crate) fn unwanted(&mut self, id: u32) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.incoming.wanted = false;
@@ -288,19 +287,19 @@ fn take_data(
     Ok(())
 }
 
-/// Something came on a stream that ended before its time, and is not forgotten yet.
+/// Handles a frame on a stream that was reset but is still tracked.
 fn after_gone(stream: &Stream) -> Result<(), Fault> {
     if stream.by_peer {
         let why = "a frame follows the reset of its stream";
         return Err(Fault::connection(Code::StreamClosed, why));
     }
-    // it may have been on its way
+    // The frame may already have been in transit.
     Ok(())
 }
 
 const LENGTH: &str = "data is not as long as content-length says";
 
-/// Whether as much data came as was declared.
+/// Checks that as much data arrived as was declared.
 fn whole(id: u32, stream: &Stream) -> Result<(), Fault> {
     match stream.incoming.declared {
         None | Some(0) => Ok(()),
@@ -308,7 +307,7 @@ fn whole(id: u32, stream: &Stream) -> Result<(), Fault> {
     }
 }
 
-/// Takes the head of an answer.
+/// Handles a response's headers.
 fn answer(
     id: u32, stream: &mut Stream, block: head::Block, end: bool, bodiless: bool,
 ) -> Result<(), Fault> {

@@ -1,4 +1,4 @@
-//! What goes out on streams: heads, bodies within the windows, their end.
+//! Sends frames on streams: headers, flow-controlled data and resets.
 
 use std::task::{Context, Poll};
 
@@ -16,11 +16,11 @@ use crate::limits::{
 };
 use crate::message::{Fields, Response};
 
-/// The head of an answer, and whether it is all of it.
+/// A response head, and whether it ends the stream.
 type Answered = (Box<Response<()>>, bool);
 
 impl State {
-    /// Opens a stream with a request whose head is `block`; its number.
+    /// Opens a stream with the request headers in `block`, and returns its id.
     pub(crate) fn open(&mut self, block: &[u8], end: bool, bodiless: bool) -> u32 {
         let id = if self.last == 0 { 1 } else { self.last + 2 };
         self.last = id;
@@ -38,10 +38,10 @@ impl State {
         id
     }
 
-    /// Puts the head of an answer.
+    /// Queues a response's headers.
     ///
     /// # Errors
-    /// The stream is gone.
+    /// Fails if the stream is gone.
     pub(crate) fn respond(&mut self, id: u32, head: &Response<()>, end: bool) -> Result<(), Gone> {
         let fields = |out: &mut BytesMut| head::put_response(out, head.status, &head.fields);
         self.put_fields(id, end, fields)?;
@@ -52,21 +52,22 @@ impl State {
         Ok(())
     }
 
-    /// Puts an interim response, unless the final one was put or the client is behind with reading.
+    /// Queues an interim response, unless the final one is queued or the client is behind on
+    /// reading.
     pub(crate) fn inform(&mut self, id: u32, status: StatusCode, fields: &Fields) {
         let is_behind = self.out.len() > OWED_MAX;
         if is_behind || self.streams.get(&id).is_none_or(|stream| stream.answered) {
             return;
         }
         let fields = |out: &mut BytesMut| head::put_response(out, status, fields);
-        // one that is gone wants no body either
+        // A stream that is gone needs no interim response.
         let _gone = self.put_fields(id, false, fields);
     }
 
-    /// Puts trailers: the end of what is sent.
+    /// Queues trailers, which end the stream.
     ///
     /// # Errors
-    /// The stream is gone.
+    /// Fails if the stream is gone.
     pub(crate) fn trailers(&mut self, id: u32, fields: &Fields) -> Result<(), Gone> {
         self.put_fields(id, true, |out| head::put_fields(out, fields))
     }
@@ -89,7 +90,8 @@ impl State {
         alive(&mut self.streams, self.over, id)
     }
 
-    /// Puts `data` into frames as there is room; ready once all of it, and the `end`, was put.
+    /// Frames `data` as capacity allows. Ready once all of it is queued, including END_STREAM if
+    /// `end` is set.
     pub(crate) fn poll_send(
         &mut self, id: u32, data: &mut Bytes, end: bool, cx: &Context<'_>,
     ) -> Poll<Result<(), Gone>> {
@@ -112,7 +114,7 @@ impl State {
                 return Poll::Ready(Ok(()));
             }
             if stream.sent {
-                // an application that has answered in full wants no more of the request
+                // The application has responded completely and wants no more of the request.
                 return Poll::Ready(Err(Gone::Closed));
             }
             let window = usize::try_from(stream.window.min(connection)).unwrap_or(0);
@@ -142,7 +144,7 @@ impl State {
         }
     }
 
-    /// Wakes those who wait for room, in their order, as many as get a share of it.
+    /// Wakes the streams that are waiting for send capacity, in order, as many as can get a share.
     pub(crate) fn grant(&mut self) -> bool {
         let mut granted = false;
         let room = WINDOW_GATHERED_MAX.saturating_sub(self.out.len());
@@ -163,7 +165,7 @@ impl State {
         granted
     }
 
-    /// Whether somebody waits for room who may have it.
+    /// Returns whether a stream is waiting for capacity that is available.
     pub(super) fn is_awaited(&self) -> bool {
         !self.queue.is_empty() && self.send_window > 0
     }
@@ -197,7 +199,7 @@ impl State {
         Ok(())
     }
 
-    /// Ends a stream before its time and tells the other side.
+    /// Resets a stream and sends RST_STREAM.
     pub(crate) fn reset(&mut self, id: u32, code: Code, gone: Gone) {
         self.out.put(|out| frame::put_reset(out, id, code));
         let Some(stream) = self.streams.get_mut(&id) else { return self.remember(id, true) };
@@ -207,22 +209,22 @@ impl State {
         }
     }
 
-    /// Gives a request up that broke off, unless its stream ended before.
+    /// Cancels the stream of an aborted request, unless it has already ended.
     pub(crate) fn cancel(&mut self, id: u32) {
         if self.alive(id).is_ok() {
             self.reset(id, Code::Cancel, Gone::Reset(Code::Cancel));
         }
     }
 
-    /// Whoever answered a stream, or asked on it, is done with it: what was not ended is reset.
+    /// Releases a stream whose local user is done with it. An unfinished stream is reset.
     pub(crate) fn finish(&mut self, id: u32, code: Code) {
         let Some(stream) = self.streams.get(&id) else { return };
         let incoming = &stream.incoming;
-        // all that was declared came, and its end is on its way: some clients take a reset for a
-        // failure, whole as the answer is
+        // If all declared data has arrived, END_STREAM is in transit, so avoid a reset. Some
+        // clients treat one as a failure even after a complete response.
         let came = incoming.ended || (code == Code::No && incoming.declared == Some(0));
         let reset = stream.gone.is_none() && !(stream.sent && came);
-        // more may be on its way
+        // More frames may be in transit.
         let cut = if stream.gone.is_some() { !stream.by_peer } else { !incoming.ended };
         let by_us = reset || cut;
         if reset && self.over.is_none() {
@@ -231,13 +233,13 @@ impl State {
         self.forget(id, by_us);
     }
 
-    /// Waits for a stream to end before its time.
+    /// Registers the task to be woken if the stream is reset.
     pub(crate) fn watch(&mut self, id: u32, cx: &Context<'_>) -> Result<(), Gone> {
         self.alive(id).map(|stream| keep(&mut stream.sender, cx))
     }
 
-    /// Takes the head of the answer on a stream, and says whether it is all of the answer. The interim
-    /// responses before it are moved to `interim`.
+    /// Takes a stream's response head, and whether it ends the stream. Preceding interim responses
+    /// are moved to `interim`.
     pub(crate) fn poll_head(
         &mut self, id: u32, interim: &mut Vec<Response<()>>, cx: &Context<'_>,
     ) -> Poll<Result<Answered, Gone>> {
@@ -255,10 +257,10 @@ impl State {
         }
     }
 
-    /// Ends streams that wait for too long for the other side to make room.
+    /// Resets streams that have waited too long for flow-control window.
     pub(crate) fn end_stalled(&mut self, now: Instant) {
         let late = |stream: &Stream| {
-            // where the connection has no room another stream may be to blame
+            // If only the connection window is exhausted, another stream may be the cause.
             let is_slow = stream.given >= WINDOW_GIVEN_LEAST || stream.window > 0;
             let most = if is_slow { PAUSED_MAX } else { WINDOW_STALL };
             let stalled = stream.stalled.filter(|_| stream.gone.is_none());
@@ -272,7 +274,7 @@ impl State {
     }
 }
 
-/// A stream that something may be sent on.
+/// Returns a stream that can still be sent on.
 fn alive(streams: &mut Streams, over: Option<Over>, id: u32) -> Result<&mut Stream, Gone> {
     match streams.get_mut(&id) {
         None => Err(Gone::Closed),

@@ -1,4 +1,4 @@
-//! How a connection ends: at once, or with what is under way.
+//! Closes an HTTP/2 connection, either immediately or gracefully with GOAWAY.
 
 use super::{DRAINED, Going, Greeting, Over, Role, State};
 use crate::http2::error::{Code, Fault};
@@ -8,7 +8,7 @@ use crate::http2::output::Output;
 use crate::http2::stream::{Gone, Stream};
 
 impl State {
-    /// Ends the connection for what the other side did.
+    /// Closes the connection because of the peer's error.
     pub(crate) fn fail(&mut self, code: Code, why: &'static str) {
         tracing::debug!(why, "connection ended for what came on it");
         let last = if self.role == Role::Server { self.last } else { 0 };
@@ -19,20 +19,20 @@ impl State {
         );
     }
 
-    /// The other side left, or takes nothing any more.
+    /// Ends the connection because the peer disconnected or stopped reading.
     pub(crate) fn left(&mut self) {
         self.end(if self.is_resting() { Over::Left } else { Over::Gone }, Gone::Closed);
         self.out = Output::default();
     }
 
-    /// Nothing comes any more; every stream ends.
+    /// Stops processing input and ends every stream.
     fn end(&mut self, over: Over, gone: Gone) {
         self.over.get_or_insert(over);
         self.block = None;
         self.accepted.clear();
         self.queue.clear();
         let is_client = self.role == Role::Client;
-        // an answer that came whole is still there to be read
+        // A fully received response can still be read.
         let cut = |stream: &&mut Stream| !(is_client && stream.incoming.ended);
         for stream in self.streams.values_mut().filter(cut) {
             stream.end(gone);
@@ -41,7 +41,8 @@ impl State {
         self.notify_freed();
     }
 
-    /// Tells a client to open no more streams; those on their way are still taken.
+    /// Sends the first GOAWAY, which asks the client to open no more streams. Those already in
+    /// transit are still accepted.
     pub(crate) fn announce(&mut self) {
         if self.going == Going::No && self.greeting == Greeting::Done {
             self.going = Going::Announced;
@@ -54,7 +55,7 @@ impl State {
         }
     }
 
-    /// From now on no more streams are taken.
+    /// Sends the final GOAWAY, after which no new streams are accepted.
     pub(crate) fn go(&mut self) {
         if !matches!(self.going, Going::After(_)) {
             let last = if self.role == Role::Server { self.last } else { 0 };
@@ -65,7 +66,7 @@ impl State {
         }
     }
 
-    /// Whether the connection is to end once nothing is under way.
+    /// Returns whether the connection closes once its streams have finished.
     pub(crate) fn is_going(&self) -> bool {
         matches!(self.going, Going::After(_) | Going::Told)
     }

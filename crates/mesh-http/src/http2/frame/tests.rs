@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// A frame of these parts, as it came.
+/// Encodes a frame from its parts.
 fn raw(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let mut bytes = header(payload.len(), kind, flags, stream).to_vec();
     bytes.extend_from_slice(payload);
@@ -18,7 +18,7 @@ fn read(bytes: &[u8]) -> Result<Frame<'_>, Fault> {
     header.parse(&bytes[HEADER_LEN..])
 }
 
-/// Which code, and whether it is a stream's.
+/// Parses a frame. An error is its code and whether it is a stream error.
 fn verdict(bytes: &[u8]) -> Result<String, (Code, bool)> {
     match read(bytes) {
         Ok(frame) => Ok(format!("{frame:?}")),
@@ -28,7 +28,7 @@ fn verdict(bytes: &[u8]) -> Result<String, (Code, bool)> {
 }
 
 #[test]
-fn every_frame_is_read() {
+fn every_frame_type_is_parsed() {
     let prioritized = [0, 0, 0, 7, 9, b'x'];
     let cases: &[(Vec<u8>, Frame<'_>)] = &[
         (raw(0, 1, 1, b"hi"), Frame::Data { stream: 1, data: b"hi", flow: 2, end: true }),
@@ -72,21 +72,21 @@ fn every_frame_is_read() {
     for (bytes, want) in cases {
         assert_eq!(read(bytes).unwrap(), *want);
     }
-    // the first bit of a stream's number means nothing
+    // The reserved bit of the stream id is ignored.
     assert_eq!(read(&raw(9, 0, 1 << 31 | 1, b"")).unwrap(), {
         Frame::Continuation { stream: 1, block: b"", end_headers: false }
     });
 }
 
 #[test]
-fn b_h2_frames_that_cannot_be_are_refused() {
+fn h2_invalid_frames_are_rejected() {
     use Code::{FlowControl, FrameSize, Protocol};
     let setting = |kind: u8, value: u32| {
         let [a, b, c, d] = value.to_be_bytes();
         raw(4, 0, 0, &[0, kind, a, b, c, d])
     };
     let cases = [
-        // on stream 0, or on one though of the connection
+        // Stream frames on stream 0, and connection frames on a stream.
         (raw(0, 0, 0, b"x"), Protocol, false),
         (raw(1, 4, 0, b"x"), Protocol, false),
         (raw(2, 0, 0, &[0; 5]), Protocol, false),
@@ -95,11 +95,11 @@ fn b_h2_frames_that_cannot_be_are_refused() {
         (raw(4, 0, 1, &[]), Protocol, false),
         (raw(6, 0, 1, &[0; 8]), Protocol, false),
         (raw(7, 0, 1, &[0; 8]), Protocol, false),
-        // paddings longer than their frames
+        // Padding that is longer than the frame.
         (raw(0, 8, 1, b"\x03hi"), Protocol, false),
         (raw(0, 8, 1, b""), FrameSize, false),
         (raw(1, 8, 1, b"\x02x"), Protocol, false),
-        // sizes
+        // Wrong sizes.
         (raw(1, 0x20, 1, &[0; 4]), FrameSize, false),
         (raw(2, 0, 1, &[0; 4]), FrameSize, true),
         (raw(2, 0, 1, &[0; 6]), FrameSize, true),
@@ -113,7 +113,7 @@ fn b_h2_frames_that_cannot_be_are_refused() {
         (raw(8, 0, 1, &[0; 3]), FrameSize, false),
         (raw(8, 0, 1, &[0; 5]), FrameSize, false),
         (raw(5, 4, 1, &[0; 4]), Protocol, false),
-        // settings
+        // Invalid settings.
         (setting(2, 2), Protocol, false),
         (setting(4, 1 << 31), FlowControl, false),
         (setting(5, (1 << 14) - 1), Protocol, false),
@@ -132,7 +132,7 @@ fn b_h2_frames_that_cannot_be_are_refused() {
 }
 
 #[test]
-fn blocks_are_cut_into_frames() {
+fn header_blocks_are_split_into_frames() {
     for (len, frames) in [(0, 1), (FRAME_MAX, 1), (FRAME_MAX + 1, 2), (3 * FRAME_MAX, 3)] {
         let block = vec![7; len];
         let mut out = BytesMut::from(&b"before"[..]);
@@ -165,7 +165,7 @@ fn blocks_are_cut_into_frames() {
 
 proptest! {
     #[test]
-    fn b_h2_any_bytes_are_a_frame_or_a_fault(
+    fn h2_arbitrary_frames_never_panic(
         kind in 0_u8..12, flags: u8, stream in prop_oneof![Just(0), any::<u32>()], payload: Vec<u8>,
     ) {
         let bytes = raw(kind, flags, stream, &payload);

@@ -20,7 +20,7 @@ fn get_with<'a>(more: Pairs<'a>) -> Vec<(&'a str, &'a str)> {
     GET.iter().chain(more).copied().collect()
 }
 
-/// `GET` with one pseudo-field changed, or left out.
+/// Returns `GET` with one pseudo-header changed or omitted.
 fn get_but<'a>(name: &str, value: Option<&'a str>) -> Vec<(&'a str, &'a str)> {
     let changed = |(known, old): &(&'static str, &'static str)| {
         if *known == name { value.map(|value| (*known, value)) } else { Some((*known, *old)) }
@@ -29,7 +29,7 @@ fn get_but<'a>(name: &str, value: Option<&'a str>) -> Vec<(&'a str, &'a str)> {
 }
 
 #[test]
-fn a_plain_request_is_read_whole() {
+fn simple_request_is_parsed() {
     let more = [("content-length", "007"), ("te", "Trailers"), ("x-a", "1"), ("x-a", "2")];
     let (request, length) = request(read(&get_with(&more))).unwrap();
     let Target { authority, path_and_query } = request.target;
@@ -48,7 +48,7 @@ fn a_plain_request_is_read_whole() {
 }
 
 #[test]
-fn cookie_crumbs_become_one() {
+fn cookie_fields_are_joined() {
     let crumbs = get_with(&[("cookie", "a=1"), ("x", "y"), ("cookie", "b=2"), ("cookie", "c=3")]);
     let (request, _) = request(read(&crumbs)).unwrap();
     let cookies: Vec<_> = request.fields.get_all("cookie").collect();
@@ -59,7 +59,7 @@ fn cookie_crumbs_become_one() {
 }
 
 #[test]
-fn b_smug_requests_with_two_readings_are_no_requests() {
+fn smuggling_ambiguous_requests_are_malformed() {
     let cases = [
         get_but(":method", None),
         get_but(":scheme", None),
@@ -121,7 +121,7 @@ fn b_smug_requests_with_two_readings_are_no_requests() {
 }
 
 #[test]
-fn what_is_not_served_is_told_so() {
+fn unsupported_requests_get_error_status() {
     let connect = vec![(":method", "CONNECT"), (":authority", "db:5432")];
     let extended = get_but(":method", Some("CONNECT"));
     let websocket: Vec<_> = extended.iter().copied().chain([(":protocol", "websocket")]).collect();
@@ -130,7 +130,7 @@ fn what_is_not_served_is_told_so() {
     let value = "x".repeat(22_000);
     let fields = [("x", value.as_str()), ("y", &value), ("z", &value)];
     let large = get_with(&fields);
-    // a link carries names of 255 bytes
+    // A link carries header names of up to 255 bytes.
     let (long, longer) = ("a".repeat(255), "a".repeat(256));
     let fields = [(longer.as_str(), "1")];
     let longer = get_with(&fields);
@@ -153,14 +153,14 @@ fn what_is_not_served_is_told_so() {
     assert!(request(read(&get_with(&[(&long, "1")]))).is_ok());
     let most: Vec<_> = GET.iter().copied().chain([("x", "1"); 896]).collect();
     assert!(request(read(&most)).is_ok());
-    // all cookies are one field
+    // All cookies count as one field.
     let cookies = [("cookie", "a=1"); 300];
     let most: Vec<_> = GET.iter().copied().chain([("x", "1"); 895]).chain(cookies).collect();
     assert_eq!(request(read(&most)).unwrap().0.fields.len(), 896);
 }
 
 #[test]
-fn answers_have_one_reading() {
+fn ambiguous_responses_are_rejected() {
     let (response, length) =
         response(read(&[(":status", "404"), ("content-length", "3")])).unwrap();
     assert_eq!((response.status.as_u16(), length), (404, Some(3)));
@@ -187,7 +187,7 @@ fn answers_have_one_reading() {
 }
 
 #[test]
-fn b_smug_trailers_frame_and_route_nothing() {
+fn smuggling_trailers_cannot_affect_framing_or_routing() {
     let given =
         [("grpc-status", "0"), ("content-length", "5"), ("host", "evil"), ("te", "trailers")];
     let kept = trailers(read(&given)).unwrap().unwrap();
@@ -199,7 +199,7 @@ fn b_smug_trailers_frame_and_route_nothing() {
 }
 
 #[test]
-fn what_is_sent_is_read_back() {
+fn encoded_heads_round_trip() {
     let given: Fields = [
         ("host", "orders.mesh"),
         ("connection", "close"),

@@ -22,9 +22,9 @@ fn fields(pairs: &[(&str, &str)]) -> Fields {
     pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
 }
 
-/// RFC 7541, appendices C.4 and C.6: Huffman's code, and tables across blocks.
+/// RFC 7541, appendices C.4 and C.5: Huffman coding, and table state across blocks.
 #[test]
-fn the_examples_of_the_rfc_are_read() {
+fn rfc_examples_are_decoded() {
     let get = |path: &'static str, scheme: &'static str| {
         vec![
             (":method", "GET"),
@@ -46,7 +46,7 @@ fn the_examples_of_the_rfc_are_read() {
     want.push(("custom-key", "custom-value"));
     assert_eq!(third, fields(&want));
 
-    // C.5.1, in plain
+    // C.5.1, without Huffman coding.
     let block = "4803 3330 3258 0770 7269 7661 7465 611d 4d6f 6e2c 2032 3120 4f63 7420 3230 3133 \
                  2032 303a 3133 3a32 3120 474d 546e 1768 7474 7073 3a2f 2f77 7777 2e65 7861 6d70 \
                  6c65 2e63 6f6d";
@@ -61,7 +61,7 @@ fn the_examples_of_the_rfc_are_read() {
 }
 
 #[test]
-fn b_hpack_blocks_that_cannot_be_are_refused() {
+fn hpack_invalid_blocks_are_rejected() {
     let cases: &[(&str, &str)] = &[
         ("80", "index 0"),
         ("be", "an index behind the table"),
@@ -91,9 +91,9 @@ fn b_hpack_blocks_that_cannot_be_are_refused() {
     }
 }
 
-/// Few bytes that decode to many: references to a large entry.
+/// References to large entries let a few bytes decode to many.
 #[test]
-fn b_hpack_the_table_stays_small() {
+fn hpack_dynamic_table_is_limited() {
     let mut decoder = Decoder::new();
     let mut block = BytesMut::new();
     for name in 0..200_u8 {
@@ -101,7 +101,7 @@ fn b_hpack_the_table_stays_small() {
         put_string(&mut block, &[b'x'; 200]);
     }
     assert_eq!(decode(&mut decoder, &block).unwrap().len(), 200);
-    // an entry is 234 bytes by RFC 7541 §4.1: 17 of them are in the table
+    // An entry takes 234 bytes by RFC 7541 §4.1, so the table holds 17.
     assert!(decode(&mut decoder, &[0x80 | 78]).is_ok());
     assert!(decode(&mut decoder, &[0x80 | 79]).is_err());
 }
@@ -112,7 +112,7 @@ fn text() -> impl Strategy<Value = String> {
 
 proptest! {
     #[test]
-    fn what_is_put_is_read(
+    fn encoded_fields_round_trip(
         given in proptest::collection::vec(("[a-z][a-z-]{0,40}", text()), 0..20),
     ) {
         let mut block = BytesMut::new();
@@ -124,7 +124,7 @@ proptest! {
     }
 
     #[test]
-    fn b_hpack_any_bytes_are_fields_or_an_error(
+    fn hpack_arbitrary_bytes_never_panic(
         blocks in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..100), 0..8),
     ) {
         let mut decoder = Decoder::new();
@@ -135,7 +135,7 @@ proptest! {
 }
 
 #[test]
-fn names_stand_where_the_static_table_has_them() {
+fn static_name_matches_static_table() {
     for index in 1..=61_u8 {
         let read = decode(&mut Decoder::new(), &[0x80 | index]).unwrap();
         let name = read[0].0.as_str();

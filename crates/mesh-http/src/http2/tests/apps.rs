@@ -1,4 +1,4 @@
-//! Our client, on hyper's server and on our own, and on applications that misbehave.
+//! Tests of the client against hyper's server, this crate's server and misbehaving applications.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ fn client() -> Client {
     })
 }
 
-/// hyper's server: echoes what it gets; how many connections there were.
+/// Starts a hyper echo server. Also returns its connection counter.
 async fn hyper_app(streams: u32) -> (SocketAddr, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -57,7 +57,7 @@ async fn hyper_app(streams: u32) -> (SocketAddr, Arc<AtomicUsize>) {
     (address, connections)
 }
 
-/// Our own server.
+/// Starts this crate's server.
 async fn own_app() -> (SocketAddr, Arc<App>, CancellationToken) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -73,7 +73,8 @@ async fn own_app() -> (SocketAddr, Arc<App>, CancellationToken) {
     (address, app, closing)
 }
 
-/// Greets on every connection, and does as it is told with the first request.
+/// Starts a server that completes the handshake on every connection and sends `answer` after the
+/// first request.
 async fn raw_app(answer: Vec<u8>, closes: bool) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -128,7 +129,7 @@ where
 }
 
 #[tokio::test]
-async fn bodies_and_trailers_go_both_ways_on_one_connection() {
+async fn bodies_and_trailers_work_both_ways_on_one_connection() {
     let (hyper, connections) = hyper_app(100).await;
     let (own, _, _) = own_app().await;
     let client = client();
@@ -145,10 +146,10 @@ async fn bodies_and_trailers_go_both_ways_on_one_connection() {
 }
 
 #[tokio::test]
-async fn a_hundred_calls_share_a_connection_and_more_take_more() {
+async fn connections_are_added_when_stream_limit_is_reached() {
     let (app, connections) = hyper_app(40).await;
     let client = client();
-    // hears how many streams it may open
+    // The first request learns the stream limit.
     collect(send(&client, app, ask("/echo", Parts::empty())).await.unwrap()).await;
     let asks = (0..100).map(|n| {
         let client = &client;
@@ -171,7 +172,7 @@ async fn a_hundred_calls_share_a_connection_and_more_take_more() {
 }
 
 #[tokio::test]
-async fn what_nobody_wants_any_more_is_reset() {
+async fn abandoned_streams_are_reset() {
     let (address, app, _) = own_app().await;
     let client = client();
     let response = send(&client, address, ask("/endless", Parts::empty())).await.unwrap();
@@ -180,7 +181,7 @@ async fn what_nobody_wants_any_more_is_reset() {
     assert!(never.await.is_err());
     eventually("the call ends", || app.running() == 0).await;
     drop(response);
-    // a body that nobody reads stops nothing
+    // An unread body does not block other streams.
     let slow = send(&client, address, ask("/large", Parts::empty())).await.unwrap();
     let response = send(&client, address, ask("/large", Parts::empty())).await.unwrap();
     assert_eq!(collect(response).await, (LARGE, None));
@@ -191,12 +192,12 @@ async fn what_nobody_wants_any_more_is_reset() {
     eventually("the call ends", || app.running() == 0).await;
 }
 
-/// Who sends may read later, or never.
+/// A sender may read the response later, or never.
 #[tokio::test]
-async fn the_rest_of_a_request_waits_for_no_reader_of_its_answer() {
+async fn upload_continues_without_response_being_read() {
     let (address, _, _) = own_app().await;
     let client = client();
-    // the second has answered in full, and wants no more
+    // The second path responds completely and wants no more of the request.
     for (path, len) in [("/echo", 3), ("/early", 2)] {
         let (give, body) = tokio::sync::oneshot::channel();
         let response = send(&client, address, ask(path, testing::Late::new(body))).await.unwrap();
@@ -206,25 +207,25 @@ async fn the_rest_of_a_request_waits_for_no_reader_of_its_answer() {
         timeout(Duration::from_secs(5), uploading).await.expect("it is sent").unwrap();
         assert_eq!(collect(response).await, (len, None), "{path}");
     }
-    // nobody wants the answer any more: what is left of the request is not waited for
+    // Once the response is dropped, the rest of the request is not waited for.
     let response = send(&client, address, ask("/endless", Parts::open())).await.unwrap();
     let uploading = tokio::spawn(response.body.uploading().expect("the request goes on"));
     tokio::time::sleep(Duration::from_millis(20)).await;
     drop(response);
     timeout(Duration::from_secs(5), uploading).await.expect("it ends").unwrap();
-    // and one that was sent before is none of this
+    // A request that was already complete needs no upload task.
     let response = send(&client, address, ask("/endless", Parts::full("abc"))).await.unwrap();
     assert!(response.body.uploading().is_none());
 }
 
 #[tokio::test]
-async fn an_application_that_drains_loses_no_call() {
+async fn draining_application_loses_no_request() {
     let (address, app, closing) = own_app().await;
     let client = client();
     let body = Varied::new(LARGE, None);
     let response = send(&client, address, ask("/echo", body)).await.unwrap();
     closing.cancel();
-    // on its way while the connection drains, or on another one that drains at once
+    // These are in transit while the connection drains, or use another one that drains immediately.
     let asks = (0..20).map(|_| send(&client, address, ask("/early", Parts::empty())));
     for answer in futures_util::future::join_all(asks).await {
         match answer {
@@ -238,7 +239,7 @@ async fn an_application_that_drains_loses_no_call() {
 }
 
 #[tokio::test]
-async fn connections_that_drain_for_long_keep_no_call_out() {
+async fn long_draining_connections_do_not_block_new_ones() {
     let client = client();
     let begun = frame_of(1, 4, 1, &block(&[(":status", "200")]));
     let drains = frame_of(7, 0, 0, &[0, 0, 0, 1, 0, 0, 0, 0]);
@@ -251,7 +252,7 @@ async fn connections_that_drain_for_long_keep_no_call_out() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_application_that_pauses_may_greet_late() {
+async fn slow_handshake_is_shared_by_later_request() {
     let (app, closing) = (Arc::<App>::default(), CancellationToken::new());
     let connections = AtomicUsize::new(0);
     let connect = || {
@@ -273,7 +274,7 @@ async fn an_application_that_pauses_may_greet_late() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_application_that_hangs_is_not_connected_to_again_and_again() {
+async fn hung_application_is_not_redialled() {
     let (connections, held) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     let connect = || {
         connections.fetch_add(1, Ordering::SeqCst);
@@ -292,9 +293,9 @@ async fn an_application_that_hangs_is_not_connected_to_again_and_again() {
     assert_eq!(connections.load(Ordering::SeqCst), 1);
 }
 
-/// Many callers may give up at once, while their answers are on the way.
+/// Many callers may cancel at once while their responses are in transit.
 #[test]
-fn answers_to_calls_that_were_given_up_end_no_connection() {
+fn responses_to_cancelled_requests_do_not_close_connection() {
     let conn = Conn::new(Role::Client, Default::default());
     let mut state = conn.lock();
     state.receive(&frame_of(4, 0, 0, b""), None);
@@ -310,7 +311,7 @@ fn answers_to_calls_that_were_given_up_end_no_connection() {
 }
 
 #[tokio::test]
-async fn requests_that_were_not_seen_say_so() {
+async fn unprocessed_requests_are_reported_as_connect_errors() {
     let client = client();
     let refused = raw_app(frame_of(3, 0, 1, &[0, 0, 0, 7]), false).await;
     let left = raw_app(frame_of(7, 0, 0, &[0; 8]), false).await;
@@ -343,7 +344,7 @@ async fn requests_that_were_not_seen_say_so() {
 }
 
 #[tokio::test]
-async fn b_smug_answers_with_two_readings_are_none() {
+async fn smuggling_ambiguous_responses_are_errors() {
     let client = client();
     let ok = |more: &[(&str, &str)]| {
         frame_of(1, 4, 1, &block(&[&[(":status", "200")][..], more].concat()))
@@ -373,7 +374,7 @@ async fn b_smug_answers_with_two_readings_are_none() {
     ];
     for (what, head, next) in bodies {
         let app = raw_app([head, next].concat(), false).await;
-        // the answer may be gone before its head was taken
+        // The stream may be reset before its headers are taken.
         if let Ok(response) = send(&client, app, ask("/a", Parts::empty())).await {
             assert!(testing::collect(response.body).await.is_err(), "{what}");
         }
@@ -390,9 +391,9 @@ async fn b_smug_answers_with_two_readings_are_none() {
     );
 }
 
-/// What an application may not do on a connection, it does not survive; the call ends.
+/// A protocol violation closes the connection and fails the request.
 #[tokio::test]
-async fn b_h2_applications_that_break_the_rules_end_their_connection() {
+async fn h2_protocol_violation_by_application_closes_connection() {
     let client = client();
     for (what, sent) in [
         ("a pushed stream", frame_of(5, 4, 1, &[0, 0, 0, 2, 0x88])),
@@ -408,7 +409,7 @@ async fn b_h2_applications_that_break_the_rules_end_their_connection() {
 }
 
 #[tokio::test]
-async fn idle_connections_are_left_when_the_client_goes() {
+async fn connections_close_after_client_is_dropped() {
     let (address, _, _) = own_app().await;
     let ended = Arc::<AtomicUsize>::default();
     let count = Arc::clone(&ended);

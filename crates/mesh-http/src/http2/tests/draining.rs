@@ -1,4 +1,4 @@
-//! A connection that ends takes nothing back that its client has not read yet.
+//! Tests that closing a connection does not lose output that the client has not read yet.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
@@ -10,13 +10,13 @@ use crate::limits::LINGER;
 const CALLS: u32 = 60;
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_reads_slowly_gets_all_answers_of_a_connection_that_drains() {
+async fn slow_client_gets_all_responses_during_drain() {
     let (app, closing) = (Arc::<App>::default(), CancellationToken::new());
     let (mut io, server) = duplex(1 << 10);
     let server = serving(server, &app, CONFIG, &closing);
     io.write_all(&[PREFACE, &frame_of(4, 0, 0, b"")].concat()).await.unwrap();
     for call in 0..CALLS {
-        // a kibibyte each
+        // Each response is about 1 KiB.
         io.write_all(&head_of(call * 2 + 1, "GET", "/wide", true)).await.unwrap();
     }
     closing.cancel();
@@ -27,7 +27,7 @@ async fn a_client_that_reads_slowly_gets_all_answers_of_a_connection_that_drains
     }
     let answers = seen.windows(11).filter(|bytes| *bytes == b"GET /wide 0").count();
     assert_eq!(answers, CALLS as usize, "in {} bytes", seen.len());
-    // and what it says meanwhile is taken: the kernel would answer it with a reset
+    // Input sent meanwhile must be read, or the kernel would respond with a reset.
     for _ in 0..5 {
         tokio::time::sleep(LINGER / 2).await;
         io.write_all(&frame_of(8, 0, 0, &[0, 0, 4, 0])).await.expect("somebody reads it");

@@ -1,5 +1,5 @@
-//! Too much of what carries no message, and what does not move: an end within a second, and
-//! memory that stays small.
+//! Tests of floods and stalls: the connection must close within a second, and memory use must stay
+//! small.
 
 use super::raw::{Client, Seen, block, data_of, frame_of, head_of, request};
 use super::*;
@@ -28,7 +28,7 @@ async fn ends(what: &str, begin: &[u8], again: impl Fn(u32) -> Vec<u8>) {
     assert!(matches!(last, Some(Seen::GoAway(_, Code::Calm))), "{what}: {last:?}");
     assert_eq!((served, app.running()), (Served::Refused, 0), "{what}");
     let answers = seen.iter().filter(|seen| !matches!(seen, Seen::GoAway(..))).count();
-    // so many at once, and what a second earns
+    // The burst allowance plus one second of refill.
     let most = usize::try_from(IDLE_FRAMES_MAX + IDLE_FRAMES_A_SECOND).unwrap();
     assert!(answers <= most, "{what}: {answers} answers");
     let calls = app.begun.load(Ordering::SeqCst);
@@ -48,9 +48,10 @@ async fn cve_2023_44487_rapid_reset() {
     ends("rapid reset", b"", again).await;
 }
 
-/// The same with calls that have begun: no more of them than callers with deadlines could give up.
+/// With requests that have already started, no more are allowed than callers with deadlines could
+/// cancel.
 #[tokio::test(start_paused = true)]
-async fn cve_2023_44487_rapid_reset_of_calls_that_run() {
+async fn cve_2023_44487_rapid_reset_of_running_requests() {
     let mut client = Client::new().await;
     give_up(&mut client, Duration::from_millis(1), 50).await;
     let app = Arc::clone(&client.app);
@@ -58,11 +59,11 @@ async fn cve_2023_44487_rapid_reset_of_calls_that_run() {
     assert!(matches!(seen.last(), Some(Seen::GoAway(_, Code::Calm))), "{seen:?}");
     assert_eq!((served, app.running()), (Served::Refused, 0));
     let (calls, most) = (app.begun.load(Ordering::SeqCst), usize::try_from(RESETS_MAX).unwrap());
-    // what less than 100 ms earn comes on top, and those that were open
+    // Add the refill of under 100 ms, and the streams that were open.
     assert!((most..most + most / 10 + STREAMS_MAX).contains(&calls), "{calls} calls");
 }
 
-/// The client has the server do the resetting.
+/// The client provokes the server into resetting the streams.
 #[tokio::test(start_paused = true)]
 async fn cve_2025_8671_made_you_reset() {
     let window = |stream| frame_of(8, 0, stream, &[0x7f, 0xff, 0xff, 0xff]);
@@ -76,7 +77,7 @@ async fn cve_2025_8671_made_you_reset() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn b_h2_streams_over_the_limit_are_refused_and_many_are_a_flood() {
+async fn h2_excess_streams_are_refused_and_many_are_a_flood() {
     let mut client = Client::new().await;
     let most = u32::try_from(STREAMS_MAX).unwrap();
     for round in 0..=most {
@@ -105,7 +106,7 @@ async fn rustsec_2026_0258_empty_data() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn b_h2_frames_without_a_message() {
+async fn h2_control_frame_floods_are_stopped() {
     ends("pings", b"", |_| frame_of(6, 0, 0, &[0; 8])).await;
     ends("settings", b"", |_| frame_of(4, 0, 0, &[0, 4, 0, 0, 0, 1])).await;
     ends("acknowledgements", b"", |_| frame_of(4, 1, 0, b"")).await;
@@ -117,9 +118,9 @@ async fn b_h2_frames_without_a_message() {
     ends("data after an early answer", &begin, |_| data_of(1, b"x", false)).await;
 }
 
-/// A client that works is never taken for a flood.
+/// A legitimate client is never mistaken for a flood.
 #[tokio::test]
-async fn clients_that_work_may_ping_and_cancel() {
+async fn active_clients_may_ping_and_cancel() {
     let mut client = Client::new().await;
     for round in 0..2_000 {
         let stream = round * 2 + 1;
@@ -127,7 +128,7 @@ async fn clients_that_work_may_ping_and_cancel() {
         client.send(&frame_of(6, 0, 0, &[0; 8])).await;
         client.works(stream).await;
     }
-    // what was answered may be given up at will
+    // Streams that have a response may be reset freely.
     for round in 2_000..3_000 {
         let stream = round * 2 + 1;
         client.send(&head_of(stream, "GET", "/endless", true)).await;
@@ -145,7 +146,7 @@ async fn clients_that_work_may_ping_and_cancel() {
 
 #[tokio::test]
 async fn cve_2026_47774_heads_are_counted_as_decoded() {
-    // one entry of the table, referred to again and again
+    // One table entry, referenced many times.
     let crumb = [&[0x40, 6][..], b"cookie", &[127, 0xa1, 0x1e], &[b'c'; 4000]].concat();
     let mut bomb = request("GET", "/never", &[]);
     bomb.extend(&crumb);
@@ -153,9 +154,9 @@ async fn cve_2026_47774_heads_are_counted_as_decoded() {
     let mut client = Client::new().await;
     client.send(&frame_of(1, 5, 1, &bomb)).await;
     assert_eq!(client.next().await, Seen::Head(1, 431, false));
-    // crumbs are bounded by their size, not by their number
+    // Cookie fields are limited by size, not by count.
     assert_eq!(client.next().await, Seen::Data(1, Reject::HEAD_TOO_LARGE.why.into(), true));
-    // few references are still too many bytes, and the table goes on
+    // Even a few references exceed the size limit, and the table stays usable.
     let mut few = request("GET", "/never", &[]);
     few.extend([0x80 | 62; 17]);
     client.send(&frame_of(1, 5, 3, &few)).await;
@@ -165,7 +166,7 @@ async fn cve_2026_47774_heads_are_counted_as_decoded() {
     assert_eq!(client.app.begun.load(Ordering::SeqCst), 1);
 }
 
-/// A Host given again and again by a reference of one byte.
+/// The Host header is repeated many times through a one-byte reference.
 #[tokio::test]
 async fn cve_2026_73550_hosts_are_counted_as_decoded() {
     let mut client = Client::new().await;
@@ -182,7 +183,7 @@ async fn cve_2026_73550_hosts_are_counted_as_decoded() {
 }
 
 #[tokio::test]
-async fn b_limits_large_heads_are_refused() {
+async fn large_headers_are_rejected() {
     let value = "x".repeat(22_000);
     let fields = [("a", value.as_str()), ("b", &value), ("c", &value)];
     let bytes = request("GET", "/never", &fields);
@@ -199,7 +200,7 @@ async fn b_limits_large_heads_are_refused() {
 }
 
 #[tokio::test]
-async fn a_reset_ends_its_call() {
+async fn reset_cancels_request() {
     let mut client = Client::new().await;
     client.send(&head_of(1, "GET", "/never", true)).await;
     client.send(&head_of(3, "GET", "/endless", true)).await;
@@ -212,7 +213,7 @@ async fn a_reset_ends_its_call() {
 }
 
 #[tokio::test]
-async fn calls_end_when_their_client_leaves() {
+async fn requests_are_cancelled_on_client_disconnect() {
     let mut client = Client::new().await;
     client.send(&head_of(1, "GET", "/never", true)).await;
     let app = Arc::clone(&client.app);
@@ -223,7 +224,7 @@ async fn calls_end_when_their_client_leaves() {
 }
 
 #[tokio::test]
-async fn b_slow_heads_that_drip_and_rests_that_last_end() {
+async fn slow_headers_and_idle_connections_time_out() {
     let config =
         Config { rest: Duration::from_secs(5), head: Duration::from_millis(200), places: &PLACES };
     let half = frame_of(1, 1, 1, &request("GET", "/a", &[]));
@@ -246,16 +247,16 @@ async fn b_slow_heads_that_drip_and_rests_that_last_end() {
     assert_eq!(Client::silent(config).rest().await, (Vec::new(), Served::Done));
     let mut client = Client::with(config, &[]).await;
     client.works(1).await;
-    // a call that lasts is no rest
+    // A long-running request does not count as idle.
     client.send(&head_of(3, "GET", "/never", true)).await;
     tokio::time::sleep(Duration::from_millis(400)).await;
     client.send(&reset_of(3)).await;
     assert_eq!(client.rest().await, (vec![Seen::GoAway(3, Code::No)], Served::Done));
 }
 
-/// A client that makes no room for its answer loses it, and nothing else.
+/// A client that grants no window loses that response, but not the connection.
 #[tokio::test(start_paused = true)]
-async fn b_h2_an_answer_without_room_is_given_up() {
+async fn h2_response_without_window_is_reset() {
     let mut client = Client::with(
         Config { rest: Duration::from_secs(500), head: Duration::from_secs(5), places: &PLACES },
         &[(4, 0)],
@@ -273,9 +274,10 @@ async fn b_h2_an_answer_without_room_is_given_up() {
     client.works(3).await;
 }
 
-/// A consumer that is busy with what it has may take its time, and its neighbours go on.
+/// A consumer that is busy with the data it has may pause for long, without affecting other
+/// streams.
 #[tokio::test(start_paused = true)]
-async fn an_answer_may_pause_that_was_taken_so_far() {
+async fn consumed_response_may_pause_for_long() {
     let config =
         Config { rest: Duration::from_secs(9_000), head: Duration::from_secs(5), places: &PLACES };
     let mut client = Client::with(config, &[]).await;
@@ -297,7 +299,8 @@ async fn an_answer_may_pause_that_was_taken_so_far() {
     }
 }
 
-/// Has a hundred calls begin and gives them up after `wait`, so many times; the next stream.
+/// Runs `rounds` rounds of starting 100 requests and resetting them after `wait`. Returns the next
+/// stream id.
 async fn give_up(client: &mut Client, wait: Duration, rounds: u32) -> u32 {
     for round in 0..rounds {
         let streams = (0..100).map(|at| (round * 100 + at) * 2 + 1);
@@ -312,10 +315,10 @@ async fn give_up(client: &mut Client, wait: Duration, rounds: u32) -> u32 {
     rounds * 200 + 1
 }
 
-/// Callers whose deadlines pass while a method hangs cost their connection nothing, short as their
-/// time may be.
+/// Callers whose deadlines expire on a hung method do not lose their connection, even with short
+/// deadlines.
 #[tokio::test(start_paused = true)]
-async fn calls_that_had_their_time_are_given_up_at_will() {
+async fn deadline_cancellations_are_not_a_flood() {
     for (wait, rounds) in [(150, 20), (50, 100)] {
         let mut client = Client::new().await;
         let next = give_up(&mut client, Duration::from_millis(wait), rounds).await;
@@ -324,7 +327,7 @@ async fn calls_that_had_their_time_are_given_up_at_will() {
 }
 
 #[tokio::test]
-async fn closing_takes_what_is_on_its_way_and_no_more() {
+async fn drain_accepts_only_requests_in_transit() {
     let mut client = Client::new().await;
     client.send(&head_of(1, "POST", "/a", false)).await;
     eventually("the call begins", || client.app.running() == 1).await;
@@ -344,7 +347,7 @@ async fn closing_takes_what_is_on_its_way_and_no_more() {
     assert_eq!((seen.as_slice(), served), (&want[..], Served::Done));
     assert_eq!(app.seen(), ["GET /on-its-way", "POST /a"]);
 
-    // a client that does not answer the ping
+    // A client that does not acknowledge the PING.
     let client = Client::new().await;
     client.closing.cancel();
     let (app, server) = (Arc::clone(&client.app), client.server);
@@ -354,13 +357,13 @@ async fn closing_takes_what_is_on_its_way_and_no_more() {
 }
 
 #[tokio::test]
-async fn b_limits_a_client_that_does_not_read_is_not_read_from() {
+async fn server_stops_reading_from_client_that_does_not_read() {
     let app = Arc::<App>::default();
     let (mut io, server) = tokio::io::duplex(4 << 10);
     let server = serving(server, &app, CONFIG, &CancellationToken::new());
     let hello = [PREFACE, &frame_of(4, 0, 0, b"")].concat();
     tokio::io::AsyncWriteExt::write_all(&mut io, &hello).await.unwrap();
-    // answers of a kibibyte that nobody takes
+    // Responses of about 1 KiB that are never read.
     for round in 0..2_000 {
         let sent = head_of(round * 2 + 1, "HEAD", "/wide", true);
         let sending = tokio::io::AsyncWriteExt::write_all(&mut io, &sent);
@@ -382,7 +385,7 @@ mod any_bytes {
     use super::*;
     use crate::http2::frame::PREFACE;
 
-    /// Frames that are nearly right.
+    /// Generates frames that are almost valid.
     fn frames() -> impl Strategy<Value = Vec<u8>> {
         let payload = prop_oneof![
             proptest::collection::vec(any::<u8>(), 0..40),
@@ -425,13 +428,13 @@ mod any_bytes {
         #![proptest_config(ProptestConfig::with_cases(128))]
 
         #[test]
-        fn b_h2_any_bytes_end_without_a_panic(bytes: Vec<u8>, greets: bool) {
+        fn h2_arbitrary_bytes_never_panic(bytes: Vec<u8>, greets: bool) {
             let hello = [PREFACE, &frame_of(4, 0, 0, b"")].concat();
             run(&[if greets { &hello[..] } else { b"" }, &bytes].concat());
         }
 
         #[test]
-        fn b_h2_any_frames_end_without_a_panic(frames in frames()) {
+        fn h2_arbitrary_frames_never_panic(frames in frames()) {
             run(&[PREFACE, &frame_of(4, 0, 0, b""), &frames].concat());
         }
     }

@@ -1,7 +1,8 @@
-//! Requests per second of CPU beside hyper's server, by h2load; run by hand, in a release build:
+//! Compares requests per CPU second with hyper's server, using h2load. Run it manually in a release
+//! build:
 //!
 //! ```text
-//! cargo test --release -p mesh-agent --lib http2::tests::measure -- --ignored --nocapture
+//! cargo test --release -p mesh-http --lib http2::tests::measure -- --ignored --nocapture
 //! ```
 
 use std::convert::Infallible;
@@ -15,7 +16,7 @@ use tokio::net::TcpListener;
 
 use super::*;
 
-/// Answers at once, with as many bytes as the path has digits for.
+/// A service that responds immediately, with the number of bytes given in the path.
 struct Quick;
 
 fn quick(path: &str) -> Bytes {
@@ -36,13 +37,13 @@ impl Service for Quick {
     }
 }
 
-/// Nanoseconds this thread ran so far.
+/// Returns this thread's CPU time in nanoseconds.
 fn ran() -> u64 {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
     text.split_whitespace().next().unwrap().parse().unwrap()
 }
 
-/// Has h2load ask one server for `path`; requests per second of the server's CPU.
+/// Runs h2load against one server and returns the requests per second of server CPU time.
 fn rate(ours: bool, path: &str, requests: u32) -> f64 {
     let (tell, address) = std::sync::mpsc::channel();
     let (done, stop) = tokio::sync::oneshot::channel::<()>();

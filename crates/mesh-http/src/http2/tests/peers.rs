@@ -1,4 +1,4 @@
-//! Against another implementation: hyper's client and server.
+//! Interoperability tests against hyper.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -37,7 +37,7 @@ impl hyper::body::Body for Varied {
     }
 }
 
-/// hyper's client on our server.
+/// A hyper client connected to this crate's server.
 struct Caller {
     send: SendRequest<PeerBody>,
     server: JoinHandle<Served>,
@@ -96,7 +96,7 @@ async fn hyper_gets_bodies_and_trailers_both_ways() {
 }
 
 #[tokio::test]
-async fn hyper_gets_a_hundred_answers_at_once() {
+async fn hyper_gets_a_hundred_concurrent_responses() {
     let caller = caller().await;
     let asks = (0..100).map(|n| {
         let mut send = caller.send.clone();
@@ -110,12 +110,12 @@ async fn hyper_gets_a_hundred_answers_at_once() {
     assert_eq!(caller.app.begun.load(Ordering::SeqCst), 100);
 }
 
-/// One body that nobody reads stops no other.
+/// An unread body does not block other streams.
 #[tokio::test]
 async fn a_slow_reader_stalls_only_itself() {
     let mut caller = caller().await;
     let slow = caller.send.send_request(ask("/large", no_body())).await.unwrap();
-    // hyper's own window of the connection is full with it: so on the way to the server
+    // That response fills hyper's connection window, so test the direction towards the server.
     let body = BodyExt::boxed(Varied::new(LARGE, None));
     let never = caller.send.send_request(ask("/never", body));
     let never = tokio::spawn(never);
@@ -130,7 +130,7 @@ async fn a_slow_reader_stalls_only_itself() {
 }
 
 #[tokio::test]
-async fn hyper_may_give_up_and_leave() {
+async fn hyper_may_cancel_and_disconnect() {
     let mut caller = caller().await;
     let response = caller.send.send_request(ask("/endless", no_body())).await.unwrap();
     drop(response);

@@ -1,4 +1,4 @@
-//! A client that sends bytes as it is told, and what it sees.
+//! A test client that sends raw bytes and parses the frames it receives.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::time::timeout;
@@ -17,7 +17,7 @@ pub(super) struct Client {
     decoder: Decoder,
 }
 
-/// A frame that came.
+/// A received frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Seen {
     Head(u32, u16, bool),
@@ -32,14 +32,14 @@ pub(super) enum Seen {
     Ack,
 }
 
-/// A frame of these parts.
+/// Encodes a frame from its parts.
 pub(super) fn frame_of(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let [_, a, b, c] = u32::try_from(payload.len()).unwrap().to_be_bytes();
     let [s0, s1, s2, s3] = stream.to_be_bytes();
     [&[a, b, c, kind, flags, s0, s1, s2, s3][..], payload].concat()
 }
 
-/// A block of fields.
+/// Encodes a header block.
 pub(super) fn block(pairs: &[(&str, &str)]) -> Vec<u8> {
     let mut block = bytes::BytesMut::new();
     for (name, value) in pairs {
@@ -48,13 +48,13 @@ pub(super) fn block(pairs: &[(&str, &str)]) -> Vec<u8> {
     block.to_vec()
 }
 
-/// A request's head.
+/// Encodes a request's header block.
 pub(super) fn request(method: &str, path: &str, more: &[(&str, &str)]) -> Vec<u8> {
     let own = [(":method", method), (":scheme", "http"), (":authority", "x"), (":path", path)];
     block(&[&own[..], more].concat())
 }
 
-/// HEADERS of a request, with END_HEADERS and perhaps END_STREAM.
+/// Encodes a request's HEADERS frame, with END_HEADERS and optionally END_STREAM.
 pub(super) fn head_of(stream: u32, method: &str, path: &str, end: bool) -> Vec<u8> {
     frame_of(1, if end { 5 } else { 4 }, stream, &request(method, path, &[]))
 }
@@ -64,7 +64,7 @@ pub(super) fn data_of(stream: u32, data: &[u8], end: bool) -> Vec<u8> {
 }
 
 impl Client {
-    /// One that has sent nothing.
+    /// Creates a client that has sent nothing.
     pub(super) fn silent(config: Config<'static>) -> Self {
         let app = Arc::<App>::default();
         let (io, server) = duplex(1 << 20);
@@ -73,7 +73,7 @@ impl Client {
         Self { io, server, closing, app, decoder: Decoder::new() }
     }
 
-    /// One that has greeted and was greeted.
+    /// Creates a client that has completed the SETTINGS exchange.
     pub(super) async fn with(config: Config<'static>, settings: &[(u16, u32)]) -> Self {
         let mut client = Self::silent(config);
         let mut hello = bytes::BytesMut::from(PREFACE);
@@ -90,11 +90,11 @@ impl Client {
     }
 
     pub(super) async fn send(&mut self, bytes: &[u8]) {
-        // a server that is gone is seen by what it said last
+        // Ignore errors: a closed server is detected from its last frames.
         let _ = self.io.write_all(bytes).await;
     }
 
-    /// The next frame; none at the end.
+    /// Returns the next frame, or `None` at EOF.
     pub(super) async fn read(&mut self) -> Option<Seen> {
         let reading = async {
             let mut header = [0; HEADER_LEN];
@@ -136,7 +136,7 @@ impl Client {
         self.read().await.expect("a frame")
     }
 
-    /// The next frame but windows.
+    /// Returns the next frame other than WINDOW_UPDATE.
     pub(super) async fn message(&mut self) -> Seen {
         loop {
             match self.next().await {
@@ -146,7 +146,8 @@ impl Client {
         }
     }
 
-    /// All frames until the connection ends, within a second, and how it ended.
+    /// Returns all frames until the connection closes, which must happen within a second, and how
+    /// it ended.
     pub(super) async fn rest(mut self) -> (Vec<Seen>, Served) {
         let mut seen = Vec::new();
         let reading = async {
@@ -160,7 +161,7 @@ impl Client {
         (seen, served)
     }
 
-    /// Asserts that the connection works still.
+    /// Asserts that the connection still works.
     pub(super) async fn works(&mut self, stream: u32) {
         self.send(&head_of(stream, "GET", "/works", true)).await;
         loop {

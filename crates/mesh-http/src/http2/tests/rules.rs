@@ -1,4 +1,5 @@
-//! What RFC 9113 forbids, byte by byte: the verdict is the RFC's, the end comes within a second.
+//! Byte-level RFC 9113 conformance tests. Each violation must get the RFC's error code within a
+//! second.
 
 use Code::{Compression, FlowControl, FrameSize, Protocol, StreamClosed};
 
@@ -8,7 +9,7 @@ use crate::http2::error::Code;
 use crate::limits::{CONNECTION_WINDOW, STREAMS_MAX};
 
 #[tokio::test]
-async fn requests_are_answered_side_by_side() {
+async fn requests_are_served_concurrently() {
     let mut client = Client::new().await;
     client.send(&head_of(1, "POST", "/a", false)).await;
     client.send(&head_of(3, "GET", "/b", true)).await;
@@ -24,7 +25,7 @@ async fn requests_are_answered_side_by_side() {
 }
 
 #[tokio::test]
-async fn frames_may_come_in_any_pieces() {
+async fn frames_may_be_split_anywhere() {
     let mut client = Client::new().await;
     let whole = request("POST", "/a", &[("x-a", "1")]);
     let (first, rest) = whole.split_at(7);
@@ -45,7 +46,7 @@ async fn frames_may_come_in_any_pieces() {
 }
 
 #[tokio::test]
-async fn trailers_and_broken_answers_end_as_they_should() {
+async fn trailers_end_stream_and_broken_responses_reset_it() {
     let mut client = Client::new().await;
     client.send(&head_of(1, "GET", "/trailers", true)).await;
     assert_eq!(client.next().await, Seen::Head(1, 200, false));
@@ -64,7 +65,7 @@ async fn trailers_and_broken_answers_end_as_they_should() {
 }
 
 #[tokio::test]
-async fn some_answers_have_no_body() {
+async fn bodiless_responses_end_with_headers() {
     let mut client = Client::new().await;
     for (stream, method, path, status) in
         [(1, "HEAD", "/large", 200), (3, "GET", "/204", 204), (5, "GET", "/empty", 200)]
@@ -75,13 +76,13 @@ async fn some_answers_have_no_body() {
 }
 
 #[tokio::test]
-async fn an_early_answer_lets_go_of_the_request() {
+async fn early_response_resets_rest_of_request() {
     let mut client = Client::new().await;
     client.send(&head_of(1, "POST", "/early", false)).await;
     assert_eq!(client.next().await, Seen::Head(1, 200, false));
     assert_eq!(client.next().await, Seen::Data(1, b"no".to_vec(), true));
     assert_eq!(client.next().await, Seen::Reset(1, Code::No));
-    // what was on its way is ignored, and does not use up the connection's window
+    // Data already in transit is ignored and does not exhaust the connection window.
     for _ in 0..200 {
         client.send(&data_of(1, &[0; 16 << 10], false)).await;
     }
@@ -90,7 +91,7 @@ async fn an_early_answer_lets_go_of_the_request() {
 }
 
 #[tokio::test]
-async fn a_request_that_lacks_its_end_alone_is_not_reset() {
+async fn request_missing_only_end_stream_is_not_reset() {
     let mut client = Client::new().await;
     let head = frame_of(1, 4, 1, &request("POST", "/early", &[("content-length", "5")]));
     client.send(&[head, data_of(1, b"hello", false)].concat()).await;
@@ -102,7 +103,7 @@ async fn a_request_that_lacks_its_end_alone_is_not_reset() {
 }
 
 #[tokio::test]
-async fn refusals_are_answers() {
+async fn unsupported_request_gets_error_response() {
     let mut client = Client::new().await;
     let connect = block(&[(":method", "CONNECT"), (":authority", "db:1")]);
     client.send(&frame_of(1, 4, 1, &connect)).await;
@@ -113,9 +114,9 @@ async fn refusals_are_answers() {
     client.works(3).await;
 }
 
-/// What ends a stream, and nothing else.
+/// Errors that reset only their stream.
 #[tokio::test]
-async fn b_h2_malformed_requests_end_their_stream() {
+async fn h2_malformed_requests_reset_their_stream() {
     let head = |more: &[(&str, &str)]| frame_of(1, 5, 1, &request("POST", "/a", more));
     let open = |more: &[(&str, &str)]| frame_of(1, 4, 1, &request("POST", "/a", more));
     let upload = |length: &str, parts: &[(&str, bool)]| {
@@ -131,7 +132,7 @@ async fn b_h2_malformed_requests_end_their_stream() {
     };
     let never = || head_of(1, "GET", "/never", true);
     let cases = [
-        // downgrades: what HTTP/1.1 would frame another way
+        // Downgrade attacks: requests that HTTP/1.1 would frame differently.
         ("te", head(&[("transfer-encoding", "chunked")]), Protocol),
         ("cl at the end", head(&[("content-length", "1")]), Protocol),
         ("cl too small", upload("2", &[("abc", true)]), Protocol),
@@ -195,9 +196,9 @@ async fn b_h2_malformed_requests_end_their_stream() {
     }
 }
 
-/// What ends the connection.
+/// Errors that close the connection.
 #[tokio::test]
-async fn b_h2_broken_connections_end() {
+async fn h2_connection_errors_send_goaway() {
     let first = || head_of(1, "GET", "/never", true);
     let after = |next: Vec<u8>| [first(), next].concat();
     let whole = |path| head_of(1, "GET", path, true);
@@ -265,7 +266,7 @@ async fn b_h2_broken_connections_end() {
 }
 
 #[tokio::test]
-async fn b_h2_frames_after_the_end_of_a_finished_stream_end_the_connection() {
+async fn h2_frame_on_closed_stream_closes_connection() {
     for next in [data_of(1, b"x", true), head_of(1, "GET", "/a", true)] {
         let mut client = Client::new().await;
         client.works(1).await;
@@ -276,7 +277,7 @@ async fn b_h2_frames_after_the_end_of_a_finished_stream_end_the_connection() {
 }
 
 #[tokio::test]
-async fn b_h2_what_does_not_begin_as_http_2_ends() {
+async fn h2_invalid_preface_closes_connection() {
     for sent in [
         &b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"[..],
         b"PRI * HTTP/2.0\r\n\r\nSN",
@@ -292,9 +293,9 @@ async fn b_h2_what_does_not_begin_as_http_2_ends() {
     }
 }
 
-/// Reading goes on after a body that nobody reads: only its own stream waits.
+/// An unread body blocks only its own stream, and the connection keeps reading.
 #[tokio::test]
-async fn windows_bound_what_nobody_reads() {
+async fn stream_window_limits_unread_body() {
     let mut client = Client::new().await;
     client.send(&head_of(1, "POST", "/never", false)).await;
     for _ in 0..3 {
@@ -308,7 +309,7 @@ async fn windows_bound_what_nobody_reads() {
     client.works(7).await;
     assert_eq!(client.app.running(), 0);
 
-    // paddings count
+    // Padding counts against the window.
     client.send(&head_of(9, "POST", "/never", false)).await;
     let padded = [&[255][..], &[0; 255]].concat();
     for _ in 0..255 {
@@ -320,7 +321,7 @@ async fn windows_bound_what_nobody_reads() {
 }
 
 #[tokio::test]
-async fn large_answers_take_turns() {
+async fn large_responses_are_interleaved() {
     let mut client = Client::with(CONFIG, &[(4, 1 << 30)]).await;
     client.send(&frame_of(8, 0, 0, &[0x40, 0, 0, 0])).await;
     for stream in [1, 3] {
@@ -335,9 +336,9 @@ async fn large_answers_take_turns() {
     assert!(came.iter().all(|came| (15 << 17..17 << 17).contains(came)), "{came:?}");
 }
 
-/// All streams but one are full, by a client that keeps to the windows.
+/// A client that respects flow control fills every stream but one.
 #[tokio::test]
-async fn b_h2_bodies_that_nobody_reads_hold_up_no_other_stream() {
+async fn h2_unread_bodies_do_not_block_other_streams() {
     let mut client = Client::new().await;
     let (mut window, last) = (CONNECTION_WINDOW, u32::try_from(STREAMS_MAX).unwrap() * 2 - 1);
     for stream in (1..last).step_by(2) {
@@ -357,7 +358,7 @@ async fn b_h2_bodies_that_nobody_reads_hold_up_no_other_stream() {
 }
 
 #[tokio::test]
-async fn the_body_is_asked_for_once_it_is_wanted() {
+async fn continue_is_sent_when_body_is_read() {
     let expects = [("expect", "100-continue"), ("content-length", "2")];
     let head = |stream, path: &str| frame_of(1, 4, stream, &request("POST", path, &expects));
     let mut client = Client::new().await;
@@ -366,7 +367,8 @@ async fn the_body_is_asked_for_once_it_is_wanted() {
     client.send(&data_of(1, b"hi", true)).await;
     assert_eq!(client.message().await, Seen::Head(1, 200, false));
     assert_eq!(client.message().await, Seen::Data(1, b"POST /a 2".to_vec(), true));
-    // an answer without the body, or with the body there: nothing is asked for
+    // No 100 is sent if the service responds without reading the body, or the body has already
+    // arrived.
     client.send(&head(3, "/early")).await;
     assert_eq!(client.message().await, Seen::Head(3, 200, false));
     assert_eq!(client.message().await, Seen::Data(3, b"no".to_vec(), true));

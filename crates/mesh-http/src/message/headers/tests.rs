@@ -19,7 +19,7 @@ fn names_are_in_lower_case_and_keep_their_order() {
 }
 
 #[test]
-fn what_is_too_long_has_no_place() {
+fn oversized_fields_are_rejected() {
     let mut fields = Fields::new();
     assert_eq!(fields.append(b"", b"x"), Err(FieldError::Name));
     assert_eq!(fields.append(&[b'a'; 256], b"x"), Err(FieldError::Name));
@@ -30,7 +30,7 @@ fn what_is_too_long_has_no_place() {
 }
 
 #[test]
-fn setting_replaces_all_of_a_name() {
+fn set_replaces_all_values_of_a_name() {
     let mut fields: Fields = [("a", "1"), ("b", "2"), ("a", "3")].into_iter().collect();
     fields.set("a", b"4");
     fields.set_number("c", 5);
@@ -40,7 +40,7 @@ fn setting_replaces_all_of_a_name() {
 }
 
 #[test]
-fn names_and_values_have_their_alphabets() {
+fn name_and_value_characters_are_validated() {
     for byte in 0..=255_u8 {
         let token = byte.is_ascii_lowercase()
             || byte.is_ascii_digit()
@@ -52,7 +52,7 @@ fn names_and_values_have_their_alphabets() {
 }
 
 #[test]
-fn queries_may_have_what_paths_may_not() {
+fn query_allows_more_characters_than_path() {
     for byte in 0..=127_u8 {
         let byte = char::from(byte);
         let queried = byte.is_ascii_graphic() && byte != '#';
@@ -63,9 +63,9 @@ fn queries_may_have_what_paths_may_not() {
 }
 
 proptest! {
-    /// A list of pairs is the slow twin.
+    /// Uses a plain list of pairs as the reference model.
     #[test]
-    fn fields_are_a_list_of_pairs(
+    fn fields_match_list_of_pairs_model(
         added in prop::collection::vec(("[a-d]{1,3}", "[ -~]{0,9}"), 0..12), gone in "[a-d]{1,2}",
     ) {
         let mut list = added.clone();

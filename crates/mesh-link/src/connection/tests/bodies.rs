@@ -1,10 +1,10 @@
-//! Bodies: how much of them may be held, what they keep others from, and how they break off.
+//! Tests of body buffering limits, isolation between streams, and aborted bodies.
 
 use super::*;
 use crate::limits::HEADS_MAX;
 
 #[test]
-fn the_window_grows_beyond_two_batches_only_for_a_reader_that_waits() {
+fn window_exceeds_two_batches_only_for_waiting_reader() {
     let limits = Limits::default();
     for (waits, want) in [(true, limits.stream_window_max), (false, 128 << 10)] {
         let mut pair = Pair::new(limits);
@@ -24,7 +24,7 @@ fn the_window_grows_beyond_two_batches_only_for_a_reader_that_waits() {
 }
 
 #[test]
-fn a_stream_that_was_bulk_and_rests_is_so_no_more_though_it_stays_open() {
+fn idle_bulk_stream_stops_counting_as_bulk() {
     let mut pair = Pair::new(Limits::default());
     let id = pair.stream();
     pair.server.send_data(id, vec![1; 8 << 20].into(), false).unwrap();
@@ -39,7 +39,7 @@ fn a_stream_that_was_bulk_and_rests_is_so_no_more_though_it_stays_open() {
 }
 
 #[test]
-fn the_last_words_of_an_answer_come_before_its_reset() {
+fn response_data_arrives_before_its_reset() {
     let mut pair = Pair::new(Limits::default());
     let words = Bytes::from_static(b"panic");
     let id = pair.stream();
@@ -50,14 +50,14 @@ fn the_last_words_of_an_answer_come_before_its_reset() {
     assert_eq!(pair.client.poll_chunk(id, &cx()), said);
     let broken = Poll::Ready(Some(Err(LinkError::Reset(Code::BROKEN))));
     assert_eq!(pair.client.poll_chunk(id, &cx()), broken);
-    // nobody hears the rest of what was withdrawn
+    // The rest of a denied response is not delivered.
     let id = pair.stream();
     pair.server.send_data(id, words.clone(), false).unwrap();
     pair.server.reset(id, Code::DENIED);
     pair.settle();
     let denied = Poll::Ready(Some(Err(LinkError::Reset(Code::DENIED))));
     assert_eq!(pair.client.poll_chunk(id, &cx()), denied);
-    // before anybody took its head, the whole answer failed: another may be asked for
+    // If the head was not taken yet, the whole response fails, so the request can be retried.
     let id = pair.client.open(&http(), true).unwrap();
     pair.settle();
     pair.server.send_head(id, &ok(), false).unwrap();
@@ -70,7 +70,7 @@ fn the_last_words_of_an_answer_come_before_its_reset() {
 }
 
 #[test]
-fn many_streams_share_what_one_link_may_hold() {
+fn streams_share_link_memory_limits() {
     let mut pair = Pair::new(Limits::default());
     let id = pair.stream();
     for (active, room) in [(1, 64 << 10), (4_096, 64 << 10), (16_384, 16 << 10)] {
@@ -90,7 +90,7 @@ fn many_streams_share_what_one_link_may_hold() {
 }
 
 #[test]
-fn a_link_full_of_heads_refuses_more_and_stays() {
+fn full_head_budget_refuses_streams_but_keeps_link() {
     let mut pair = Pair::new(Limits { quiet_max: 2, ..Limits::default() });
     let held = std::mem::replace(&mut pair.server.heads, HEADS_MAX);
     for _ in 0..10 {
@@ -105,7 +105,7 @@ fn a_link_full_of_heads_refuses_more_and_stays() {
     let ids: Vec<u32> = (0..8).map(|_| pair.client.open(&open, true).unwrap()).collect();
     pair.settle();
     assert!(pair.client.heads >= pair.server.heads, "the client sees it full first");
-    // 80 kB of 64 MiB, of 16,384 streams
+    // 80 kB out of 64 MiB, scaled to 16,384 streams.
     assert_eq!((pair.client.active(), pair.client.load().streams), (8, 19));
     for id in ids {
         pair.client.reset(id, Code::CANCELLED);

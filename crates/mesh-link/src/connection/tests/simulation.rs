@@ -1,9 +1,10 @@
-//! Two sides and a transport between them that is slow, cuts anywhere and breaks anywhere; any
-//! order of readiness, readers that stall, streams that are reset or dropped. Whatever happens,
-//! every stream ends with the bytes meant for it, all of them and no others, or with the error
-//! that explains why not; who stalls holds up nobody else; and at the end nothing is left.
+//! A simulation of two sides over a transport that delays, splits and breaks anywhere, with
+//! arbitrary scheduling, stalled readers, and reset or dropped streams.
 //!
-//! The seed is the whole run: `SIM_SEED=7 cargo test -p mesh-agent simulation` replays one.
+//! Invariants: every stream ends with exactly its own bytes or with an error that explains why not,
+//! a stalled reader blocks no other stream, and no state is left at the end.
+//!
+//! A seed determines the whole run. `SIM_SEED=7 cargo test -p mesh-link simulation` replays one.
 
 mod flow;
 mod wire;
@@ -18,19 +19,20 @@ use super::*;
 const SEEDS: u64 = 320;
 const STEPS: usize = 800;
 const STREAMS: u32 = 16;
-/// Rounds in which everybody who does not stall is done, and then the others.
+/// The number of rounds within which first the active readers, and then the stalled ones, must
+/// finish.
 const ROUNDS: usize = 40;
-/// Of which so many bring more to every stream.
+/// The number of those rounds in which every stream sends more data.
 const BUSY_ROUNDS: usize = 6;
 const CODES: [Code; 4] = [Code::CANCELLED, Code::BROKEN, Code::TIMEOUT, Code::UNAVAILABLE];
 
 struct World {
     rng: u64,
     pair: Pair,
-    /// What client and server sent.
+    /// The data in transit from the client and from the server.
     wires: [Wire; 2],
     tick: u64,
-    /// Longest time that bytes are under way.
+    /// The maximum transit delay.
     delay: usize,
     /// The step at which the transport breaks.
     breaks: Option<usize>,
@@ -84,7 +86,7 @@ impl World {
         self.streams.get_mut(&id).unwrap()
     }
 
-    /// A stream that `side` may act on.
+    /// Picks a stream that `side` may act on.
     fn pick(&mut self, side: usize) -> Option<u32> {
         let held = self.streams.iter().filter(|(_, flow)| flow.held(side));
         let ids: Vec<u32> = held.map(|(id, _)| *id).collect();
@@ -101,7 +103,7 @@ impl World {
         }
     }
 
-    /// Anything that is ready, in any order.
+    /// Performs one random action.
     fn step(&mut self) {
         self.tick += 1;
         self.pair.now += Duration::from_millis(1);
@@ -134,7 +136,7 @@ impl World {
         }
     }
 
-    /// Resets a stream, or lets go of it, which is the same unless all is done.
+    /// Resets or releases a stream, which is equivalent unless it has finished.
     fn cancel(&mut self, side: usize) {
         let chance = self.draw(6);
         let Some(id) = self.pick(side).filter(|_| chance < 2) else { return };
@@ -151,7 +153,7 @@ impl World {
         }
     }
 
-    /// What the peer is told of a stream that is dropped.
+    /// Returns the code that the peer gets when a stream is dropped.
     fn dropped(&mut self, side: usize, id: u32) -> Code {
         let Some(stream) = self.side(side).streams.get(&id) else { return Code::DONE };
         match side {
@@ -200,7 +202,7 @@ impl World {
         }
     }
 
-    /// `reader` reads a chunk; says whether there was one.
+    /// Lets `reader` read a chunk. Returns whether there was one.
     fn take(&mut self, id: u32, reader: usize) -> bool {
         let (side, lost) = (1 - reader, self.broken);
         if self.flow(id).seen[side].is_some() {
@@ -216,7 +218,7 @@ impl World {
         true
     }
 
-    /// Puts what `side` has to say on its way, unless the transport is full.
+    /// Sends the output of `side`, unless the transport is full.
     fn transmit(&mut self, side: usize) {
         if self.broken || self.wires[side].len() > 128 << 10 {
             return;
@@ -227,7 +229,7 @@ impl World {
         self.wires[side].send(due, out);
     }
 
-    /// Brings some of what `side` sent to the other, cut anywhere.
+    /// Delivers a random amount of what `side` sent.
     fn deliver(&mut self, side: usize) {
         let most = self.draw(20_000) + 1;
         let arrived = self.wires[side].arrive(self.tick, most);
@@ -241,7 +243,7 @@ impl World {
         }
     }
 
-    /// The transport ends; of what is under way some may arrive, to any byte.
+    /// Breaks the transport. A random prefix of the data in transit still arrives.
     fn break_off(&mut self) {
         self.broken = true;
         for side in [0, 1] {
@@ -268,7 +270,8 @@ impl World {
         }
     }
 
-    /// Ends every stream and lets everything arrive: first for those who read, then for the others.
+    /// Ends every stream and delivers everything, first for the active readers and then for the
+    /// stalled ones.
     fn converge(&mut self) {
         for stalled in [true, false] {
             let round = (0..ROUNDS).find(|at| self.round(stalled, *at < BUSY_ROUNDS));
@@ -276,7 +279,7 @@ impl World {
         }
     }
 
-    /// One turn of everybody; says whether all are done, but for those who stall.
+    /// Runs one round for all streams. Returns whether all have finished, except for stalled ones.
     fn round(&mut self, stalled: bool, busy: bool) -> bool {
         self.tick += self.delay as u64;
         self.accept();
@@ -284,7 +287,8 @@ impl World {
         for side in [0, 1] {
             for id in &ids {
                 if self.flow(*id).held(side) {
-                    // what was begun is ended; one whose reader stalls ends when there is room
+                    // End every started stream. One with a stalled reader ends once it has
+                    // capacity.
                     self.give(*id, side, if busy { 50_000 } else { 0 }, !busy);
                     while (!stalled || !self.flow(*id).stalled[side]) && self.take(*id, side) {}
                 }
@@ -297,7 +301,7 @@ impl World {
         !busy && self.waiting(stalled).is_empty()
     }
 
-    /// Streams that are not done at either side.
+    /// Returns the streams that are unfinished on either side.
     fn waiting(&self, stalled: bool) -> Vec<(&u32, &Flow)> {
         let waits = |flow: &Flow, side: usize| {
             let over = self.broken || flow.reset[0].is_some() || flow.gone[0];
@@ -308,7 +312,7 @@ impl World {
         self.streams.iter().filter(|(_, flow)| waits(flow, 0) || waits(flow, 1)).collect()
     }
 
-    /// Everybody lets go, and everything arrives: then nothing is left.
+    /// Releases all streams, delivers everything and asserts that no state is left.
     fn nothing_is_left(&mut self) {
         let ids: Vec<u32> = self.streams.keys().copied().collect();
         for side in [0, 1] {
@@ -333,7 +337,7 @@ impl World {
             assert!(broken || connection.held() == 0, "side {side}: {connection:?}");
             assert_eq!((connection.active, connection.unread, connection.bulk), (0, 0, 0));
             assert_eq!(connection.heads, 0);
-            // of one that broke nothing more leaves, and the rest of a frame never comes
+            // A broken link sends nothing more, and never receives the rest of a partial frame.
             assert!(broken || !connection.has_output());
         }
     }
@@ -354,7 +358,7 @@ fn no_byte_reaches_another_stream_and_none_is_lost() {
 }
 
 #[test]
-fn large_bodies_hold_a_small_one_up_by_no_more_than_a_turn() {
+fn large_bodies_delay_small_one_by_at_most_one_round() {
     for seed in 0..50 {
         let mut world = World::new(seed);
         let bulk = 1 + world.draw(20);
@@ -366,7 +370,7 @@ fn large_bodies_hold_a_small_one_up_by_no_more_than_a_turn() {
         let small = ids[world.draw(ids.len())];
         let turns = world.draw(3 * bulk);
         let sent = (0..turns).map(|_| world.turn_of_bulk(small).len()).sum::<usize>();
-        // in the middle of it the small one is given its body
+        // The small stream gets its body in the middle of the bulk transfer.
         world.give(small, 0, 10, true);
         let mut frames = Vec::new();
         for _ in 0..20 {
@@ -379,8 +383,8 @@ fn large_bodies_hold_a_small_one_up_by_no_more_than_a_turn() {
 }
 
 impl World {
-    /// Every other stream is given all that it may queue, and what was sent is read at once. Says
-    /// whose DATA left.
+    /// Fills the queue of every other stream and reads the sent data immediately. Returns the
+    /// stream id of each DATA frame sent.
     fn turn_of_bulk(&mut self, small: u32) -> Vec<u32> {
         let ids: Vec<u32> = self.streams.keys().copied().collect();
         for id in ids.iter().filter(|id| **id != small) {

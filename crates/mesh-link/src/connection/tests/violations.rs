@@ -1,4 +1,4 @@
-//! What a peer must not do: each closes the link with a GOAWAY of the right code.
+//! Tests of protocol violations. Each must close the link with a GOAWAY that has the right code.
 
 use super::*;
 
@@ -39,8 +39,8 @@ fn window(stream: u32, credit: u32) -> Frame {
     Frame::Window { stream, credit }
 }
 
-/// Feeds `frames` to a fresh side, which as a client has stream 1 (http) and 2 (tcp) open;
-/// gives the code of the GOAWAY it answers with, if it does.
+/// Feeds `frames` to a new connection, which as a client has streams 1 (HTTP) and 2 (TCP) open.
+/// Returns the code of the GOAWAY that it sends, if any.
 fn verdict(role: Role, limits: Limits, frames: &[Frame]) -> Option<Code> {
     let mut side = Connection::new(role, limits);
     if role == Role::Client {
@@ -63,7 +63,7 @@ fn verdict(role: Role, limits: Limits, frames: &[Frame]) -> Option<Code> {
 }
 
 #[test]
-fn servers_refuse_what_clients_must_not_send() {
+fn server_rejects_client_violations() {
     let (protocol, flow) = (Some(Code::PROTOCOL), Some(Code::FLOW));
     let full: Vec<Frame> =
         [hello(), open(1), data(1, 16_376, false), data(1, 16_376, false), data(1, 16, false)]
@@ -113,7 +113,7 @@ fn servers_refuse_what_clients_must_not_send() {
 }
 
 #[test]
-fn clients_refuse_what_servers_must_not_send() {
+fn client_rejects_server_violations() {
     let protocol = Some(Code::PROTOCOL);
     let goaway = |last| Frame::GoAway { last, code: Code::DONE };
     let early_end =
@@ -143,7 +143,7 @@ fn clients_refuse_what_servers_must_not_send() {
 }
 
 #[test]
-fn floods_end_the_link_and_lively_links_do_not() {
+fn floods_end_the_link_but_active_traffic_does_not() {
     let limits = Limits { quiet_max: 10, resets_max: 20, ..Limits::default() };
     let of = |count, frame: Frame| [vec![hello()], vec![frame; count]].concat();
     let flood = Some(Code::FLOOD);
@@ -184,7 +184,7 @@ fn frames_that_cross_a_reset_are_dropped() {
 }
 
 #[test]
-fn quiet_links_may_ping_for_ever() {
+fn idle_link_may_ping_indefinitely() {
     let mut side = Connection::new(Role::Server, Limits { quiet_max: 2, ..Limits::default() });
     let mut now = Instant::now();
     side.input(now, &bytes(&[hello()])).unwrap();

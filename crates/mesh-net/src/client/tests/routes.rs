@@ -1,4 +1,4 @@
-//! Every route has a method, and every method asks its route.
+//! Checks that every route has a client method, and that the methods request the right routes.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ use super::*;
 #[tokio::test]
 async fn every_route_has_a_method() {
     let ca = TestCa::new("td.example");
-    // No answer fits all types: what was asked is what counts.
+    // No single response decodes as every type, so only the requests are checked.
     let server = TestServer::start(&ca, async |_| answer(200, "1.7", "{}")).await;
     let client = client(&ca, &[&server.address]);
     reads(&client).await;
@@ -47,7 +47,7 @@ async fn every_route_has_a_method() {
     };
     let want: BTreeSet<String> = ROUTES
         .iter()
-        // Tested by itself: it does not end.
+        // The stream route never completes and has its own test.
         .filter(|route| route.id != RouteId::Stream)
         .map(|route| format!("{} {}", route.method, filled(route.path)))
         .collect();

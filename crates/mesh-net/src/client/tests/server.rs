@@ -1,4 +1,4 @@
-//! A small API server over real TLS, whose answers the tests script.
+//! A mock API server over real TLS, with responses scripted by the tests.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -25,7 +25,7 @@ pub(super) type Body = UnsyncBoxBody<Bytes, std::io::Error>;
 type Answering = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
 type Handler = Arc<dyn Fn(Request<Incoming>) -> Answering + Send + Sync>;
 
-/// Serves until dropped.
+/// A mock server that runs until it is dropped.
 pub(super) struct TestServer {
     pub(super) address: String,
     log: Arc<Mutex<Vec<String>>>,
@@ -33,7 +33,8 @@ pub(super) struct TestServer {
 }
 
 impl TestServer {
-    /// What was asked: method, path with query, and the caller's serial or `-`.
+    /// Returns the requests received: method, path with query, and the client certificate's serial
+    /// or `-`.
     pub(super) fn asked(&self) -> Vec<String> {
         self.log.lock().unwrap().clone()
     }
@@ -87,7 +88,7 @@ async fn serve(
         let handler = handler.clone();
         async move {
             let answer = handler(request).await;
-            // The scripted way to break the connection without an answer.
+            // Status 418 tells the mock to abort without sending a response.
             if answer.status() == http::StatusCode::IM_A_TEAPOT {
                 return Err(std::io::Error::other("broken on purpose"));
             }
@@ -98,7 +99,7 @@ async fn serve(
         auto::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(tls), service).await;
 }
 
-/// An answer with `status`, revision, and a JSON text.
+/// Builds a response with `status`, a revision header and a JSON body.
 pub(super) fn answer(status: u16, revision: &str, json: impl Into<Bytes>) -> Response<Body> {
     Response::builder()
         .status(status)
@@ -108,19 +109,20 @@ pub(super) fn answer(status: u16, revision: &str, json: impl Into<Bytes>) -> Res
         .unwrap()
 }
 
-/// An error of the API.
+/// Builds an API error response.
 pub(super) fn refuse(status: u16, code: &str) -> Response<Body> {
     answer(status, "0.0", format!(r#"{{"code":"{code}","message":"because of {code}"}}"#))
 }
 
-/// Hands each chunk of the request back in the answer, while the request still goes on.
+/// Streams each request chunk back in the response, transformed by `change`, while the request is
+/// still open.
 pub(super) fn echo(
     request: Request<Incoming>, change: impl Fn(Bytes) -> Bytes + Send + Sync + 'static,
 ) -> Response<Body> {
     let frames = request
         .into_body()
         .into_data_stream()
-        // The end of a request may come as an empty piece.
+        // The end of a request may arrive as an empty chunk.
         .try_filter(|chunk| std::future::ready(!chunk.is_empty()))
         .map_ok(move |chunk| Frame::data(change(chunk)))
         .map_err(std::io::Error::other)

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// `(client, what)`: a client asks, and is answered the next time it stands there.
+/// `(client, event)`: a client's invocation, whose response is that client's next line.
 type Line = (usize, Result<Ask, Told>);
 
 fn judged(lines: &[Line]) -> Result<(), Wrong> {
@@ -40,7 +40,7 @@ fn swap(client: usize, from: Value, to: u64, end: Told) -> [Line; 2] {
 }
 
 #[test]
-fn what_one_copy_could_have_said_is_right() {
+fn linearizable_histories_are_accepted() {
     let cases: Vec<(&str, Vec<Line>)> = vec![
         ("one after another", [read(1, None), write(1, 1), read(2, Some(1))].concat()),
         (
@@ -91,7 +91,7 @@ fn what_one_copy_could_have_said_is_right() {
 }
 
 #[test]
-fn what_one_copy_could_not_have_said_is_found() {
+fn non_linearizable_histories_are_rejected() {
     let cases: Vec<(&str, Vec<Line>)> = vec![
         ("a stale read", [write(1, 1), write(1, 2), read(2, Some(1))].concat()),
         ("an acknowledged write is lost", [write(1, 1), read(2, None)].concat()),
@@ -132,7 +132,7 @@ fn what_one_copy_could_not_have_said_is_found() {
     assert_eq!(wrong.to_string(), want);
 }
 
-/// SplitMix64: the seed is the whole run.
+/// A SplitMix64 generator, so that the seed determines the whole run.
 struct Draw(u64);
 
 impl Draw {
@@ -145,8 +145,9 @@ impl Draw {
     }
 }
 
-/// Twelve clients of one register by `seed`: each asks, its operation happens at some time, and its
-/// answer comes later or never. Of `stale` in a hundred reads the answer is the value before.
+/// Simulates twelve clients of one register. Each operation takes effect some time after its
+/// invocation, and its response arrives later or never. `stale` percent of the reads return the
+/// previous value.
 fn simulated(seed: u64, stale: u64) -> Record {
     enum Client {
         Idle,
@@ -168,7 +169,7 @@ fn simulated(seed: u64, stale: u64) -> Record {
                 };
                 Client::Asked(record.ask(0, ask), ask)
             }
-            // it never reaches the register
+            // The operation is lost before it reaches the register.
             Client::Asked(asked, _) if draw.below(20) == 0 => {
                 record.answer(asked, Told::Nothing);
                 Client::Idle
@@ -197,7 +198,7 @@ fn simulated(seed: u64, stale: u64) -> Record {
 }
 
 #[test]
-fn a_register_is_linearizable_and_a_stale_one_is_not() {
+fn simulated_register_passes_unless_reads_are_stale() {
     for seed in 0..20 {
         assert_eq!(simulated(seed, 0).judge(), Ok(()), "seed {seed}");
     }
@@ -206,7 +207,7 @@ fn a_register_is_linearizable_and_a_stale_one_is_not() {
 }
 
 #[test]
-fn registers_are_judged_by_themselves() {
+fn registers_are_checked_independently() {
     let record = Record::default();
     for key in [0, 1] {
         let asked = record.ask(key, Ask::Write(7));

@@ -1,27 +1,28 @@
-//! The first bytes of a TLS connection, up to a whole ClientHello: from whoever reaches the port.
+//! Reads the first bytes of a TLS connection, up to a complete ClientHello, from an unauthenticated
+//! peer.
 //!
-//! rustls reads them. What is added is a bound that is small enough for every connection of a full
-//! listener to be held just short of it, and an end that the other side is told of.
+//! rustls does the parsing. This module adds a size limit that is low enough for every connection
+//! of a full listener to sit just below it, and an alert that tells the peer about a failure.
 
 use tokio_rustls::rustls;
 use tokio_rustls::rustls::server::{Accepted, Acceptor};
 
 use super::handshake::Why;
 
-/// Bytes of a ClientHello with its records: a post-quantum one has 2 KiB, in records of one byte
-/// 12.
+/// Maximum size of a ClientHello including record framing. A post-quantum one takes 2 KiB, or 12
+/// KiB in one-byte records.
 pub(crate) const HELLO_BYTES_MAX: usize = 16 << 10;
 
-/// Bytes of it that are read at once.
+/// The read size for a ClientHello.
 pub(crate) const HELLO_READ_SIZE: usize = 2 << 10;
 
-/// Reads a hello from whatever parts it comes in.
+/// Reads a ClientHello incrementally.
 pub(crate) struct HelloReader {
     acceptor: Acceptor,
     taken: usize,
 }
 
-/// Why there is no hello, and the alert that says so (RFC 8446 §6).
+/// The reason a ClientHello was rejected, and the alert to send (RFC 8446 §6).
 #[derive(Debug)]
 pub(crate) struct BadHello {
     pub(crate) why: Why,
@@ -34,22 +35,22 @@ impl HelloReader {
         Self { acceptor: Acceptor::default(), taken: 0 }
     }
 
-    /// Takes at most [`HELLO_READ_SIZE`] bytes more; the hello once it is whole, which keeps what
-    /// came after it.
-    ///
-    /// [`HELLO_READ_SIZE`]: crate::limits::proxy::HELLO_READ_SIZE
+    /// Feeds at most `HELLO_READ_SIZE` more bytes. Returns the ClientHello once it is complete; the
+    /// result retains any bytes that followed it.
     pub(crate) fn take(&mut self, mut bytes: &[u8]) -> Result<Option<Accepted>, BadHello> {
         self.taken += bytes.len();
         let read = self.acceptor.read_tls(&mut bytes);
         match self.acceptor.accept() {
-            // rustls has room for more than the bound, so it takes all there is at once
+            // The rustls buffer is larger than the limit, so it normally consumes all input at
+            // once.
             Ok(_) if read.is_err() || !bytes.is_empty() => Err(BadHello::too_large()),
             Ok(Some(accepted)) => Ok(Some(accepted)),
             Ok(None) if self.taken >= HELLO_BYTES_MAX => Err(BadHello::too_large()),
             Ok(None) => Ok(None),
             Err((error, mut alert)) => {
                 let mut bytes = Vec::new();
-                // rustls has none for what does not even parse; memory takes all that is written
+                // rustls has no alert for input that does not parse at all. Writing to a `Vec`
+                // cannot fail.
                 if alert.write_all(&mut bytes).is_err() || bytes.is_empty() {
                     bytes = alert(DECODE_ERROR);
                 }
@@ -66,21 +67,21 @@ impl BadHello {
     }
 }
 
-/// A fatal alert, before there is anything to encrypt it with.
+/// Builds an unencrypted fatal alert record.
 pub(crate) fn alert(description: u8) -> Vec<u8> {
     vec![21, 3, 3, 0, 2, FATAL, description]
 }
 
 const FATAL: u8 = 2;
 const DECODE_ERROR: u8 = 50;
-/// RFC 8446 §6.1: the handshake is given up for a reason that is no fault of the protocol.
+/// The handshake is abandoned for a reason unrelated to a protocol failure (RFC 8446 §6.1).
 pub(crate) const USER_CANCELED: u8 = 90;
 
-/// What [`HelloReader`] makes of `bytes`, given `step` at a time: the server name, and the
-/// protocols, of a hello; the alert for what is none; nothing while it wants more.
+/// Feeds `bytes` to a `HelloReader`, `step` bytes at a time. Returns the server name and ALPN
+/// protocols of a complete ClientHello, or `None` if more input is needed.
 ///
 /// # Errors
-/// The alert.
+/// Returns the alert to send if the input is not a valid ClientHello.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz_client_hello(
     bytes: &[u8], step: usize,

@@ -1,7 +1,9 @@
-//! From an accepted connection to a TLS session, or an end within the time for a handshake.
+//! The inbound TLS handshake: turns an accepted connection into a session, or closes it within the
+//! handshake timeout.
 //!
-//! The port is open to whoever reaches the host, so what ends here is told to the other side by an
-//! alert, counted by reason, and logged seldom: a scanner fills neither the log nor memory.
+//! Anyone who can reach the host can connect to this port. Failures are therefore reported to the
+//! peer with an alert, counted by reason and logged only occasionally, so that a scanner can fill
+//! neither the log nor memory.
 
 use std::net::SocketAddr;
 use std::sync::{Mutex, PoisonError};
@@ -24,30 +26,31 @@ use crate::listener::mtls::client_hello::HELLO_READ_SIZE;
 use crate::log_throttle::REFUSAL_SAID_EVERY;
 use crate::worker::Worker;
 
-/// How long a handshake that was refused lingers, lest the alert be lost, and for how many bytes.
+/// How long a rejected handshake lingers so that the alert is not lost, and below how many bytes it
+/// discards.
 const REFUSAL_LINGER: Duration = Duration::from_secs(1);
 const REFUSAL_LINGER_BYTES_MAX: usize = 64 << 10;
 
-/// Why a handshake ended: the label of a metric, so there are few.
+/// The reason a handshake failed. It is a metric label, so the set is small.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Why {
-    /// No TLS: plain HTTP, SSL 2, garbage.
+    /// The peer did not speak TLS: plain HTTP, SSL 2 or garbage.
     NotTls,
-    /// A hello that does not end.
+    /// The ClientHello exceeded the size limit.
     TooLarge,
     /// No version, group or cipher in common.
     Incompatible,
-    /// No protocol in common, such as another major version of the link.
+    /// No ALPN protocol in common, for example because of another major version of the link.
     Protocol,
-    /// No server name, or that of no service here.
+    /// The server name is missing or matches no local service.
     Name,
-    /// No certificate, or one that is not believed.
+    /// The client certificate is missing or not trusted.
     Certificate,
-    /// Not done in time.
+    /// The handshake timed out.
     Timeout,
-    /// The other side left.
+    /// The peer closed the connection.
     Gone,
-    /// It broke the protocol in another way.
+    /// Any other protocol violation.
     Other,
 }
 
@@ -74,7 +77,7 @@ impl Why {
             rustls::Error::InvalidMessage(_) => Self::NotTls,
             rustls::Error::PeerIncompatible(_) => Self::Incompatible,
             rustls::Error::NoApplicationProtocol => Self::Protocol,
-            // so rustls says that the resolver found none
+            // This is how rustls reports that the resolver found no certificate.
             rustls::Error::General(_) => Self::Name,
             rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented => {
                 Self::Certificate
@@ -89,29 +92,29 @@ impl Why {
     }
 }
 
-/// Who was let in.
+/// A peer that has completed the handshake.
 pub(crate) struct Entered {
     pub(crate) secured: Secured,
-    /// The server name that it asked for.
+    /// The server name (SNI) that the peer requested.
     pub(crate) name: Option<String>,
     pub(crate) peer: Option<PeerIdentity>,
 }
 
-/// A session, by what is spoken in it.
+/// A TLS session, by application protocol.
 pub(crate) enum Secured {
     /// `mesh/1`, with another agent.
     Link(Session<TcpStream>),
-    /// Anything else, with a client that has a certificate and no agent.
+    /// Any other protocol, with a client that has a certificate but no agent.
     Plain(Box<TlsStream<ReadAhead<TcpStream>>>),
 }
 
-/// The way in of one listener.
+/// The handshake state of one listener.
 pub(crate) struct Door {
     acceptor: TlsAcceptor,
     said: Mutex<Said>,
 }
 
-/// What was refused since it was last said.
+/// Counts the handshakes rejected since the last log message.
 #[derive(Debug, Default)]
 struct Said {
     last: Option<Instant>,
@@ -119,7 +122,7 @@ struct Said {
 }
 
 impl Said {
-    /// Counts a refusal; how many to tell of, if it is time to.
+    /// Counts a rejection. If a log message is due, returns the number of rejections to report.
     fn count(&mut self, now: Instant) -> Option<u64> {
         self.since += 1;
         let due = self.last.is_none_or(|last| now.duration_since(last) >= REFUSAL_SAID_EVERY);
@@ -135,7 +138,8 @@ impl Door {
         Self { acceptor, said: Mutex::default() }
     }
 
-    /// The session, or nothing once its end was told, counted and perhaps logged.
+    /// Performs the handshake. On failure, alerts the peer, counts and possibly logs the failure,
+    /// and returns `None`.
     pub(crate) async fn enter(
         &self, proxy: &Worker, mut stream: TcpStream, from: SocketAddr,
     ) -> Option<Entered> {
@@ -161,7 +165,7 @@ impl Door {
             Ok(Ok(entered)) => Some(entered),
             Ok(Err((error, io))) => {
                 self.refuse(proxy, from, Why::of_io(&error), &tls::describe(&error));
-                // its alert is written, if there is one
+                // The alert, if any, has already been written.
                 end(io, &[]).await;
                 None
             }
@@ -172,13 +176,14 @@ impl Door {
         }
     }
 
-    /// The rest of the handshake that began with the hello `accepted`, which is in `read`.
+    /// Completes the handshake that began with the ClientHello `accepted`, whose bytes are in
+    /// `read`.
     async fn shake(
         &self, mut stream: TcpStream, accepted: Accepted, read: Vec<u8>,
     ) -> Result<Entered, (io::Error, ReadAhead<TcpStream>)> {
         let (hello, config) = (accepted.client_hello(), self.acceptor.config().clone());
         let name = hello.server_name().map(str::to_owned);
-        // of all protocols that are offered this one is chosen
+        // The link protocol always wins if it is offered.
         let is_link = hello.alpn().is_some_and(|mut all| all.any(|one| one == mesh_link::ALPN));
         let (peer, secured) = if is_link {
             drop(accepted);
@@ -199,7 +204,7 @@ impl Door {
         Ok(Entered { secured, name, peer: peer.ok().flatten() })
     }
 
-    /// Counts what was not let in, and tells of it now and then.
+    /// Counts a rejected handshake and logs it occasionally.
     pub(crate) fn refuse(
         &self, proxy: &Worker, from: SocketAddr, why: Why, error: &dyn fmt::Display,
     ) {
@@ -212,13 +217,13 @@ impl Door {
     }
 }
 
-/// Why no hello came.
+/// The reason no ClientHello was received.
 enum NoHello {
     Bad(BadHello),
     Gone(io::Error),
 }
 
-/// The hello, and all that was read with it.
+/// Reads the ClientHello, and returns it with all bytes read so far.
 async fn hello(stream: &mut TcpStream) -> Result<(Accepted, Vec<u8>), NoHello> {
     let mut read = Vec::new();
     let (mut reader, mut space) = (HelloReader::new(), [0; HELLO_READ_SIZE]);
@@ -234,8 +239,8 @@ async fn hello(stream: &mut TcpStream) -> Result<(Accepted, Vec<u8>), NoHello> {
     }
 }
 
-/// Writes `alert` and closes so that it arrives: what the other side sent and nobody reads would
-/// make the kernel take back what it was told.
+/// Writes `alert` and closes the connection in a way that lets it arrive. Input is drained first,
+/// because closing with unread data makes the kernel send a reset and discard the alert.
 async fn end(mut io: impl AsyncReadExt + AsyncWriteExt + Unpin, alert: &[u8]) {
     let ending = async {
         io.write_all(alert).await?;
@@ -249,7 +254,7 @@ async fn end(mut io: impl AsyncReadExt + AsyncWriteExt + Unpin, alert: &[u8]) {
         }
         Ok::<(), io::Error>(())
     };
-    // whoever does not hear of it ends all the same
+    // The connection is closed even if the alert does not get through.
     let _told = timeout(REFUSAL_LINGER, ending).await;
 }
 
@@ -260,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refusals_are_said_at_once_and_then_seldom() {
+    fn first_rejection_is_logged_and_later_ones_are_throttled() {
         let (mut said, began) = (Said::default(), Instant::now());
         assert_eq!(said.count(began), Some(1));
         for millis in 1..10_000 {

@@ -1,4 +1,5 @@
-//! Which service is at an address: applications with fixed addresses name instances, not services.
+//! Maps destination addresses to services, because applications with fixed addresses connect to
+//! instances and not to services.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
@@ -10,19 +11,20 @@ use mesh_core::snapshot::ProxySnapshot;
 
 use crate::listener::virtual_ip;
 
-/// The addresses of the services in one snapshot; made anew when they are asked for by another.
+/// The address-to-service map of one snapshot. It is rebuilt when a lookup uses a different
+/// snapshot.
 #[derive(Debug, Default)]
 pub(super) struct Addresses(ArcSwapOption<Known>);
 
 #[derive(Debug)]
 struct Known {
-    /// Held so that no other snapshot can take its place in memory.
+    /// Held so that no other snapshot can be allocated at the same address.
     of: Weak<ProxySnapshot>,
     services: HashMap<SocketAddr, ServiceName>,
 }
 
 impl Addresses {
-    /// The service that `snapshot` has at `address`.
+    /// Returns the service that is at `address` in `snapshot`.
     pub(super) fn find(
         &self, snapshot: &Arc<ProxySnapshot>, address: SocketAddr,
     ) -> Option<ServiceName> {
@@ -38,9 +40,10 @@ impl Addresses {
     }
 }
 
-/// What this host's files say of addresses; then the services' own, where their names lead; then where the instances of services listen themselves, and
-/// where services outside of the mesh are that policy names by address. Of two at one address the
-/// usable one counts, then the first by name.
+/// Builds the map. In order of precedence, it contains the addresses in this host's files, the
+/// services' virtual IPs, the addresses that instances listen on, and external services that policy
+/// specifies by IP address. If two instances share an address, a usable one wins, then the first by
+/// name.
 fn services(snapshot: &ProxySnapshot) -> HashMap<SocketAddr, ServiceName> {
     let mut found = HashMap::new();
     let mut add = |ip: IpAddr, port, service: &ServiceName| {
@@ -109,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_of_nobody_may_be_given_to_a_service() {
+    fn host_file_can_map_unused_address_to_service() {
         let (healthy, addresses) = (EndpointState::Healthy, Addresses::default());
         let mut snapshot = (*with(&[("db", "10.0.0.5", 5432, healthy)])).clone();
         let at = "10.0.0.100:5432".parse().unwrap();
@@ -130,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_stands_for_the_service_that_listens_there() {
+    fn instance_address_maps_to_its_service() {
         let addresses = Addresses::default();
         let at = |snapshot: &Arc<ProxySnapshot>, address: &str| {
             let found = addresses.find(snapshot, address.parse().unwrap());

@@ -1,24 +1,25 @@
-//! Where processes of this host listen, as the kernel lists it.
+//! Reads this host's listening TCP ports from `/proc`.
 
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-/// The ports on which anybody listens in this network namespace but at `own`. Blocks on reading.
+/// Returns the ports of all listeners in this network namespace except those in `own`. Does
+/// blocking I/O.
 ///
 /// # Errors
-/// If the kernel's lists cannot be read.
+/// Fails if the kernel's socket tables cannot be read.
 pub(super) fn ports(own: &BTreeSet<SocketAddrV4>) -> io::Result<BTreeSet<u16>> {
     let mut ports = BTreeSet::new();
     for list in ["/proc/self/net/tcp", "/proc/self/net/tcp6"] {
         let lines = match File::open(list) {
             Ok(file) => BufReader::new(file).lines(),
-            Err(why) if why.kind() == io::ErrorKind::NotFound => continue, // no IPv6
+            Err(why) if why.kind() == io::ErrorKind::NotFound => continue, // The host has no IPv6.
             Err(why) => return Err(why),
         };
         for line in lines.skip(1) {
-            // listeners come first, and behind them there may be a hundred thousand connections
+            // Listeners are listed first, and may be followed by a hundred thousand connections.
             let Some((address, port)) = listener(&line?) else { break };
             if !address.is_some_and(|address| own.contains(&SocketAddrV4::new(address, port))) {
                 ports.insert(port);
@@ -28,14 +29,14 @@ pub(super) fn ports(own: &BTreeSet<SocketAddrV4>) -> io::Result<BTreeSet<u16>> {
     Ok(ports)
 }
 
-/// The address, if it is one of IPv4, and the port of a line that tells of a listener:
-/// `0: 0100007F:1F90 00000000:0000 0A ...`.
+/// Parses a line that describes a listener, such as `0: 0100007F:1F90 00000000:0000 0A ...`.
+/// Returns the address, if it is IPv4, and the port.
 fn listener(line: &str) -> Option<(Option<Ipv4Addr>, u16)> {
     let mut words = line.split_whitespace().skip(1);
     let (local, _remote, state) = (words.next()?, words.next()?, words.next()?);
     let (address, port) = local.rsplit_once(':')?;
     let port = u16::from_str_radix(port, 16).ok().filter(|_| state == "0A")?;
-    // the address as it lies in memory
+    // The kernel prints the address as a native-endian integer.
     let address = u32::from_str_radix(address, 16).ok().filter(|_| address.len() == 8);
     Some((address.map(|address| Ipv4Addr::from(address.to_ne_bytes())), port))
 }

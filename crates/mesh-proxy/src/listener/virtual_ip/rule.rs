@@ -1,5 +1,6 @@
-//! The one rule of the packet filter that brings calls by name here without listeners of their own
-//! (`names` in intercept.toml). This process may not ask the packet filter, so it tries.
+//! Detects the nftables rule that redirects connections to virtual IPs, which makes per-service
+//! listeners unnecessary (`names` in intercept.toml). The agent is not allowed to query nftables,
+//! so it probes with a connection instead.
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::time::Duration;
@@ -7,19 +8,19 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// How long it may take to see whether the packet filter brings calls by name here.
+/// The timeout for testing whether nftables redirects virtual IP traffic to the agent.
 const RULE_LOOK: Duration = Duration::from_secs(1);
 
-/// The last address for names, which is no service's.
+/// The last address of the virtual IP range, which is never assigned to a service.
 const NOBODYS: Ipv4Addr = Ipv4Addr::new(127, 127, 255, 254);
 
-/// Where only that rule leads: on the first port that the agent takes redirected connections on, no other
-/// program can listen on all addresses.
+/// Returns an address that is only reachable through the rule. It uses the transparent listener's
+/// first port, because no other program can listen there on all addresses.
 pub(crate) fn sign(first: u16) -> SocketAddrV4 {
     SocketAddrV4::new(NOBODYS, first)
 }
 
-/// Whether the rule is in force.
+/// Returns whether the rule is active.
 pub(super) async fn is_in_force(sign: SocketAddrV4) -> bool {
     let looked = timeout(RULE_LOOK, TcpStream::connect(SocketAddr::V4(sign))).await;
     looked.is_ok_and(|connected| connected.is_ok())

@@ -1,4 +1,4 @@
-//! [`Options`]: the proxy options of the services that this agent knows.
+//! The proxy options of the services known to this agent.
 
 use std::collections::BTreeMap;
 
@@ -15,13 +15,13 @@ use super::MeshBatch;
 pub struct Options(BTreeMap<ServiceName, ProxyOptions>);
 
 impl Options {
-    /// The options of `service`.
+    /// Returns the options of `service`, or the defaults if it sets none.
     pub fn of(&self, service: &ServiceName) -> &ProxyOptions {
         static DEFAULT: ProxyOptions = ProxyOptions::DEFAULT;
         self.0.get(service).unwrap_or(&DEFAULT)
     }
 
-    /// The options of every service that sets any.
+    /// Returns the options of every service that sets any.
     pub fn all(&self) -> impl Iterator<Item = &ProxyOptions> {
         self.0.values()
     }
@@ -30,8 +30,8 @@ impl Options {
         self.0.is_empty()
     }
 
-    /// These options after `batch`, which led to `snapshot`. Options arrive and leave with the routes
-    /// of their service.
+    /// Returns the options after applying `batch`, which produced `snapshot`. A service's options
+    /// are added and removed together with its routes.
     pub(super) fn after(&self, batch: &MeshBatch, snapshot: &ProxySnapshot) -> Self {
         let mut next = self.0.clone();
         for resource in &batch.resources {

@@ -1,4 +1,4 @@
-//! [`Known`]: the counters that a worker has used, found again without making their labels.
+//! A per-worker cache of metric handles, which avoids building labels for every request.
 
 use std::hash::BuildHasher;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,41 +14,41 @@ use prometheus_client::metrics::histogram::Histogram;
 use super::{Call, Pair, ProxyMetrics, Side, label_of};
 use crate::telemetry::flow::Flow;
 
-/// Counters that a worker has at hand; beyond it they are looked up anew.
+/// Maximum number of metric handles that a worker caches. Beyond it, they are looked up again.
 pub(crate) const KNOWN_CALLS_MAX: usize = 4_096;
 
-/// What one worker counted of its calls.
+/// One worker's cached metric handles and flow counts.
 #[derive(Debug, Default)]
 pub(crate) struct Known {
-    /// Nobody else locks it, but for a moment every few seconds.
+    /// Uncontended, except briefly every few seconds when the flows are collected.
     seen: Mutex<Seen>,
     hasher: DefaultHashBuilder,
 }
 
 #[derive(Debug, Default)]
 struct Seen {
-    /// The counters of its calls: found without making labels anew.
+    /// Request counters, looked up without building labels.
     calls: HashTable<Counted>,
-    /// The same of its connections that ended ...
+    /// Counters of closed connections.
     ended: HashTable<(Call, Counter)>,
-    /// ... and of those that are open.
+    /// Gauges of open connections.
     open: HashTable<(Call, Gauge)>,
     flows: Table,
 }
 
-/// The counters of calls of one kind.
+/// The metrics for requests with one set of labels.
 #[derive(Debug)]
 struct Counted {
     call: Call,
     count: Counter,
     latency: Histogram,
-    /// See [`AccessLog::common`](crate::access_log::AccessLog::common).
+    /// The part of the access log line that these requests share, from `AccessLog::common`.
     line: Option<Arc<str>>,
 }
 
 impl Known {
-    /// Counts an HTTP request. Gives what counts its bytes, if this side is to; and what `line` made for
-    /// the first of its kind.
+    /// Counts an HTTP request. Returns its byte counters, if this side counts the flow, and the
+    /// cached result of `line` for these labels.
     pub(super) fn request(
         &self, metrics: &ProxyMetrics, call: &CallRef<'_>,
         (took, flow): (Duration, Option<&Flow<'_>>), line: impl FnOnce() -> Option<Arc<str>>,
@@ -78,13 +78,13 @@ impl Known {
         (weight, line)
     }
 
-    /// Counts a connection that ended.
+    /// Counts a closed connection.
     pub(super) fn connection(&self, metrics: &ProxyMetrics, call: &CallRef<'_>) {
         let make = || metrics.connections.get(call.owned());
         self.kept(&mut self.lock().ended, call, make).inc();
     }
 
-    /// The gauge of the connections of `src` to `dst` that are open.
+    /// Returns the gauge of open connections from `src` to `dst`.
     pub(super) fn open(&self, metrics: &ProxyMetrics, side: Side, src: &str, dst: &str) -> Gauge {
         let side = side.as_str();
         let call = CallRef { side, src, dst, code: "", flags: "" };
@@ -92,7 +92,7 @@ impl Known {
         self.kept(&mut self.lock().open, &call, make).clone()
     }
 
-    /// What `table` has for `call`; from `make` if that is nothing yet.
+    /// Returns the entry of `table` for `call`, creating it with `make` if necessary.
     fn kept<'t, M>(
         &self, table: &'t mut HashTable<(Call, M)>, call: &CallRef<'_>, make: impl FnOnce() -> M,
     ) -> &'t M {
@@ -104,12 +104,12 @@ impl Known {
         &entry.or_insert_with(|| (call.owned(), make())).into_mut().1
     }
 
-    /// Counts a call among flows alone.
+    /// Counts a flow without updating any metric.
     pub(crate) fn flow(&self, flow: &Flow<'_>, took: Duration) -> Arc<Weight> {
         flow.count(&mut self.lock().flows, took)
     }
 
-    /// What was counted among flows since this was asked last.
+    /// Returns the flows counted since the last call.
     pub(crate) fn take_flows(&self) -> Flows {
         self.lock().flows.take()
     }
@@ -119,7 +119,7 @@ impl Known {
     }
 }
 
-/// [`Call`], borrowed.
+/// A borrowed `RequestLabels`.
 #[derive(Clone, Copy, Debug, Hash)]
 pub(super) struct CallRef<'a> {
     pub(super) side: &'static str,
@@ -146,7 +146,8 @@ impl<'a> CallRef<'a> {
             && src == call.src
             && dst == call.dst
             && code == call.code
-            // mostly both are empty, which `memcmp` is slow to tell: it reads behind a dangling pointer
+            // Both are usually empty, and `memcmp` is slow for empty strings because it reads from
+            // a dangling pointer.
             && flags.bytes().eq(call.flags.bytes())
     }
 

@@ -1,4 +1,5 @@
-//! [`Bounded`]: metrics by labels that name callers. Every node may call, and a page bears only so much.
+//! Limits the cardinality of metrics that are labeled by caller. Every node can be a caller, so the
+//! number of series in a scrape must be capped.
 
 use std::fmt;
 use std::hash::Hash;
@@ -10,33 +11,34 @@ use prometheus_client::metrics::family::Family;
 
 use super::{Call, Denial, Pair};
 
-/// Series of one family of metrics; docs/metrics.md names it.
+/// Maximum number of series per metric family, as documented in docs/reference/metrics.md.
 const SERIES_MAX: usize = 10_000;
 
-/// Stands for callers and rules that have no series of their own.
+/// The label value for callers and rules that have no series of their own.
 pub(crate) const OTHER: &str = "other";
 
-/// Labels that name a caller.
+/// A label set that includes a caller.
 pub(crate) trait Labels: Clone + Eq + Hash {
-    /// Themselves with [`OTHER`] as the caller, and as the rule if they name one.
+    /// Replaces the caller, and the rule if there is one, with `OTHER`.
     fn of_others(self) -> Self;
 }
 
-/// A family of at most [`SERIES_MAX`] series, and those of others. Clones share them.
+/// A metric family with at most `SERIES_MAX` series, plus the overflow series. Clones share them.
 #[derive(Clone, Debug)]
 pub(crate) struct Bounded<S, M> {
     family: Family<S, M>,
-    /// How many series there are, but for those of others.
+    /// The number of series, excluding the overflow series.
     made: Arc<Mutex<usize>>,
 }
 
 impl<S: Labels, M: Clone> Bounded<S, M> {
-    /// None yet; `make` makes each.
+    /// Creates an empty family that builds each metric with `make`.
     pub(super) fn new(make: fn() -> M) -> Self {
         Self { family: Family::new_with_constructor(make), made: Arc::default() }
     }
 
-    /// The metric of `labels`, or that of others if it is new and there are too many.
+    /// Returns the metric for `labels`, or the overflow metric if the labels are new and the limit
+    /// is reached.
     pub(crate) fn get(&self, labels: S) -> M {
         if let Some(known) = self.family.get(&labels) {
             return known.clone();
@@ -46,7 +48,7 @@ impl<S: Labels, M: Clone> Bounded<S, M> {
             drop(made);
             return self.family.get_or_create_owned(&labels.of_others());
         }
-        // another worker may have made it since
+        // Another worker may have created it in the meantime.
         let is_new = self.family.get(&labels).is_none();
         *made += usize::from(is_new);
         self.family.get_or_create_owned(&labels)
@@ -104,7 +106,7 @@ mod tests {
     use crate::telemetry::metrics::{CallRef, Known, ProxyMetrics};
 
     #[test]
-    fn callers_beyond_the_bound_are_counted_together() {
+    fn callers_beyond_series_limit_share_overflow_series() {
         let (mut registry, known) = (Registry::default(), Known::default());
         let metrics = ProxyMetrics::register(&mut registry);
         for src in (0..SERIES_MAX + 7).map(|at| format!("node:n{at}")) {
@@ -112,7 +114,7 @@ mod tests {
             known.request(&metrics, &call, (Duration::ZERO, None), || None);
             metrics.limited(&src, "db", "limit.db/all");
         }
-        // who has a series keeps it
+        // A caller that already has a series keeps it.
         metrics.limited("node:n0", "db", "limit.db/all");
         let mut page = String::new();
         prometheus_client::encoding::text::encode(&mut page, &registry).unwrap();

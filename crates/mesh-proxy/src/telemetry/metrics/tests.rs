@@ -4,7 +4,7 @@ use mesh_telemetry::access_log::testing::seen;
 use super::*;
 
 #[test]
-fn an_application_that_makes_up_codes_makes_no_series() {
+fn unregistered_status_codes_are_grouped_by_class() {
     let (mut registry, known) = (Registry::default(), Known::default());
     let metrics = ProxyMetrics::register(&mut registry);
     for code in (100..1000).map(|code| code.to_string()) {
@@ -20,7 +20,7 @@ fn an_application_that_makes_up_codes_makes_no_series() {
 }
 
 #[test]
-fn the_usual_log_wants_what_is_a_fault_of_the_service() {
+fn default_log_filter_matches_server_errors() {
     let failed = Filter::failed();
     for status in 0..17 {
         let call = Ended { grpc: Some(grpc::name_of(status)), ..seen("/") };
@@ -31,7 +31,7 @@ fn the_usual_log_wants_what_is_a_fault_of_the_service() {
 }
 
 #[test]
-fn connections_are_counted_on_after_a_worker_forgot_its_counters() {
+fn connection_counts_survive_cache_eviction() {
     let (mut registry, known) = (Registry::default(), Known::default());
     let metrics = ProxyMetrics::register(&mut registry);
     let call = CallRef { side: "inbound", src: "web", dst: "db", code: "closed", flags: "" };

@@ -1,4 +1,5 @@
-//! What was read as one request by a proxy, and as another by who came after it.
+//! Request smuggling vulnerabilities, where a proxy and the next hop parsed the same bytes
+//! differently.
 
 use mesh_core::policy::Source;
 
@@ -6,14 +7,14 @@ use super::{fields, text};
 use crate::config::LocalCallers;
 use crate::tests::paths::Witness;
 
-/// A POST with these fields and all that follows them.
+/// Builds a POST request with the header lines `fields`, followed by `rest`.
 fn post(fields: &str, rest: &str) -> Vec<u8> {
     format!("POST /p HTTP/1.1\r\nHost: orders\r\n{fields}\r\n{rest}").into_bytes()
 }
 
 const SMUGGLED: &str = "GET /smuggled HTTP/1.1\r\nHost: orders\r\n\r\n";
 
-/// Each is refused, and nothing of it reaches the application.
+/// Asserts that each request is rejected and that none of it reaches the application.
 async fn refused(name: &str, requests: &[Vec<u8>]) {
     let witness = Witness::new(name, LocalCallers::Deny).await;
     witness.rule(&[("allow", Source::Any, &[])]);
@@ -25,10 +26,10 @@ async fn refused(name: &str, requests: &[Vec<u8>]) {
     witness.stop().await;
 }
 
-/// HAProxy: the length of a header's name overflowed into its neighbour, so that
+/// HAProxy: the length of a header name overflowed into the adjacent field, so that
 /// `Content-Length0aa...` counted as Content-Length.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cve_2021_40346_long_names_stay_their_own() {
+async fn cve_2021_40346_long_names_do_not_overflow() {
     let witness = Witness::new("40346", LocalCallers::Deny).await;
     witness.rule(&[("allow", Source::Any, &[])]);
     for len in [1, 100, 240] {
@@ -39,7 +40,7 @@ async fn cve_2021_40346_long_names_stay_their_own() {
         assert_eq!(text(&judged.seen[0].body), SMUGGLED, "{len}");
         assert!(judged.seen[0].fields.contains_key(&name.to_lowercase()), "{len}");
     }
-    // no name that is longer than a link carries
+    // Names that are too long for a link are rejected.
     for len in [241, 255, 256, 270, 4096] {
         let lines = format!("Content-Length0{}: 0\r\nContent-Length: 5\r\n", "a".repeat(len));
         let judged = witness.judge(&post(&lines, "hello")).await;
@@ -56,7 +57,7 @@ async fn cve_2023_25725_names_are_not_empty() {
     refused("25725", &requests).await;
 }
 
-/// HAProxy: an empty Content-Length was forwarded, and read as none.
+/// HAProxy: an empty Content-Length was forwarded, and then read as absent.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cve_2023_40225_lengths_are_not_empty() {
     let requests = [
@@ -71,8 +72,8 @@ async fn cve_2023_40225_lengths_are_not_empty() {
     refused("40225", &requests).await;
 }
 
-/// hyper: of several Transfer-Encodings one that ends in `chunked` was enough, so that others
-/// took the body for one of a length.
+/// hyper: one of several Transfer-Encoding headers ending in `chunked` was enough, while other
+/// servers treated the body as having a fixed length.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rustsec_2021_0020_one_coding_and_no_length() {
     let requests = [
@@ -80,7 +81,7 @@ async fn rustsec_2021_0020_one_coding_and_no_length() {
         "Transfer-Encoding: identity\r\nTransfer-Encoding: chunked\r\n",
         "Transfer-Encoding: cow\r\nTransfer-Encoding: chunked\r\n",
         "Transfer-Encoding: chunked, chunked\r\n",
-        // and hyper#4123, with a length beside it
+        // Also hyper#4123: chunked together with a Content-Length.
         "Content-Length: 5\r\nTransfer-Encoding: chunked\r\n",
         "Transfer-Encoding: chunked\r\nContent-Length: 5\r\n",
     ]
@@ -96,8 +97,8 @@ async fn rustsec_2021_0078_lengths_are_digits() {
     refused("0078", &requests).await;
 }
 
-/// hyper: the size of a chunk overflowed, so that what followed was data to some and a request
-/// to others.
+/// hyper: a chunk size overflowed, so that the following bytes were data to some servers and a
+/// request to others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rustsec_2021_0079_sizes_of_chunks_do_not_overflow() {
     let requests =
@@ -110,7 +111,8 @@ async fn rustsec_2021_0079_sizes_of_chunks_do_not_overflow() {
     refused("0079", &requests).await;
 }
 
-/// Envoy: a compressed body grew without bound in the proxy, which here never looks into one.
+/// Envoy: a compressed body grew without limit inside the proxy. This proxy never decompresses
+/// bodies.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cve_2026_48044_bodies_are_not_decompressed() {
     let witness = Witness::new("48044", LocalCallers::Deny).await;
@@ -124,7 +126,7 @@ async fn cve_2026_48044_bodies_are_not_decompressed() {
     witness.stop().await;
 }
 
-/// Envoy: cookies were left out of the count of headers.
+/// Envoy: cookies did not count toward the header limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cve_2026_47774_cookies_count_as_headers() {
     let witness = Witness::new("47774", LocalCallers::Deny).await;
@@ -136,9 +138,9 @@ async fn cve_2026_47774_cookies_count_as_headers() {
     witness.stop().await;
 }
 
-/// Envoy: of a head with many Hosts only some were counted and looked at.
+/// Envoy: only some of many Host headers were counted and checked.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cve_2026_73550_hosts_count_and_there_is_one() {
+async fn cve_2026_73550_duplicate_hosts_are_counted_and_rejected() {
     let witness = Witness::new("73550", LocalCallers::Deny).await;
     witness.rule(&[("allow", Source::Any, &[])]);
     for (more, want) in [(0, 200), (1, 400), (50, 400), (900, 431)] {
@@ -149,13 +151,13 @@ async fn cve_2026_73550_hosts_count_and_there_is_one() {
     witness.stop().await;
 }
 
-/// Go: who asked for h2c left a body behind that was not read, and its bytes were served as
-/// HTTP/2: requests that nobody had judged.
+/// Go: the body of an h2c upgrade request was left unread and then served as HTTP/2, which produced
+/// requests that had never been checked.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cve_2022_41721_a_body_stays_one() {
+async fn cve_2022_41721_h2c_upgrade_body_stays_a_body() {
     let witness = Witness::new("41721", LocalCallers::Deny).await;
     witness.rule(&[("allow", Source::Any, &[])]);
-    // a preface, SETTINGS, and HEADERS of `GET /`
+    // The connection preface, SETTINGS, and HEADERS for `GET /`.
     let frames =
         "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\u{4}\0\0\0\0\0\0\0\u{3}\u{1}\u{5}\0\0\0\u{1}";
     for ask in [
@@ -169,7 +171,7 @@ async fn cve_2022_41721_a_body_stays_one() {
         assert_eq!(judged.seen[0].body, frames.as_bytes(), "{ask:?}");
         let names: Vec<&str> = judged.seen[0].fields.keys().map(String::as_str).collect();
         assert_eq!(names, ["content-length", "host", "x-mesh-caller"], "{ask:?}");
-        // behind a request without a body they are a second one, which is none
+        // After a request without a body, the frames form a second request, which is invalid.
         let judged = witness.judge(&post(ask, frames)).await;
         assert_eq!((judged.status, judged.seen.len()), (200, 1), "{ask:?}");
     }

@@ -1,4 +1,4 @@
-//! Applications that answer as a test wants them to.
+//! Test applications with scripted behavior.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,28 +9,28 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-/// What becomes of a request.
+/// How the application handles a request.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Does {
-    /// An answer with this status.
+    /// Respond with this status.
     Answer(u16),
-    /// The same, and that the caller should come back in a minute.
+    /// Respond with this status and a `Retry-After` of one minute.
     Wait(u16),
-    /// The same, and that he should come back in a second.
+    /// Respond with this status and a `Retry-After` of one second.
     Soon(u16),
-    /// The connection ends.
+    /// Close the connection.
     Close,
-    /// Nothing.
+    /// Never respond.
     Hang,
-    /// The head of an answer, half of its body, and nothing more.
+    /// Send the headers and half of the body, then stall.
     Stall,
-    /// The same, and the connection ends.
+    /// Send the headers and half of the body, then close the connection.
     Cut,
-    /// An answer of which a byte comes every few milliseconds, for ever.
+    /// Send one body byte every few milliseconds, forever.
     Drip,
 }
 
-/// An application, until dropped.
+/// A test application that runs until dropped.
 pub(super) struct App {
     pub(super) address: SocketAddr,
     counts: Arc<Counts>,
@@ -46,7 +46,8 @@ struct Counts {
 }
 
 impl App {
-    /// `does` says what becomes of each request, by its number from 0.
+    /// Starts an application. `does` chooses the behavior for each request by its zero-based
+    /// number.
     pub(super) async fn new(does: impl Fn(usize) -> Does + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -63,17 +64,17 @@ impl App {
         Self { address, counts, _serving: serving }
     }
 
-    /// Requests that came so far, whole.
+    /// Returns the number of complete requests received.
     pub(super) fn requests(&self) -> usize {
         self.counts.requests.load(Ordering::SeqCst)
     }
 
-    /// Of those that were left without an answer, how many were given up.
+    /// Returns how many of the unanswered requests the caller cancelled.
     pub(super) fn cancelled(&self) -> usize {
         self.counts.cancelled.load(Ordering::SeqCst)
     }
 
-    /// How long their bodies were.
+    /// Returns the body length of each request.
     pub(super) fn bodies(&self) -> Vec<usize> {
         self.counts.bodies.lock().unwrap().clone()
     }
@@ -109,13 +110,14 @@ async fn serve(mut stream: TcpStream, counts: &Counts, does: &(dyn Fn(usize) -> 
             }
         }
         if let Does::Cut = does {
-            // at once the end would overtake the head: to its caller there was no answer then
+            // An immediate close would overtake the headers, and the caller would see no response
+            // at all.
             return tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 }
 
-/// Reads one request; how long its body was.
+/// Reads one request and returns the length of its body.
 async fn request(stream: &mut TcpStream) -> Option<usize> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {

@@ -1,4 +1,4 @@
-//! What callers learn from those who let them wait.
+//! How callers react to endpoints that hang or ask them to wait.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_instance_that_hangs_is_left_though_callers_give_up_first() {
+async fn hanging_instance_is_avoided_even_if_callers_give_up_first() {
     let world = World::new().await;
     let (hangs, good) = (App::new(|_| Does::Hang).await, App::new(|_| Does::Answer(200)).await);
     put(&world, &[&hangs, &good], &Resilience::default());
@@ -22,7 +22,7 @@ async fn an_instance_that_hangs_is_left_though_callers_give_up_first() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_retry_comes_as_late_as_it_was_asked_to() {
+async fn retry_honors_retry_after() {
     let world = World::new().await;
     let app = App::new(|at| if at == 0 { Does::Soon(503) } else { Does::Answer(200) }).await;
     let retry = Retry { max_backoff_ms: 2_000, ..retrying(&[RetryOn::ServerError]) };
@@ -34,9 +34,9 @@ async fn a_retry_comes_as_late_as_it_was_asked_to() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_told_to_wait_for_long_asks_another_instance() {
+async fn long_retry_after_is_retried_on_another_instance() {
     let world = World::new().await;
-    // whoever is asked first has no time for a minute
+    // Whichever instance gets the first request responds with a `Retry-After` of one minute.
     let is_told = Arc::new(AtomicBool::new(false));
     let app = || {
         let is_told = Arc::clone(&is_told);

@@ -1,8 +1,8 @@
-//! What surely nobody saw, where no policy says what becomes of it.
+//! Default retries of requests that never reached the application, when there is no retry policy.
 
 use super::*;
 
-/// Has nothing listen where the first instance of orders is.
+/// Points the first instance of orders at a port where nothing listens.
 async fn stop_first(world: &World) {
     let nobody = free_port().await;
     swap(&world.n2, |next| {
@@ -11,13 +11,13 @@ async fn stop_first(world: &World) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_goes_to_another_endpoint_with_its_body() {
+async fn unsent_request_is_retried_elsewhere_with_its_body() {
     let world = World::new().await;
     let apps = [App::new(|_| Does::Answer(200)).await, App::new(|_| Does::Answer(200)).await];
     put(&world, &apps.each_ref(), &Resilience::default());
     stop_first(&world).await;
     swap(&world.n1, |next| {
-        // latency alone would keep calls off the first
+        // Use round robin, because latency-based balancing alone would avoid the first instance.
         let routes = Arc::make_mut(next.routes.get_mut(&service("orders")).unwrap());
         routes.balance.by = Balancer::RoundRobin;
         routes.timeout_ms = 10_000;
@@ -30,14 +30,14 @@ async fn it_goes_to_another_endpoint_with_its_body() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lone_endpoint_is_tried_once_and_a_written_answer_needs_no_body() {
+async fn single_endpoint_is_tried_once_and_fallback_response_needs_no_body() {
     let world = World::new().await;
     let app = App::new(|_| Does::Answer(200)).await;
     let busy = Respond { status: 429, body: "later".to_owned(), headers: Vec::new() };
     let circuit = Circuit { fallback: Some(Fallback::Answer(busy)), ..Circuit::default() };
     put(&world, &[&app], &with_circuit(circuit));
     stop_first(&world).await;
-    // nobody knows how long this is, so that nothing of it is kept
+    // The length of this body is unknown, so none of it is buffered.
     let chunked = "POST / HTTP/1.1\r\nHost: orders\r\nTransfer-Encoding: chunked\r\n\r\n\
                    3\r\nabc\r\n0\r\n\r\n";
     for request in [GET, chunked] {
@@ -50,7 +50,7 @@ async fn a_lone_endpoint_is_tried_once_and_a_written_answer_needs_no_body() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn retries_are_free_while_somebody_takes_calls_and_within_the_budget_once_all_refuse() {
+async fn retries_only_use_budget_once_all_endpoints_refuse() {
     const CALLS: u64 = 300;
     let world = World::new().await;
     let apps = [App::new(|_| Does::Answer(200)).await, App::new(|_| Does::Answer(200)).await];
@@ -78,7 +78,8 @@ async fn retries_are_free_while_somebody_takes_calls_and_within_the_budget_once_
     for _ in 0..CALLS {
         assert!(status(&world, GET).await >= 502);
     }
-    // ten were saved, and a few are made until each worker knows of both
+    // The budget starts with ten retries, and a few more are free until each worker knows that both
+    // endpoints refuse.
     let more = retries() - before;
     assert!((CALLS / 5..=CALLS / 5 + 20).contains(&more), "{more} retries of {CALLS} calls");
     world.stop().await;

@@ -1,11 +1,11 @@
-//! What was done about a service is counted, and stands in the lines of its calls.
+//! Resilience actions are counted in metrics and appear in the access log.
 
 use super::*;
 use crate::tests::paths::take_lines;
 use crate::tests::route_actions::steer;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_done_about_a_service_is_counted_and_logged() {
+async fn resilience_actions_are_counted_and_logged() {
     let world = World::new().await;
     let ask = async |what: &str| {
         status(&world, &GET.replace("GET / ", &format!("GET /told-{what} "))).await
@@ -39,7 +39,7 @@ async fn what_was_done_about_a_service_is_counted_and_logged() {
     );
     while bad.requests() == 0 {
         ask("any").await;
-        // it may take thousands, and the log holds so many and no more
+        // Drain the log, because this may take thousands of requests and its capacity is limited.
         take_lines("path", "/told-any");
     }
     until("one is out", || counted("mesh_endpoints_ejected{dst=\"orders\"} 1")).await;
@@ -75,7 +75,7 @@ async fn what_was_done_about_a_service_is_counted_and_logged() {
     world.stop().await;
 }
 
-/// Waits for the caller's line of the call that was told to be refused for `flag`.
+/// Waits for the caller's log line for `/told-{flag}` with the error code `flag`.
 async fn flagged(flag: &str) {
     let path = format!("/told-{flag}");
     let is_flagged = |line: &mesh_telemetry::access_log::testing::Line| {
@@ -84,7 +84,7 @@ async fn flagged(flag: &str) {
     until(flag, || take_lines("path", &path).iter().any(is_flagged)).await;
 }
 
-/// Waits for the caller's line of the call that was told to be `mark`.
+/// Waits for the caller's log line for `/told-{mark}` with the mark `mark`.
 async fn marked(mark: &str) {
     let path = format!("/told-{mark}");
     let is_marked = |line: &mesh_telemetry::access_log::testing::Line| {

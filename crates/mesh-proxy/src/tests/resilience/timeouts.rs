@@ -1,4 +1,4 @@
-//! What ends by time, and what does not.
+//! Timeouts: what they end, and what they must not.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ fn change(world: &World, change: impl FnOnce(&mut ServiceRoutes)) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_uploads_slowly_is_answered_and_who_stops_is_not_waited_for() {
+async fn slow_upload_succeeds_and_stalled_upload_times_out() {
     let world = World::new().await;
     let app = App::new(|_| Does::Answer(200)).await;
     put(&world, &[&app], &Resilience::default());
@@ -47,14 +47,14 @@ async fn who_uploads_slowly_is_answered_and_who_stops_is_not_waited_for() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_hangs_is_left_out_however_little_time_its_callers_have() {
+async fn hanging_endpoint_is_ejected_despite_short_caller_deadline() {
     let world = World::new().await;
     let (hung, good) = (App::new(|_| Does::Hang).await, App::new(|_| Does::Answer(200)).await);
     let outlier = Outlier { consecutive_local: 2, eject_ms: 60_000, ..Outlier::default() };
     let outlier = Some(Box::new(outlier));
     let policy = Resilience { outlier, per_try_timeout_ms: Some(300), ..Resilience::default() };
     put(&world, &[&hung, &good], &policy);
-    // it takes some of their time, as a deadline of their own would
+    // The delay shortens the request's timeout, as a caller's own deadline would.
     steer(&world, "[service.orders]\nfault = { delay = { time = \"5ms\" } }");
     change(&world, |routes| routes.balance.by = Balancer::RoundRobin);
     let ends = Instant::now() + Duration::from_secs(20);
@@ -72,7 +72,7 @@ async fn who_hangs_is_left_out_however_little_time_its_callers_have() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_answer_ends_when_its_time_is_over_though_it_moves() {
+async fn active_response_ends_at_stream_timeout() {
     let world = World::new().await;
     let app = App::new(|_| Does::Drip).await;
     let policy = Resilience { stream_timeout_ms: Some(400), ..Resilience::default() };
@@ -87,7 +87,7 @@ async fn an_answer_ends_when_its_time_is_over_though_it_moves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_takes_connections_and_says_nothing_is_given_up_soon() {
+async fn silent_agent_hits_connect_timeout() {
     let world = World::new().await;
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = silent.local_addr().unwrap();

@@ -1,4 +1,4 @@
-//! Failures on purpose.
+//! Fault injection.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_share_of_calls_fails_and_is_counted() {
+async fn percentage_of_requests_is_aborted_and_counted() {
     let world = World::new().await;
     steer(
         &world,
@@ -29,7 +29,7 @@ async fn a_share_of_calls_fails_and_is_counted() {
         format!("mesh_faults_total{{src=\"web\",dst=\"orders\",fault=\"abort\"}} {failed}\n");
     let metrics = metrics(&world.n1);
     assert!(metrics.contains(&want), "{want}{metrics}");
-    // others are spared: this one gets its denial, every time
+    // Other callers are unaffected: this one gets its usual denial every time.
     let mut batch = Client::open(world.batch_to_orders).await;
     for _ in 0..50 {
         assert!(batch.get("/").await.unwrap().0.starts_with("HTTP/1.1 403"));
@@ -38,7 +38,7 @@ async fn a_share_of_calls_fails_and_is_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_waits_and_not_beyond_its_timeout() {
+async fn injected_delay_is_capped_by_the_timeout() {
     let world = World::new().await;
     let route = |time: &str| {
         format!(
@@ -58,7 +58,7 @@ async fn a_call_waits_and_not_beyond_its_timeout() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bodies_are_held_to_a_bandwidth_both_ways() {
+async fn bandwidth_limit_applies_to_both_bodies() {
     let world = World::new().await;
     steer(&world, "[service.orders]\nfault = { bandwidth = \"64KiB/s\" }");
     let sent = "x".repeat(32 << 10);
@@ -67,17 +67,17 @@ async fn bodies_are_held_to_a_bandwidth_both_ways() {
     let began = Instant::now();
     let (_, body) = Client::open(world.to_orders).await.ask(&request).await.unwrap();
     assert!(body.ends_with(&sent), "{} bytes came back", body.len());
-    // half a second there, and half a second back
+    // Half a second in each direction.
     assert!(began.elapsed() >= Duration::from_millis(950), "{:?}", began.elapsed());
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upload_that_is_slow_on_purpose_has_time_as_long_as_it_moves() {
+async fn throttled_upload_does_not_time_out_while_it_progresses() {
     let world = World::new().await;
     let fault = "fault = { bandwidth = \"256KiB/s\" }";
     steer(&world, &format!("[[service.orders.route]]\nto = [{{}}]\ntimeout = \"2s\"\n{fault}"));
-    // three seconds
+    // This takes three seconds at that rate.
     let sent = "x".repeat(768 << 10);
     let request = format!(
         "POST /204 HTTP/1.1\r\nHost: orders\r\nContent-Length: {}\r\n\r\n{sent}",
@@ -89,7 +89,7 @@ async fn an_upload_that_is_slow_on_purpose_has_time_as_long_as_it_moves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_share_of_calls_is_slow_both_ways_and_no_other() {
+async fn percentage_of_requests_is_throttled_both_ways() {
     let world = World::new().await;
     let fault = "fault = { bandwidth = { rate = \"1MiB/s\", percent = 10 } }";
     steer(&world, &format!("[service.orders]\n{fault}"));
@@ -101,14 +101,14 @@ async fn a_share_of_calls_is_slow_both_ways_and_no_other() {
     for _ in 0..100 {
         let began = Instant::now();
         assert!(client.ask(&request).await.unwrap().1.ends_with(&sent));
-        // 31 ms each way
+        // Throttling adds 31 ms in each direction.
         slow += u32::from(began.elapsed() >= Duration::from_millis(60));
     }
     let metrics = metrics(&world.n1);
     let of = "mesh_faults_total{src=\"web\",dst=\"orders\",fault=\"bandwidth\"} ";
     let counted = metrics.lines().find_map(|line| line.strip_prefix(of)?.parse::<u32>().ok());
     assert!(counted.is_some_and(|count| (9..=11).contains(&count)), "{counted:?}: {metrics}");
-    // a machine that has more to do adds some
+    // A busy machine makes some more requests slow.
     assert!((9..50).contains(&slow), "{slow} calls were slow");
     world.stop().await;
 }
@@ -135,7 +135,7 @@ async fn connections_are_refused_delayed_and_slowed() {
     stream.write_all(&[1; 16 << 10]).await.unwrap();
     let mut back = vec![0; 16 << 10];
     timeout(Duration::from_secs(10), stream.read_exact(&mut back)).await.unwrap().unwrap();
-    // they flow both ways at once
+    // Both directions flow concurrently.
     assert!(began.elapsed() >= Duration::from_millis(400), "{:?}", began.elapsed());
     world.stop().await;
 }

@@ -1,4 +1,4 @@
-//! Copies of calls.
+//! Traffic mirroring.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use crate::tests::paths::take_lines;
 const COPIED: &str = "[[service.orders.route]]\nto = [{}]\nrewrite = { path_prefix = \"/api\" }\n\
                       mirror = { service = \"local\" }";
 
-/// What became of copies to `local`, once `outcome` was counted `times`.
+/// Waits until `outcome` has been counted `times` for mirrored requests to `local`.
 async fn counted(world: &World, outcome: &str, times: u32) {
     let want =
         format!("mesh_mirrors_total{{src=\"web\",dst=\"local\",outcome=\"{outcome}\"}} {times}\n");
@@ -24,7 +24,7 @@ async fn counted(world: &World, outcome: &str, times: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copy_is_the_call_as_it_was_sent_and_is_marked() {
+async fn mirrored_request_matches_the_original_and_is_marked() {
     let world = World::new().await;
     let (called, app) = (Recorder::start().await, Recorder::start().await);
     replace(&world.n2, "orders", called.address);
@@ -46,7 +46,7 @@ async fn a_copy_is_the_call_as_it_was_sent_and_is_marked() {
     let marked = |seen: &crate::tests::recorder::Seen| seen.fields.contains_key("x-mesh-mirror");
     let called_with = called.take();
     assert!(called_with.len() == 2 && !called_with.iter().any(marked), "{called_with:?}");
-    // too long to be copied: the call itself goes on
+    // The body is too large to mirror, but the original request still succeeds.
     let sent = "x".repeat(100_000);
     let long = format!("POST /p HTTP/1.1\r\nHost: orders\r\nContent-Length: 100000\r\n\r\n{sent}");
     assert!(client.ask(&long).await.unwrap().0.starts_with("HTTP/1.1 200"));
@@ -57,7 +57,7 @@ async fn a_copy_is_the_call_as_it_was_sent_and_is_marked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_log_tells_a_copy_from_the_call() {
+async fn access_log_distinguishes_mirrored_requests() {
     let world = World::new().await;
     let app = Recorder::start().await;
     for name in ["far-called", "far-copied"] {
@@ -90,9 +90,9 @@ async fn the_log_tells_a_copy_from_the_call() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copy_that_nobody_answers_delays_nothing() {
+async fn unresponsive_mirror_does_not_delay_requests() {
     let world = World::new().await;
-    // it accepts, by the kernel, and never answers
+    // The kernel accepts connections on this listener, but nothing ever responds.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     replace(&world.n1, "local", silent.local_addr().unwrap());
     let mut client = Client::open(world.to_orders).await;
@@ -106,7 +106,7 @@ async fn a_copy_that_nobody_answers_delays_nothing() {
         took.sort();
         took[took.len() / 2]
     };
-    // in turns, for the machine is busy with other tests
+    // Alternate the measurements, because the machine is busy with other tests.
     let mut both = [Vec::new(), Vec::new()];
     for _ in 0..3 {
         for (at, route) in ["[[service.orders.route]]\nto = [{}]", COPIED].into_iter().enumerate() {
@@ -116,14 +116,14 @@ async fn a_copy_that_nobody_answers_delays_nothing() {
     }
     let [before, copied] = both.map(|medians| medians.into_iter().min().unwrap());
     println!("measured: {before:?} without copies, {copied:?} with");
-    // the copies wait for five seconds each, and what making one takes is less than a call
+    // Each mirrored request waits five seconds, and creating one costs less than a request.
     assert!(copied < before * 2 + Duration::from_millis(1), "{before:?}, then {copied:?}");
     counted(&world, "failed", 120).await;
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_caller_cannot_pass_for_a_copy() {
+async fn caller_cannot_spoof_the_mirror_header() {
     let world = World::new().await;
     let request = "GET / HTTP/1.1\r\nHost: orders\r\nX-Mesh-Mirror: 1\r\n\r\n";
     for port in [world.to_orders, world.to_local] {

@@ -1,20 +1,20 @@
-//! ClientHellos made by hand, good ones and others (RFC 8446 §4.1.2).
+//! Hand-built ClientHellos, valid and invalid (RFC 8446 §4.1.2).
 
-/// What a hello says.
+/// The contents of a ClientHello.
 #[derive(Clone, Debug)]
 pub(super) struct Hello {
-    /// The content of its `server_name`.
+    /// The `server_name` extension.
     pub(super) name: Option<Vec<u8>>,
-    /// Its `alpn`.
+    /// The `alpn` extension.
     pub(super) protocols: Vec<&'static [u8]>,
-    /// Its `supported_versions`.
+    /// The `supported_versions` extension.
     pub(super) versions: Vec<[u8; 2]>,
-    /// Whether it resumes a session that never was, with early data.
+    /// Whether it resumes a nonexistent session with early data.
     pub(super) early: bool,
 }
 
 impl Hello {
-    /// One that the agent would go on with.
+    /// Creates a ClientHello that the agent accepts.
     pub(super) fn good(name: &str) -> Self {
         Self {
             name: Some(name.as_bytes().to_vec()),
@@ -24,7 +24,7 @@ impl Hello {
         }
     }
 
-    /// Its handshake message.
+    /// Encodes the handshake message.
     pub(super) fn message(&self) -> Vec<u8> {
         let mut extensions = Vec::new();
         let mut add = |kind: u16, content: Vec<u8>| {
@@ -61,42 +61,42 @@ impl Hello {
         message(&body.concat())
     }
 
-    /// The same in one record, or as many as it takes.
+    /// Encodes the handshake message in as many records as it needs.
     pub(super) fn bytes(&self) -> Vec<u8> {
         self.message().chunks(16 << 10).flat_map(|part| record(22, part)).collect()
     }
 }
 
-/// A record of content `kind`.
+/// Builds a record with the content type `kind`.
 pub(super) fn record(kind: u8, content: &[u8]) -> Vec<u8> {
     [vec![kind, 3, 1], long(content)].concat()
 }
 
-/// A handshake message of kind `client_hello`.
+/// Builds a `client_hello` handshake message.
 fn message(body: &[u8]) -> Vec<u8> {
     let len = u32::try_from(body.len()).unwrap().to_be_bytes();
     [&[1], &len[1..], body].concat()
 }
 
-/// `content` after its length in two bytes.
+/// Prefixes `content` with a two-byte length.
 fn long(content: &[u8]) -> Vec<u8> {
     let len = u16::try_from(content.len()).unwrap().to_be_bytes();
     [&len, content].concat()
 }
 
-/// `content` after its length in one byte.
+/// Prefixes `content` with a one-byte length.
 fn short(content: &[u8]) -> Vec<u8> {
     [&[u8::try_from(content.len()).unwrap()], content].concat()
 }
 
-/// What browsers of the nineties sent: SSL 2.0's framing, offering SSL 3.0.
+/// Builds the hello of 1990s browsers: SSL 2.0 framing that offers SSL 3.0.
 pub(super) fn ssl2() -> Vec<u8> {
     let body = [&[1, 3, 0, 0, 9, 0, 0, 0, 16][..], &[0, 0, 4, 1, 0, 128, 0, 0, 10], &[6; 16]];
     let body = body.concat();
     [vec![0x80, u8::try_from(body.len()).unwrap()], body].concat()
 }
 
-/// A hello of SSL 3.0, which knows no extensions.
+/// Builds an SSL 3.0 hello, which has no extensions.
 pub(super) fn ssl3() -> Vec<u8> {
     let body = [vec![3, 0], vec![1; 32], vec![0], long(&[0, 4, 0, 5]), short(&[0])];
     let mut bytes = record(22, &message(&body.concat()));

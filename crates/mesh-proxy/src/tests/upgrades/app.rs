@@ -1,4 +1,4 @@
-//! An application that leaves HTTP, well and badly, by its path.
+//! An application that handles upgrades correctly or incorrectly, depending on the path.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -16,10 +16,10 @@ const SWITCHED: &str = "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r
                         Connection: Upgrade\r\nSec-WebSocket-Accept: s3pPLMBiTxaQ9k\r\n\
                         Content-Length: 5\r\n\r\n";
 
-/// The heads that applications saw, each with the number of its connection.
+/// The request heads that the applications saw, each with the number of its connection.
 type Seen = Arc<Mutex<Vec<(usize, String)>>>;
 
-/// The applications behind a world's services `orders` and `local`.
+/// The applications behind the services `orders` and `local`.
 pub(super) struct Apps {
     seen: Seen,
     _serving: JoinSet<()>,
@@ -39,7 +39,8 @@ impl Apps {
         (world, Self { seen, _serving: serving })
     }
 
-    /// What the application heard until its connection ended.
+    /// Waits for the application's report of how its connection ended and how many bytes it
+    /// received.
     pub(super) async fn heard(&self) -> String {
         for _ in 0..500 {
             let seen = self.take();
@@ -51,7 +52,7 @@ impl Apps {
         panic!("the application's connection did not end");
     }
 
-    /// What was seen since the last time.
+    /// Returns what was seen since the last call.
     pub(super) fn take(&self) -> Vec<(usize, String)> {
         std::mem::take(&mut *self.seen.lock().unwrap())
     }
@@ -100,7 +101,7 @@ async fn serve(mut stream: TcpStream, number: usize, seen: Seen) {
     }
 }
 
-/// Leaves HTTP in the way of `path`.
+/// Upgrades the connection and behaves as `path` specifies.
 async fn switch(mut stream: TcpStream, path: &str, number: usize, seen: &Seen) {
     let head = match path {
         "/101/h2c" => SWITCHED.replace("websocket", "h2c"),
@@ -108,7 +109,7 @@ async fn switch(mut stream: TcpStream, path: &str, number: usize, seen: &Seen) {
         "/101/none" => SWITCHED.replace("Upgrade: websocket\r\n", ""),
         "/101/close" => SWITCHED.replace("Connection: Upgrade", "Connection: close"),
         "/101/old" => SWITCHED.replace("HTTP/1.1", "HTTP/1.0"),
-        // its first bytes come at once, and look like an answer
+        // The first bytes are sent immediately, and look like a response.
         path if path.starts_with("/early") => SWITCHED.to_owned() + "HTTP/",
         "/slow" => {
             tokio::time::sleep(Duration::from_millis(300)).await;
@@ -134,7 +135,7 @@ async fn switch(mut stream: TcpStream, path: &str, number: usize, seen: &Seen) {
             stream.read_exact(&mut one).await.unwrap();
             stream.set_zero_linger().unwrap();
         }
-        // it leaves with some of what came unread, which its kernel answers by a reset
+        // Closing with unread input makes the kernel send a reset.
         "/refuses" => {
             let mut one = [0; 1];
             stream.read_exact(&mut one).await.unwrap();
@@ -150,7 +151,7 @@ async fn switch(mut stream: TcpStream, path: &str, number: usize, seen: &Seen) {
     }
 }
 
-/// Hears a connection out, and tells what it heard.
+/// Reads a connection to its end, and records how it ended and how many bytes arrived.
 async fn listen(stream: &mut TcpStream, number: usize, seen: &Seen) {
     let mut heard = Vec::new();
     let ended = stream.read_to_end(&mut heard).await.map_or("reset", |_| "ended");

@@ -1,4 +1,4 @@
-//! The bytes of connections that left HTTP: all of them, in order, each way, to the end.
+//! Upgraded connections deliver every byte, in order, in both directions.
 
 use std::time::{Duration, Instant};
 
@@ -24,7 +24,7 @@ impl Draws {
         mixed ^ (mixed >> 31)
     }
 
-    /// Sizes of which many are small and some large.
+    /// Returns a size that is usually small and sometimes large.
     fn size(&mut self) -> usize {
         let most = [1, 40, 1_500, 16 << 10, 70_000][self.below(5)];
         1 + self.below(most)
@@ -37,7 +37,7 @@ impl Draws {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_half_close_is_carried_each_way() {
+async fn half_close_is_relayed_in_each_direction() {
     let (world, apps) = Apps::behind_a_world().await;
     for port in ways(&world) {
         let mut caller = Caller::switched(port, "/echo").await;
@@ -55,21 +55,21 @@ async fn a_half_close_is_carried_each_way() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn they_are_held_to_a_bandwidth() {
+async fn bandwidth_limit_applies_to_upgraded_connections() {
     let (world, _apps) = Apps::behind_a_world().await;
     for (name, port) in ["orders", "local"].into_iter().zip(ways(&world)) {
         steer(&world, &format!("[service.{name}]\nfault = {{ bandwidth = \"32KiB/s\" }}"));
         let mut caller = Caller::switched(port, "/echo").await;
         let began = Instant::now();
         caller.echoes(&"x".repeat(16 << 10)).await;
-        // half a second, both ways at once
+        // This takes half a second, in both directions concurrently.
         assert!(began.elapsed() >= Duration::from_millis(400), "{name}: {:?}", began.elapsed());
     }
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reset_is_carried_as_one_each_way() {
+async fn reset_is_relayed_in_each_direction() {
     let (world, apps) = Apps::behind_a_world().await;
     for port in ways(&world) {
         let mut caller = Caller::switched(port, "/resets").await;
@@ -89,7 +89,7 @@ async fn a_reset_is_carried_as_one_each_way() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_said_before_a_reset_arrives() {
+async fn data_before_a_reset_is_delivered() {
     let (world, _apps) = Apps::behind_a_world().await;
     for port in ways(&world) {
         let mut caller = Caller::switched(port, "/refuses").await;
@@ -103,7 +103,7 @@ async fn what_was_said_before_a_reset_arrives() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_thousand_messages_come_back_as_they_went() {
+async fn thousand_messages_are_echoed_intact() {
     let (world, _apps) = Apps::behind_a_world().await;
     for port in ways(&world) {
         let mut draws = Draws(7);
@@ -122,11 +122,11 @@ async fn a_thousand_messages_come_back_as_they_went() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_byte_is_lost_and_none_comes_from_another_however_they_are_cut() {
+async fn concurrent_streams_stay_intact_under_any_chunking() {
     let (world, _apps) = Apps::behind_a_world().await;
     let mut callers = JoinSet::new();
     for seed in 0..12 {
-        // most share one link
+        // Most of the connections share one link.
         let port = ways(&world)[usize::from(seed % 3 == 2)];
         callers.spawn(async move {
             let caller = Caller::switched(port, "/echo").await;
@@ -179,9 +179,9 @@ async fn pause(draws: &mut Draws) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_reads_nothing_holds_up_only_itself() {
+async fn stalled_reader_only_blocks_itself() {
     let (world, _apps) = Apps::behind_a_world().await;
-    // the application sends without end, and nobody takes it
+    // The application sends endlessly, and these callers never read.
     let mut stalled = Vec::new();
     for port in ways(&world).into_iter().cycle().take(20) {
         stalled.push(Caller::switched(port, "/flood").await);

@@ -1,4 +1,4 @@
-//! Connections that left HTTP and last: what ends them, and what must not.
+//! Long-lived upgraded connections: what ends them, and what must not.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use super::app::Apps;
 use super::{Caller, ask, ways, within};
 use crate::tests::world::{Agent, World, access, service};
 
-/// How many calls or connections `agent` counts on the line that has all of these.
+/// Sums the metrics in `registry` whose lines contain all of `parts`.
 fn counted(registry: &Registry, parts: &[&str]) -> i64 {
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, registry).unwrap();
@@ -31,7 +31,7 @@ async fn becomes(registry: &Registry, parts: &[&str], want: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_timeout_of_a_request_ends_with_the_answer() {
+async fn request_timeout_stops_at_the_101_response() {
     let (world, _apps) = Apps::behind_a_world().await;
     let mut next = (*world.n1.live.load()).clone();
     for name in ["orders", "local"] {
@@ -50,7 +50,7 @@ async fn the_timeout_of_a_request_ends_with_the_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_denied_now_is_reset_and_nothing_else() {
+async fn only_newly_denied_connections_are_reset() {
     let (world, _apps) = Apps::behind_a_world().await;
     let [over_link, here] = ways(&world);
     let (mut first, mut second) =
@@ -66,7 +66,7 @@ async fn what_is_denied_now_is_reset_and_nothing_else() {
     world.stop().await;
 }
 
-/// Denies what asks for a WebSocket, at `agent`.
+/// Adds a rule on `agent` that denies WebSocket upgrades.
 fn deny_websockets(agent: &Agent, name: &str) {
     let mut next = (*agent.live.load()).clone();
     next.revision.index += 1;
@@ -80,7 +80,7 @@ fn deny_websockets(agent: &Agent, name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rule_on_what_is_asked_for_refuses_it_and_closes_what_is_open() {
+async fn upgrade_deny_rule_rejects_new_and_closes_open_websockets() {
     let (world, _apps) = Apps::behind_a_world().await;
     let agents = [(&world.n2, "orders"), (&world.n1, "local")];
     for (port, (agent, name)) in ways(&world).into_iter().zip(agents) {
@@ -99,7 +99,7 @@ async fn a_rule_on_what_is_asked_for_refuses_it_and_closes_what_is_open() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_that_denies_nothing_leaves_it_alone() {
+async fn unrelated_policy_change_keeps_connection_open() {
     let (world, _apps) = Apps::behind_a_world().await;
     let mut callers = Vec::new();
     for port in ways(&world) {
@@ -127,7 +127,7 @@ fn revoke(world: &World, agent: &Agent) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_revoked_caller_opened_is_reset() {
+async fn revoked_callers_connections_are_reset() {
     let (world, _apps) = Apps::behind_a_world().await;
     let [over_link, here] = ways(&world);
     let (mut first, mut second) =
@@ -141,7 +141,7 @@ async fn what_a_revoked_caller_opened_is_reset() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_drain_leaves_it_its_time() {
+async fn drain_keeps_upgraded_connection_until_timeout() {
     for callee in [true, false] {
         let (world, _apps) = Apps::behind_a_world().await;
         let mut caller = Caller::switched(world.to_orders, "/echo").await;
@@ -150,7 +150,7 @@ async fn a_drain_leaves_it_its_time() {
         let began = Instant::now();
         draining.shutdown.cancel();
         let stopping = tokio::spawn(draining.handle.stopped());
-        // its time is 2 s
+        // The drain timeout is 2 s.
         while began.elapsed() < Duration::from_millis(1_200) {
             caller.echoes("as long as it may").await;
             sleep(Duration::from_millis(50)).await;
@@ -166,7 +166,7 @@ async fn a_drain_leaves_it_its_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_drain_is_over_once_it_ended() {
+async fn drain_ends_when_the_last_connection_closes() {
     let (world, _apps) = Apps::behind_a_world().await;
     let caller = Caller::switched(world.to_orders, "/echo").await;
     let began = Instant::now();
@@ -181,7 +181,7 @@ async fn a_drain_is_over_once_it_ended() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_leaves_before_the_answer_takes_the_call_along() {
+async fn disconnect_before_response_cancels_the_request() {
     let (world, apps) = Apps::behind_a_world().await;
     for port in ways(&world) {
         let mut caller = Caller::open(port).await;
@@ -194,7 +194,7 @@ async fn who_leaves_before_the_answer_takes_the_call_along() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_is_counted_when_answered_while_open_and_at_its_end() {
+async fn upgrade_is_counted_at_response_while_open_and_at_close() {
     let (world, _apps) = Apps::behind_a_world().await;
     let places = [
         (world.to_orders, "dst=\"orders\"", &world.n2.registry),

@@ -1,4 +1,4 @@
-//! [`Group`]: the endpoints of a service, or of a subset, made ready to choose among.
+//! The endpoints of a service or subset, preprocessed for load balancing.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
@@ -14,23 +14,26 @@ use mesh_traffic::balance::{choice, hash, locality, maglev, ring, split_mix, uni
 use super::Choice;
 use super::load::Load;
 
-/// Made once for each change of the endpoints, and called by numbers from then on.
+/// The endpoints of a service or subset. A group is built once per endpoint change, and refers to
+/// its members by index.
 #[derive(Debug)]
 pub(super) struct Group {
     of: Arc<ServiceEndpoints>,
-    /// All in the subset, whatever their state: keys go by who there is, not by how they fare.
+    /// Every endpoint in the subset, whatever its state, because hash keys are assigned by
+    /// membership and not by health.
     members: Vec<Member>,
-    /// The healthy ones, and the suspect ones; in each those of the own zone first.
+    /// The healthy members and the suspect members. In each tier, those in the local zone come
+    /// first.
     tiers: [Vec<u32>; 2],
-    /// Both together, if there are any of the second.
+    /// Both tiers together. Empty if there are no suspect members.
     usable: Vec<u32>,
-    /// Those of the own zone that should be usable.
+    /// The number of members in the local zone that are expected to be usable.
     near: usize,
-    /// Whether all have the same weight.
+    /// Whether all members have the same weight.
     even: bool,
-    /// See [`Choice::is_outside`].
+    /// Whether the members are addresses of an external service.
     is_outside: bool,
-    /// When the last one came, if not all came at once.
+    /// When the newest member became usable, unless all did so at the same time.
     youngest_ns: Option<u64>,
     used_ns: AtomicU64,
     turns: AtomicU64,
@@ -40,7 +43,7 @@ pub(super) struct Group {
 
 #[derive(Debug)]
 struct Member {
-    /// Its place in the resource.
+    /// The member's index in the `ServiceEndpoints` resource.
     place: usize,
     weight: u32,
     near: bool,
@@ -48,19 +51,20 @@ struct Member {
     load: Arc<Load>,
 }
 
-/// What a choice goes by, besides the group.
+/// The per-request inputs of a pick.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Asked<'a> {
     pub(super) balance: &'a Balance,
     pub(super) key: Option<u64>,
-    /// Any number, by chance.
+    /// A random number.
     pub(super) draw: u64,
-    /// From 0 to below 1, by turns: spread evenly over calls.
+    /// A value in `[0, 1)` from a sequence that is evenly spread over requests.
     pub(super) point: f64,
     pub(super) now_ns: u64,
-    /// So few are trusted that zones do not count.
+    /// Whether panic mode applies, in which case zones are ignored.
     pub(super) panics: bool,
-    /// How many of the own zone were fit before those went that this call has tried; `None` if none has.
+    /// The number of eligible members in the local zone before excluding those that this request
+    /// has tried. `None` on the first attempt.
     pub(super) near: Option<usize>,
 }
 
@@ -99,7 +103,8 @@ impl Group {
             even: members.windows(2).all(|two| two[0].weight == two[1].weight),
             youngest_ns,
             used_ns: AtomicU64::new(now_ns),
-            // or the first endpoint would have the first call of every worker and host
+            // Otherwise every worker on every host would send its first request to the first
+            // endpoint.
             turns: AtomicU64::new(split_mix(now_ns)),
             members,
             tiers,
@@ -109,12 +114,12 @@ impl Group {
         }
     }
 
-    /// Whether it was made of `endpoints`.
+    /// Returns whether the group was built from `endpoints`.
     pub(super) fn is_of(&self, endpoints: &Arc<ServiceEndpoints>) -> bool {
         Arc::ptr_eq(&self.of, endpoints)
     }
 
-    /// Whether it was made of later ones than `endpoints`.
+    /// Returns whether the group was built from a newer revision than `endpoints`.
     pub(super) fn is_newer(&self, endpoints: &ServiceEndpoints) -> bool {
         self.of.revision > endpoints.revision
     }
@@ -127,7 +132,8 @@ impl Group {
         self.used_ns.load(Ordering::Relaxed)
     }
 
-    /// Has the tables that `last` had, which are the same if the same endpoints are there.
+    /// Acquires the kinds of hash table that `last` had. They are reused if the membership is
+    /// unchanged.
     pub(super) fn take_over(&self, last: &Self, tables: &Tables) {
         if last.ring.get().is_some() {
             self.ring(tables);
@@ -137,8 +143,8 @@ impl Group {
         }
     }
 
-    /// Numbers of those that may be used: better ones first, unless these are so few that they would be
-    /// overloaded.
+    /// Returns the indexes of the usable members in priority tiers. The tiers are merged if the
+    /// healthy members are so few that they would be overloaded.
     pub(super) fn tiers(&self, panic_percent: u32) -> [&[u32]; 2] {
         let [healthy, suspect] = &self.tiers;
         match locality::panics(healthy.len(), healthy.len() + suspect.len(), panic_percent) {
@@ -147,7 +153,7 @@ impl Group {
         }
     }
 
-    /// The place in the resource of number `at`.
+    /// Returns the index in the `ServiceEndpoints` resource of member `at`.
     pub(super) fn place(&self, at: u32) -> usize {
         self.members.get(at as usize).map_or(usize::MAX, |member| member.place)
     }
@@ -156,7 +162,7 @@ impl Group {
         self.members.get(at as usize).map(|member| &*member.load)
     }
 
-    /// One of `pool`, which holds those of the own zone first.
+    /// Chooses a member of `pool`, in which members of the local zone must come first.
     pub(super) fn choose(&self, pool: &[u32], asked: &Asked<'_>, tables: &Tables) -> Option<u32> {
         let pool = self.in_zone(pool, asked);
         let window_ns = self.window_ns(asked.balance, asked.now_ns);
@@ -197,32 +203,32 @@ impl Group {
         index.and_then(|index| pool.get(index)).copied()
     }
 
-    /// The part of its share that one gets now which may be used since `since_ns`.
+    /// Returns the slow-start factor of a member that has been usable since `since_ns`.
     pub(super) fn part(&self, since_ns: u64, balance: &Balance, now_ns: u64) -> f64 {
         ramp(now_ns.saturating_sub(since_ns), self.window_ns(balance, now_ns))
     }
 
-    /// How long a slow start takes; 0 if none is under way: all came at once, or the last one has all
-    /// of its share.
+    /// Returns the slow-start window, or 0 if no slow start is in progress because all members
+    /// appeared together or the newest has reached its full weight.
     fn window_ns(&self, balance: &Balance, now_ns: u64) -> u64 {
         let window_ns = balance.slow_start_ms.map_or(0, |ms| ms.saturating_mul(1_000_000));
         let ramps = self.youngest_ns.is_some_and(|it| now_ns < it.saturating_add(window_ns));
         if ramps { window_ns } else { 0 }
     }
 
-    /// The part of `pool` in the own zone, or the one beyond.
+    /// Returns either the members of `pool` in the local zone or those in other zones.
     fn in_zone<'p>(&self, pool: &'p [u32], asked: &Asked<'_>) -> &'p [u32] {
         let Some(locality) = asked.balance.locality.filter(|_| !asked.panics) else { return pool };
         let is_near = |at: &u32| self.members.get(*at as usize).is_some_and(|member| member.near);
         let (near, far) = pool.split_at(pool.partition_point(is_near));
         let fit = asked.near.unwrap_or(near.len());
         let staying = locality::staying(fit, self.near, locality.spill_percent);
-        // the calls of one key stay, or leave, together
+        // Requests with the same key either all stay in the zone or all leave it.
         let stays = unit(split_mix(asked.key.unwrap_or(asked.draw))) < staying;
         if far.is_empty() || (stays && !near.is_empty()) { near } else { far }
     }
 
-    /// How many of `pool` are in the own zone.
+    /// Returns the number of members of `pool` in the local zone.
     pub(super) fn near_of(&self, pool: &[u32]) -> usize {
         let is_near = |at: &&u32| self.members.get(**at as usize).is_some_and(|member| member.near);
         pool.iter().filter(is_near).count()
@@ -238,8 +244,8 @@ impl Group {
         }
     }
 
-    /// The first of `pool` that the key prefers. In a slow start only a part of the keys, which
-    /// grows, goes to one that is new.
+    /// Returns the member of `pool` that the hash key prefers. During slow start, a new member only
+    /// receives a growing fraction of its keys.
     fn by_key(
         &self, table: &Table, pool: &[u32], asked: &Asked<'_>, share: impl Fn(&Member) -> f64,
     ) -> Option<u32> {
@@ -249,7 +255,7 @@ impl Group {
             pool.contains(&(at as u32)) && self.members.get(at).is_some_and(drawn)
         };
         let picked = table.pick(key, ready).and_then(|at| u32::try_from(at).ok());
-        // one that is too light for a slot
+        // Fall back to a member whose weight is too small to get a slot.
         picked.or_else(|| pool.first().copied())
     }
 
@@ -263,7 +269,8 @@ impl Group {
 
     fn placed(&self) -> Vec<Placed> {
         let name = |e: &Endpoint| {
-            // an address outside is the same for all hosts, each of which is the node of its own
+            // An external address must hash the same on all hosts, but each host lists itself as
+            // its node.
             let node = if self.is_outside { "" } else { e.node.as_str() };
             hash([node.as_bytes(), e.instance.as_str().as_bytes()])
         };
@@ -280,13 +287,13 @@ fn most(len: usize, of: impl Fn(usize) -> f64) -> f64 {
     (0..len).map(of).fold(f64::MIN_POSITIVE, f64::max)
 }
 
-/// The tables in use on this host, shared by its workers: each is made once, and gone with the last
-/// group that has it.
+/// The ring hash and Maglev tables in use on this host, shared by all workers. Each is built once
+/// and freed with the last group that uses it.
 #[derive(Debug, Default)]
 pub(crate) struct Tables(Mutex<HashMap<u64, Weak<Table>>>);
 
 impl Tables {
-    /// The table that `make` makes of `members`; `kind` tells makers apart.
+    /// Returns the table that `make` builds from `members`. `kind` distinguishes the table types.
     fn get(&self, kind: u64, make: fn(&[Placed]) -> Table, members: &[Placed]) -> Arc<Table> {
         let step = |id, one: &Placed| split_mix(split_mix(id ^ one.hash) ^ u64::from(one.weight));
         let id = members.iter().fold(kind, step);
@@ -295,14 +302,14 @@ impl Tables {
             return table;
         }
         known.retain(|_, table| table.strong_count() > 0);
-        // within the lock, so that other workers wait for it and do not make it too
+        // Build under the lock, so that other workers wait instead of building the same table.
         let table = Arc::new(make(members));
         known.insert(id, Arc::downgrade(&table));
         table
     }
 
     #[cfg(test)]
-    pub(super) fn held(&self) -> usize {
+    pub(super) fn live_count(&self) -> usize {
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         known.values().filter(|table| table.strong_count() > 0).count()
     }

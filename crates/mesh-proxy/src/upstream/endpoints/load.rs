@@ -1,4 +1,4 @@
-//! [`Load`]: what is known of one endpoint.
+//! Load and latency tracking for a single endpoint.
 
 use std::sync::atomic::{AtomicU8, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,37 +13,37 @@ use prometheus_client::metrics::counter::Counter;
 use crate::http::grpc;
 use crate::upstream::resilience::{Place, Rest};
 
-/// How long an endpoint that took no call counts as refusing. Short: one that restarted may not be
-/// asked for a while, and must be there for the calls of the next one that does.
+/// How long an endpoint that refused a request is avoided. It is short because a restarted endpoint
+/// may get no traffic for a while, and must be available when the next one restarts.
 const REFUSING: Duration = Duration::from_secs(1);
 
-/// Not seen yet; may not be used; may be used.
+/// The states of an endpoint: not seen yet, unusable and usable.
 const NEW: u8 = 0;
 const OUT: u8 = 1;
 const IN: u8 = 2;
 
-/// Instead of a time: no answer began.
+/// A sentinel timestamp meaning that no response has started.
 const UNANSWERED: u64 = u64::MAX;
 
-/// The load of one endpoint, and what its answers said.
+/// The load of one endpoint and what its responses have revealed.
 #[derive(Debug)]
 pub(super) struct Load {
     outstanding: AtomicU32,
     ewma: Mutex<Ewma>,
-    /// Until when it asked to be left alone.
+    /// The end of the backoff that the endpoint requested.
     later_ns: AtomicU64,
-    /// Until when it counts as refusing calls.
+    /// The time until which the endpoint counts as refusing requests.
     refusing_ns: AtomicU64,
-    /// Since when it may be used.
+    /// When the endpoint became usable.
     since_ns: AtomicU64,
-    /// [`NEW`], [`OUT`] or [`IN`].
+    /// `STATE_NEW`, `STATE_UNUSABLE` or `STATE_USABLE`.
     state: AtomicU8,
-    /// Answers that broke off after they began, of all endpoints of the service.
+    /// Counts responses that were aborted after they started, across all endpoints of the service.
     broken: Counter,
 }
 
 impl Load {
-    /// Of an endpoint that was not seen yet.
+    /// Creates the state for an endpoint that has not been seen yet.
     pub(super) fn new(now_ns: u64, broken: Counter) -> Self {
         Self {
             outstanding: AtomicU32::new(0),
@@ -56,84 +56,86 @@ impl Load {
         }
     }
 
-    /// Takes note of whether it may be used; since when it may.
+    /// Records whether the endpoint is usable, and returns when it became usable.
     pub(super) fn seen(&self, usable: bool, now_ns: u64) -> u64 {
         let before = self.state.swap(if usable { IN } else { OUT }, Ordering::Relaxed);
         if usable && before != IN {
             self.since_ns.store(now_ns, Ordering::Relaxed);
         }
         if usable && before == OUT {
-            // it passes its checks again: how it fared before says nothing of it now
+            // The endpoint passes its health checks again, so its earlier latency is no longer
+            // relevant.
             *self.ewma.lock().unwrap_or_else(PoisonError::into_inner) = Ewma::new(now_ns);
         }
         self.since_ns()
     }
 
-    /// Since when it may be used.
+    /// Returns when the endpoint became usable.
     pub(super) fn since_ns(&self) -> u64 {
         self.since_ns.load(Ordering::Relaxed)
     }
 
-    /// Calls in flight.
+    /// Returns the number of requests in flight.
     pub(super) fn outstanding(&self) -> f64 {
         f64::from(self.outstanding.load(Ordering::Relaxed))
     }
 
-    /// Calls in flight, and the latency as it counts now, in nanoseconds.
+    /// Returns the number of requests in flight and the current latency estimate in nanoseconds.
     pub(super) fn figures(&self, now_ns: u64) -> (u32, f64) {
         let ewma = *self.ewma.lock().unwrap_or_else(PoisonError::into_inner);
         (self.outstanding.load(Ordering::Relaxed), ewma.decayed(now_ns))
     }
 
-    /// What one more call costs if the endpoint is due `share` of a whole one.
+    /// Returns the cost of one more request for an endpoint with relative weight `share`.
     pub(super) fn cost(&self, share: f64, now_ns: u64) -> Cost {
         let ewma = *self.ewma.lock().unwrap_or_else(PoisonError::into_inner);
         ewma.cost(self.outstanding() / share, now_ns)
     }
 
-    /// Whether nobody saw the last call to it, a moment ago.
+    /// Returns whether the most recent request failed to reach the endpoint a moment ago.
     pub(super) fn is_refusing(&self, now_ns: u64) -> bool {
         now_ns < self.refusing_ns.load(Ordering::Relaxed)
     }
 
-    /// Whether it asked to be left alone.
+    /// Returns whether the endpoint has asked callers to back off.
     pub(super) fn is_later(&self, now_ns: u64) -> bool {
         self.later(now_ns).is_some()
     }
 
-    /// For how many more nanoseconds it asked to be left alone.
+    /// Returns the remaining nanoseconds of the backoff that the endpoint requested.
     pub(super) fn later(&self, now_ns: u64) -> Option<u64> {
         let left = self.later_ns.load(Ordering::Relaxed).saturating_sub(now_ns);
         (left > 0).then_some(left)
     }
 }
 
-/// Where the time of one try went.
+/// The timing breakdown of one attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Times {
-    /// A link was made, or waited for.
+    /// Time spent opening or waiting for a link.
     pub(crate) connect: Duration,
-    /// From then on, until its answer began ...
+    /// Time from the link being ready to the start of the response.
     pub(crate) took: Duration,
-    /// ... and how much of that was the application's.
+    /// The part of `took` that was spent in the application.
     pub(crate) app: Duration,
 }
 
-/// A call in flight on an endpoint until dropped; what came of it is told with [`InFlight::done`].
+/// Counts a request as in flight on an endpoint until dropped. Report the outcome with `done`.
 #[derive(Debug)]
 pub(crate) struct InFlight {
     load: Arc<Load>,
     origin: Instant,
-    /// Of `origin`, when it was begun with ...
+    /// When the attempt was created, relative to `origin`.
     made_ns: u64,
-    /// ... and when the endpoint could be asked, and had answered, or [`UNANSWERED`].
+    /// When the request could be sent and when the response started (or `UNANSWERED`), relative to
+    /// `origin`.
     began_ns: AtomicU64,
     answered_ns: AtomicU64,
-    /// What the endpoint's agent says that its application took, in microseconds.
+    /// The application's processing time in microseconds, as reported by the endpoint's agent.
     app_us: u64,
-    /// Its place among the calls that policy counts.
+    /// The request's concurrency permit.
     place: Option<Place>,
-    /// What is left of its answer, where policy looks at how endpoints fare.
+    /// Observes the rest of the response, if policy tracks endpoint health.
     rest: Option<Rest>,
 }
 
@@ -152,18 +154,18 @@ impl InFlight {
         }
     }
 
-    /// Keeps `place` until the call ends.
+    /// Holds the permit `place` until the request ends.
     pub(crate) fn hold(&mut self, place: Place) {
         self.place = Some(place);
     }
 
-    /// Watches `rest` of the answer.
+    /// Sets the observer for the rest of the response.
     pub(crate) fn watch(&mut self, rest: Option<Rest>) {
         self.rest = rest;
     }
 
-    /// A part of the answer passes. A call of gRPC whose status was still to come is judged by the
-    /// first, and what its trailers say may count against the endpoint.
+    /// Observes a part of the response. A gRPC call whose status was still pending is classified by
+    /// the first part, and the status in its trailers may count against the endpoint.
     pub(crate) fn see(&mut self, part: &Part) {
         let ended = match part {
             Part::Data(_) => None,
@@ -181,14 +183,14 @@ impl InFlight {
         }
     }
 
-    /// The answer was ended by policy, for which no endpoint is to blame or to praise.
+    /// Records that policy ended the response, which counts neither for nor against the endpoint.
     pub(crate) fn cut_short(&mut self) {
         if let Some(rest) = self.rest.take() {
             rest.forget();
         }
     }
 
-    /// The answer broke off after it began: as bad as none.
+    /// Records that the response was aborted after it started, which is as bad as no response.
     pub(crate) fn broke_off(&mut self) {
         self.load.broken.inc();
         self.observe(FAILURE_NS);
@@ -200,13 +202,13 @@ impl InFlight {
         }
     }
 
-    /// The call begins now: making a link is no property of the endpoint, and counted as its
-    /// latency it would keep calls off an endpoint for having been cold.
+    /// Starts the latency measurement. The time to open a link is not the endpoint's fault, and
+    /// counting it would steer requests away from an endpoint merely because it was cold.
     pub(crate) fn link_ready(&self) {
         self.began_ns.store(nanos(self.origin), Ordering::Relaxed);
     }
 
-    /// The call's answer began, well or not.
+    /// Records that the response has started, and whether it is a success.
     pub(crate) fn done(&self, ok: bool) {
         let now = nanos(self.origin);
         self.answered_ns.store(now, Ordering::Relaxed);
@@ -215,24 +217,25 @@ impl InFlight {
         self.load.refusing_ns.store(0, Ordering::Relaxed);
     }
 
-    /// Nobody saw the call: its endpoint refused it, or is out of reach.
+    /// Records that the request never reached the application, because the endpoint refused it or
+    /// is unreachable.
     pub(crate) fn unseen(&self) {
         self.done(false);
         let until = (self.origin.elapsed() + REFUSING).as_nanos();
         self.load.refusing_ns.store(u64::try_from(until).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// The call's answer began, and says nothing of the endpoint: the mesh itself refused the caller.
+    /// Records that the mesh itself rejected the caller, which says nothing about the endpoint.
     pub(crate) fn refused(&self) {
         self.answered_ns.store(nanos(self.origin), Ordering::Relaxed);
     }
 
-    /// The endpoint's agent says that its application took so long.
+    /// Records the application's processing time, as reported by the endpoint's agent.
     pub(crate) fn app_took(&mut self, app_us: u64) {
         self.app_us = app_us;
     }
 
-    /// Where its time went until its answer began.
+    /// Returns the timings up to the start of the response.
     pub(crate) fn times(&self) -> Times {
         let began = self.began_ns.load(Ordering::Relaxed);
         let answered = self.answered_ns.load(Ordering::Relaxed);
@@ -262,7 +265,8 @@ impl Drop for InFlight {
     fn drop(&mut self) {
         self.load.outstanding.fetch_sub(1, Ordering::Relaxed);
         if *self.answered_ns.get_mut() == UNANSWERED {
-            // whoever gave up waited at least so long, or an endpoint that hangs would look fast for ever
+            // Count the abandoned wait as a lower bound on latency. Otherwise an endpoint that
+            // hangs would look fast forever.
             let now = nanos(self.origin);
             let waited = now.saturating_sub(*self.began_ns.get_mut()).min(FAILURE_NS);
             let mut ewma = self.load.ewma.lock().unwrap_or_else(PoisonError::into_inner);

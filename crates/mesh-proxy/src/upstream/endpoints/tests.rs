@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// `a` to `z` on one node, each in a subset of its own name.
+/// Creates an endpoint on node `n1`, in a subset named after the instance.
 fn endpoint(instance: &str, state: EndpointState) -> Endpoint {
     Endpoint {
         instance: instance.parse().unwrap(),
@@ -43,7 +43,7 @@ fn among<'a>(endpoints: &'a Arc<ServiceEndpoints>, balance: &'a Balance) -> Choi
     Choice { endpoints, subset: None, balance, key: None, is_outside: false }
 }
 
-/// How many of 10,000 picks each instance gets.
+/// Counts how many of 10,000 picks each instance gets.
 fn picks(
     endpoints: &Endpoints, choice: &Choice<'_>, ejected: Option<Ejected<'_>>,
 ) -> BTreeMap<String, u32> {
@@ -87,7 +87,7 @@ fn only_usable_endpoints_are_picked_and_suspects_last() {
 }
 
 #[test]
-fn a_few_healthy_ones_do_not_bear_what_many_suspects_had() {
+fn few_healthy_endpoints_share_load_with_suspects() {
     let endpoints = endpoints();
     let mut some = healthy(&["a"]);
     some.extend(["b", "c", "d"].map(|name| endpoint(name, EndpointState::Suspect)));
@@ -113,7 +113,7 @@ fn a_failing_endpoint_is_avoided() {
 }
 
 #[test]
-fn least_request_goes_where_less_is_in_flight() {
+fn least_request_prefers_fewer_requests_in_flight() {
     let (endpoints, balance) = (endpoints(), by(Balancer::LeastRequest));
     let all = of(healthy(&["a", "b"]));
     let begin = |at: usize| endpoints.begin(&all.service, &all.endpoints[at]);
@@ -149,7 +149,7 @@ fn weights_hold_within_one_percent_over_10_000_calls() {
 }
 
 #[test]
-fn who_is_ejected_is_avoided_until_too_few_are_left() {
+fn ejected_endpoints_are_avoided_until_panic_threshold() {
     let all = of(healthy(&["a", "b", "c", "d"]));
     let balance = by(Balancer::RoundRobin);
     let out = |these: &'static str| move |e: &Endpoint| these.contains(e.instance.as_str());
@@ -168,7 +168,7 @@ fn who_is_ejected_is_avoided_until_too_few_are_left() {
 }
 
 #[test]
-fn an_address_outside_is_avoided_as_long_as_there_is_another() {
+fn ejected_external_address_is_avoided_while_another_remains() {
     let all = of(healthy(&["a", "b", "c", "d"]));
     let balance = by(Balancer::RoundRobin);
     let choice = Choice { is_outside: true, ..among(&all, &balance) };
@@ -180,7 +180,7 @@ fn an_address_outside_is_avoided_as_long_as_there_is_another() {
 }
 
 #[test]
-fn a_key_leads_all_hosts_to_the_same_address_outside() {
+fn key_maps_to_same_external_address_on_all_hosts() {
     for balancer in [Balancer::RingHash(HashKey::Caller), Balancer::Maglev(HashKey::Caller)] {
         let balance = by(balancer);
         let from = |node: &str, is_outside| {
@@ -199,7 +199,7 @@ fn a_key_leads_all_hosts_to_the_same_address_outside() {
 }
 
 #[test]
-fn who_asks_to_be_left_alone_is() {
+fn endpoint_requested_backoff_is_honored_and_capped() {
     let endpoints = endpoints();
     let all = of(healthy(&["a", "b"]));
     let balance = by(Balancer::RoundRobin);
@@ -214,10 +214,10 @@ fn who_asks_to_be_left_alone_is() {
 }
 
 #[test]
-fn near_endpoints_come_first_and_calls_leave_in_proportion() {
+fn local_zone_is_preferred_and_spills_proportionally() {
     let balance =
         Balance { locality: Some(Locality { spill_percent: 70 }), ..by(Balancer::RoundRobin) };
-    // four near ones of which so many are healthy, and two far ones
+    // There are four local endpoints, of which `usable` are healthy, and two remote ones.
     let near_of_all = |usable: usize, balance: &Balance| {
         let mut some = healthy(&["far-1", "far-2", "near-1", "near-2", "near-3", "near-4"]);
         for (at, endpoint) in some.iter_mut().enumerate() {
@@ -239,7 +239,7 @@ fn near_endpoints_come_first_and_calls_leave_in_proportion() {
 }
 
 #[test]
-fn another_try_stays_in_the_zone_where_that_has_enough() {
+fn retry_stays_in_zone_with_enough_endpoints() {
     let balance =
         Balance { locality: Some(Locality { spill_percent: 70 }), ..by(Balancer::RoundRobin) };
     let in_zone = |instance, zone: &str| {
@@ -257,7 +257,7 @@ fn another_try_stays_in_the_zone_where_that_has_enough() {
 }
 
 #[test]
-fn another_host_is_tried_before_another_instance_of_the_same() {
+fn retry_prefers_another_host() {
     let mut all = healthy(&["a", "b", "c"]);
     all[2].node = "n2".parse().unwrap();
     let all = of(all);
@@ -274,9 +274,9 @@ fn another_host_is_tried_before_another_instance_of_the_same() {
     }
 }
 
-/// Of the keys that belong to a new endpoint only a part goes there at first.
+/// At first, a new endpoint only receives a fraction of the keys that hash to it.
 #[test]
-fn a_new_endpoint_is_given_its_keys_little_by_little() {
+fn slow_start_ramps_up_hash_keys() {
     const SECOND: u64 = 1_000_000_000;
     let key = HashKey::Caller;
     for by in [Balancer::RingHash(key.clone()), Balancer::Maglev(key)] {
@@ -307,7 +307,7 @@ fn a_new_endpoint_is_given_its_keys_little_by_little() {
 }
 
 #[test]
-fn a_new_endpoint_is_given_its_share_little_by_little() {
+fn slow_start_ramps_up_traffic_share() {
     const SECOND: u64 = 1_000_000_000;
     let endpoints = endpoints();
     let load = |endpoint: &Endpoint| endpoints.load(&"orders".parse().unwrap(), endpoint);
@@ -339,7 +339,7 @@ fn a_new_endpoint_is_given_its_share_little_by_little() {
 }
 
 #[test]
-fn what_a_slow_start_gives_can_be_seen() {
+fn slow_start_factor_is_reported() {
     let endpoints = endpoints();
     let slow = Balance { slow_start_ms: Some(3_600_000), ..Balance::USUAL };
     let (before, after) = (of(healthy(&["a", "b"])), of(healthy(&["a", "b", "c"])));
@@ -353,7 +353,7 @@ fn what_a_slow_start_gives_can_be_seen() {
 }
 
 #[test]
-fn one_table_serves_all_workers_and_goes_with_the_last() {
+fn hash_table_is_shared_by_workers_and_freed_with_last_user() {
     let tables: Arc<Tables> = Arc::default();
     let workers =
         [(); 2].map(|()| Endpoints::new(None, Arc::clone(&tables), GuardMetrics::default()));
@@ -381,10 +381,10 @@ fn one_table_serves_all_workers_and_goes_with_the_last() {
 }
 
 proptest! {
-    /// Whatever the balancer, the zones and the keys: who is ejected is picked only where fewer than
-    /// the threshold are left, and who was tried or may not be used is never.
+    /// For any balancer, zones and keys, an ejected endpoint is only picked below the panic
+    /// threshold, and a tried or unusable one is never picked.
     #[test]
-    fn nobody_who_is_out_is_picked_before_too_few_are_left(
+    fn ejected_endpoint_is_only_picked_in_panic_mode(
         fates in prop::collection::vec((0..4_u8, any::<bool>(), any::<bool>()), 1..12),
         by in 0..6_usize, panic_percent in 0..=100_u32, spill: Option<bool>, key: u64,
     ) {

@@ -1,8 +1,8 @@
-//! Names of hosts outside of the mesh, and what they lead to: endpoints, which are chosen among and
-//! watched as those of the mesh are.
+//! DNS resolution of external hosts. The resulting addresses become endpoints, which are balanced
+//! and monitored like those in the mesh.
 //!
-//! The system's resolver tells no TTL: what it said is good for a while, and longer only as long as it
-//! says nothing else.
+//! The system resolver reports no TTL. A result is therefore valid for a fixed time, and is only
+//! used for longer while no newer result is available.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
@@ -18,71 +18,72 @@ use mesh_core::snapshot::ProxySnapshot;
 use tokio::sync::{Mutex as Gate, OwnedMutexGuard, Semaphore};
 use tokio::time::timeout;
 
-/// How long what a name leads to is believed.
+/// How long a resolved name is cached.
 const LOOK_UP_EVERY: Duration = Duration::from_secs(30);
 const LOOK_UP_WITHIN: Duration = Duration::from_secs(2);
 
-/// How long a call waits for somebody else's look-up if it is known where the name led last.
+/// How long a request waits for a lookup in progress when a previous result is available.
 const LOOK_UP_SOON: Duration = Duration::from_millis(200);
 
-/// How soon it is looked up again after that failed.
+/// The delay before retrying a failed lookup.
 const LOOK_UP_AGAIN: Duration = Duration::from_secs(1);
 
-/// Addresses of one name.
+/// Maximum number of addresses per name.
 const ADDRESSES_MAX: usize = 32;
 
-/// Names that are looked up at once: each takes a thread.
+/// Maximum concurrent lookups. Each takes a thread.
 const LOOK_UPS_MAX: usize = 32;
 
-/// Where the services outside are that this host calls. *Ephemeral*, shared by all workers.
+/// The resolved addresses of the external services that this host calls. The state is ephemeral and
+/// shared by all workers.
 #[derive(Debug, Default)]
 pub(crate) struct Names {
     found: Mutex<HashMap<ServiceName, Found>>,
     looking: Mutex<HashMap<ServiceName, Looking>>,
 }
 
-/// The look-ups of one service's names: one at a time, so that a resolver which hangs does not take all
-/// there are.
+/// The lookup state of one service. Only one lookup runs at a time, so that a hanging resolver
+/// cannot use up all lookup slots.
 #[derive(Debug, Default)]
 struct Looking {
-    /// Held until the resolver has answered, also where nobody waits for it any more.
+    /// Held until the resolver returns, even if no request is waiting for it any more.
     gate: Arc<Gate<()>>,
-    /// The last one, if it led nowhere: when, of which names, and why.
+    /// The last lookup, if it failed: its time, hosts and error.
     failed: Option<(Instant, Vec<OutsideHost>, io::ErrorKind, String)>,
 }
 
-/// What the names of one service led to.
+/// The resolved addresses of one service.
 #[derive(Clone, Debug)]
 struct Found {
-    /// Those names.
+    /// The hosts that were resolved.
     hosts: Vec<OutsideHost>,
-    /// Until when that is believed.
+    /// When the result expires.
     until: Instant,
     endpoints: Arc<ServiceEndpoints>,
-    /// The host whose address each endpoint is.
+    /// The host that each endpoint's address belongs to.
     of: Vec<OutsideHost>,
 }
 
-/// How well it is known where a service is.
+/// The result of a cache lookup.
 #[derive(Debug)]
 pub(super) enum Known {
-    /// There.
+    /// The cached addresses are fresh.
     Now(Arc<ServiceEndpoints>),
-    /// It was there a moment ago: whoever is told so looks it up anew.
+    /// The cached addresses have just expired. The caller may use them and must start a refresh.
     Lately(Arc<ServiceEndpoints>),
-    /// Not at all, or that was long ago.
+    /// Nothing is cached, or it expired long ago.
     Not,
 }
 
 impl Names {
-    /// What is known of where `service` is, at any of `hosts`.
+    /// Returns the cached addresses of `service` for `hosts`.
     pub(super) fn known(&self, service: &ServiceName, hosts: &[OutsideHost]) -> Known {
         let now = Instant::now();
         let mut all = self.lock();
         match all.get_mut(service).filter(|found| found.hosts == hosts) {
             Some(found) if now < found.until => Known::Now(Arc::clone(&found.endpoints)),
             Some(found) if now < found.until + LOOK_UP_EVERY => {
-                // one looks it up, the others go on
+                // Extend the entry, so that one caller refreshes it while the others keep using it.
                 found.until = now + LOOK_UP_WITHIN;
                 Known::Lately(Arc::clone(&found.endpoints))
             }
@@ -90,10 +91,10 @@ impl Names {
         }
     }
 
-    /// Looks up where `service` is, at any of `hosts`; calls of it leave from `node`.
+    /// Resolves the `hosts` of `service`. Requests to it leave from `node`.
     ///
     /// # Errors
-    /// Why no name leads anywhere, and none did.
+    /// Fails if no host resolves and there is no earlier result.
     pub(super) async fn look_up(
         &self, service: &ServiceName, hosts: &[OutsideHost], node: &NodeName,
     ) -> io::Result<Arc<ServiceEndpoints>> {
@@ -101,13 +102,13 @@ impl Names {
         let held = match Arc::clone(&gate).try_lock_owned() {
             Ok(held) => held,
             Err(_) => {
-                // where it was is good for the moment: nobody says that it is wrong now
+                // The previous result will do for now, because nothing indicates that it is wrong.
                 let last = self.last(service, hosts);
                 let patience = if last.is_some() { LOOK_UP_SOON } else { LOOK_UP_WITHIN };
                 let Ok(held) = timeout(patience, gate.lock_owned()).await else {
                     return last.ok_or_else(|| io::ErrorKind::TimedOut.into());
                 };
-                // somebody else looked
+                // Another task has completed the lookup in the meantime.
                 if let Known::Now(found) = self.known(service, hosts) {
                     return Ok(found);
                 }
@@ -135,7 +136,7 @@ impl Names {
         settled
     }
 
-    /// Why `hosts` led nowhere a moment ago.
+    /// Returns the error of a very recent failed lookup of `hosts`.
     fn failed_lately(&self, service: &ServiceName, hosts: &[OutsideHost]) -> Option<io::Error> {
         let looking = lock(&self.looking);
         let (at, of, kind, why) = looking.get(service)?.failed.as_ref()?;
@@ -143,7 +144,7 @@ impl Names {
         counts.then(|| io::Error::new(*kind, why.clone()))
     }
 
-    /// Puts in force what each of `hosts` led to.
+    /// Stores the lookup result of each of `hosts`.
     fn settle(
         &self, service: &ServiceName, hosts: &[OutsideHost], node: &NodeName,
         looked: Vec<io::Result<Vec<SocketAddr>>>,
@@ -153,7 +154,7 @@ impl Names {
         let (mut all, mut error) = (Vec::new(), None);
         for (host, looked) in hosts.iter().zip(looked) {
             let addresses = looked.unwrap_or_else(|why| {
-                // nobody says that it is wrong now
+                // Keep the previous addresses, because nothing indicates that they are wrong.
                 let last = before.map(|found| found.addresses_of(host)).unwrap_or_default();
                 tracing::warn!(%service, %host, %why, known = last.len(), "name not looked up");
                 error = Some(io::Error::new(why.kind(), format!("{host}: {why}")));
@@ -167,7 +168,7 @@ impl Names {
             return Err(error.unwrap_or_else(none));
         }
         let (endpoints, of) = endpoints(service, node, all);
-        // the same ones stay the same to whoever chooses among them
+        // Keep the same `Arc` if nothing changed, so that load balancers keep their state.
         let same = before.map(|found| &found.endpoints).filter(|last| ***last == endpoints);
         let endpoints = same.map_or_else(|| Arc::new(endpoints), Arc::clone);
         let (hosts, until) = (hosts.to_vec(), Instant::now() + again);
@@ -176,7 +177,7 @@ impl Names {
         Ok(endpoints)
     }
 
-    /// The address of an endpoint of `service`, and whose it is.
+    /// Returns the address of an endpoint of `service`, and the host that it belongs to.
     pub(crate) fn address(
         &self, service: &ServiceName, instance: &str,
     ) -> Option<(SocketAddr, OutsideHost)> {
@@ -187,24 +188,24 @@ impl Names {
         Some((endpoint.address, host.clone()))
     }
 
-    /// The endpoints of `service`, if it was called.
+    /// Returns the endpoints of `service`, if it has been resolved.
     pub(crate) fn endpoints(&self, service: &ServiceName) -> Option<Arc<ServiceEndpoints>> {
         self.lock().get(service).map(|found| Arc::clone(&found.endpoints))
     }
 
-    /// Those of all services that were called.
+    /// Returns the endpoints of all resolved services.
     pub(crate) fn all(&self) -> Vec<Arc<ServiceEndpoints>> {
         self.lock().values().map(|found| Arc::clone(&found.endpoints)).collect()
     }
 
-    /// Where `service` was at any of `hosts`, however long ago.
+    /// Returns the last result for `service` and `hosts`, however old.
     fn last(&self, service: &ServiceName, hosts: &[OutsideHost]) -> Option<Arc<ServiceEndpoints>> {
         let all = self.lock();
         let found = all.get(service).filter(|found| found.hosts == hosts)?;
         Some(Arc::clone(&found.endpoints))
     }
 
-    /// Forgets services that are not outside any more.
+    /// Forgets services that are no longer external.
     pub(crate) fn reconcile(&self, snapshot: &ProxySnapshot) {
         self.lock().retain(|service, _| snapshot.outside(service).is_some());
         lock(&self.looking).retain(|service, _| snapshot.outside(service).is_some());
@@ -228,8 +229,8 @@ impl Found {
 
 type Held = OwnedMutexGuard<()>;
 
-/// Where `name` leads. The system's resolver cannot be interrupted, and takes a thread for as long as it
-/// waits: so whoever is not waited for any more keeps its place.
+/// Resolves `name`. The system resolver cannot be interrupted and blocks a thread while it waits,
+/// so a lookup keeps its permit even after it has been abandoned.
 async fn addresses(name: String, port: u16, held: Arc<Held>) -> io::Result<Vec<SocketAddr>> {
     static PLACES: Semaphore = Semaphore::const_new(LOOK_UPS_MAX);
     let place = PLACES.acquire().await;
@@ -246,29 +247,29 @@ async fn addresses(name: String, port: u16, held: Arc<Held>) -> io::Result<Vec<S
     looking.await.unwrap_or_else(|why| Err(io::Error::other(why)))
 }
 
-/// Those of `all` that this host `reaches`, or all where it reaches none: that may change before they
-/// are looked up anew.
+/// Returns the addresses in `all` that this host `reaches`. If it reaches none, returns all of
+/// them, because that may change before the next lookup.
 fn reached(all: Vec<SocketAddr>, reaches: impl Fn(&SocketAddr) -> bool) -> Vec<SocketAddr> {
     let some: Vec<SocketAddr> = all.iter().copied().filter(reaches).collect();
     if some.is_empty() { all } else { some }
 }
 
-/// Whether this host has a route to `address`: many have none by IPv6.
+/// Returns whether this host has a route to `address`. Many hosts have none for IPv6.
 fn has_route(address: &SocketAddr) -> bool {
     let any: IpAddr = match address {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    // this sends nothing
+    // Connecting a UDP socket sends nothing.
     UdpSocket::bind((any, 0)).and_then(|socket| socket.connect(address)).is_ok()
 }
 
-/// An endpoint for each address, in their order, and whose it is. They are reached from `node`, by
-/// no other agent.
+/// Builds one endpoint per address, sorted, together with the host that each belongs to. They are
+/// reached directly from `node`, not through another agent.
 fn endpoints(
     service: &ServiceName, node: &NodeName, mut all: Vec<(SocketAddr, &OutsideHost)>,
 ) -> (ServiceEndpoints, Vec<OutsideHost>) {
-    // resolvers give them in another order each time; one of two hosts is the first's
+    // Resolvers vary the order. An address shared by two hosts is assigned to the first.
     all.sort_by_key(|(address, _)| *address);
     all.dedup_by_key(|(address, _)| *address);
     let endpoint = |(address, host): (SocketAddr, &OutsideHost)| {
@@ -289,7 +290,7 @@ fn endpoints(
     (ServiceEndpoints { service, revision, endpoints, address: None }, of)
 }
 
-/// The name of the endpoint at `address`, such as `192-0-2-7-443`. There always is one.
+/// Returns the instance id for `address`, such as `192-0-2-7-443`. This always succeeds.
 fn instance(address: SocketAddr) -> Option<InstanceId> {
     let port = address.port();
     let name = match address.ip() {
@@ -315,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn each_address_is_an_endpoint_however_a_resolver_orders_them() {
+    fn endpoints_are_independent_of_resolver_order() {
         let (service, node) = ("mail".parse().unwrap(), "n1".parse().unwrap());
         let hosts = hosts(&["a.example:443", "b.example:443"]);
         let all = ["[2001:db8::1]:443", "192.0.2.9:443", "192.0.2.7:443"];
@@ -336,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_without_a_route_are_left_out_as_long_as_there_are_others() {
+    fn unroutable_addresses_are_omitted_if_others_remain() {
         let all = ["[2001:db8::1]:443", "192.0.2.9:443", "[2001:db8::2]:443"];
         let all = all.map(|one| one.parse::<SocketAddr>().unwrap()).to_vec();
         assert_eq!(reached(all.clone(), SocketAddr::is_ipv4), all[1..2]);
@@ -346,7 +347,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_known_is_used_while_one_looks_it_up_anew() {
+    async fn stale_result_is_served_during_refresh() {
         let names = Names::default();
         let (service, node) = ("mail".parse().unwrap(), "n1".parse().unwrap());
         let here = hosts(&["127.0.0.1:25"]);
@@ -370,11 +371,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn names_are_looked_up_by_one_call_at_a_time() {
+    async fn lookups_of_one_service_are_serialized() {
         let names = Names::default();
         let (service, node): (ServiceName, _) = ("mail".parse().unwrap(), "n1".parse().unwrap());
         let here = hosts(&["127.0.0.1:25"]);
-        // as a resolver has it that hangs
+        // Simulate a hanging resolver.
         let gate = Arc::clone(&lock(&names.looking).entry(service.clone()).or_default().gate);
         let held = gate.lock_owned().await;
         let why = names.look_up(&service, &here, &node).await.unwrap_err();
@@ -390,7 +391,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn why_a_name_leads_nowhere_is_known_for_a_moment() {
+    async fn failed_lookup_is_cached_briefly() {
         let names = Names::default();
         let (service, node): (ServiceName, _) = ("mail".parse().unwrap(), "n1".parse().unwrap());
         let nowhere = hosts(&["nowhere.invalid:25"]);
@@ -403,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_leads_nowhere_goes_by_what_it_led_to() {
+    fn failed_lookup_keeps_previous_addresses() {
         let names = Names::default();
         let (service, node): (ServiceName, _) = ("mail".parse().unwrap(), "n1".parse().unwrap());
         let (gone, fails) = (hosts(&["mail.example:25"]), || Err(io::ErrorKind::NotFound.into()));

@@ -1,4 +1,5 @@
-//! TLS with hosts outside of the mesh: verified against CA certificates of a file, never the mesh's.
+//! TLS to external hosts. They are verified against CA certificates from a file, never against the
+//! mesh's CA.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,21 +16,21 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-/// Bytes of a file of CA certificates.
+/// Maximum size of a CA bundle file, in bytes.
 const AUTHORITIES_BYTES_MAX: u64 = 4 << 20;
 
-/// How often such a file is read anew.
+/// How often a CA bundle file is reloaded.
 const AUTHORITIES_EVERY: Duration = Duration::from_secs(300);
 
-/// Whom outside to believe, by the files that say so; read anew now and then.
+/// The TLS client configs for external hosts, cached by CA file and reloaded periodically.
 #[derive(Debug)]
 pub(crate) struct Authorities {
-    /// The system's, for hosts of which policy names no other.
+    /// The system CA bundle, used unless policy names another file.
     bundle: PathBuf,
     read: Mutex<HashMap<Key, (Instant, Arc<ClientConfig>)>>,
 }
 
-/// A file, and what is spoken with those whom it vouches for.
+/// A CA file and an ALPN protocol.
 type Key = (PathBuf, Option<&'static [u8]>);
 
 impl Authorities {
@@ -37,11 +38,11 @@ impl Authorities {
         Arc::new(Self { bundle, read: Mutex::default() })
     }
 
-    /// Makes `stream` a connection by TLS with `host`, on which `protocol` is spoken.
+    /// Performs a TLS handshake with `host` on `stream`, for `protocol`.
     ///
     /// # Errors
-    /// Its certificate is not of that name, or of nobody who is believed; or it speaks no such
-    /// protocol.
+    /// Fails if the certificate is not trusted or does not match the name, or if the host does not
+    /// support the protocol.
     pub(super) async fn shake(
         &self, tls: &OutsideTls, host: &OutsideHost, protocol: Protocol, stream: TcpStream,
     ) -> io::Result<Box<TlsStream<TcpStream>>> {
@@ -51,7 +52,7 @@ impl Authorities {
         let name = tls.name.as_deref().unwrap_or(host.name()).to_owned();
         let name = ServerName::try_from(name).map_err(io::Error::other)?;
         let stream = Box::new(TlsConnector::from(config).connect(name, stream).await?);
-        // RFC 9113 §3.2; one without ALPN would take the preface for a malformed request
+        // RFC 9113 §3.2. A server without ALPN would treat the preface as a malformed request.
         if alpn == Some(H2) && stream.get_ref().1.alpn_protocol() != Some(H2) {
             return Err(io::Error::other("it does not speak HTTP/2"));
         }
@@ -76,7 +77,7 @@ impl Authorities {
         let file = tokio::fs::File::open(ca).await.map_err(|why| wrong(&why))?;
         file.take(AUTHORITIES_BYTES_MAX).read_to_end(&mut pem).await.map_err(|why| wrong(&why))?;
         let mut roots = RootCertStore::empty();
-        // a bundle of the system may hold one or two that are not understood
+        // A system bundle may contain a few certificates that cannot be parsed.
         roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&pem).flatten());
         if roots.is_empty() {
             return Err(wrong(&"none is there"));
@@ -94,7 +95,7 @@ impl Authorities {
 
 const H2: &[u8] = b"h2";
 
-/// What is asked for (RFC 7301), so that both sides mean the same.
+/// Returns the ALPN protocol to offer (RFC 7301), so that both sides agree on it.
 fn alpn(protocol: Protocol) -> Option<&'static [u8]> {
     match protocol {
         Protocol::Tcp => None,

@@ -1,32 +1,33 @@
-//! Which of the links of one key a call takes, and when another is worth its handshake. Pure.
+//! Decides which of a key's links a request uses, and when another link is worth a handshake. The
+//! logic is pure.
 
 use mesh_link::Load;
 
-/// Links of one source, destination and agent at one worker.
+/// Maximum links per source, destination and agent on one worker.
 pub(crate) const LINKS_PER_KEY_MAX: usize = 2;
 
-/// What a call does, given the links of its key; the number is a link's place among them.
+/// What a request should do, given the links for its key. Each number is an index into them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Choice {
-    /// It takes this one.
+    /// Use this link.
     Use(usize),
-    /// It takes this one, and another is made beside it.
+    /// Use this link, and open another in the background.
     Add(usize, Crowded),
-    /// It waits for one that is made now.
+    /// Open a link and wait for it.
     Make,
 }
 
-/// Why one link is not enough.
+/// The reason one link is not enough.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Crowded {
-    /// It has nearly all the streams that its peer takes.
+    /// The link is close to its peer's stream limit.
     Full,
-    /// A stream on it moves so much that others wait behind it in the transport's buffers.
+    /// A bulk transfer on the link makes other streams queue behind it in the transport's buffers.
     Bulk,
 }
 
-/// Chooses among `loads`, in the order in which links are preferred: a second one is used only
-/// while the first is crowded, so that it rests again when that is over.
+/// Chooses among `loads`, which are in order of preference. A second link is only used while the
+/// first is saturated, so that it becomes idle again afterwards.
 pub(super) fn choose(loads: &[Load]) -> Choice {
     let open = || loads.iter().enumerate().filter(|(_, load)| load.open);
     if let Some((at, _)) = open().find(|(_, load)| crowded(load).is_none()) {
@@ -50,7 +51,8 @@ fn crowded(load: &Load) -> Option<Crowded> {
     (load.bulk > 0).then_some(Crowded::Bulk)
 }
 
-/// A handshake takes a while, in which more streams come.
+/// Returns whether a link is near its stream limit. The margin covers the streams that arrive
+/// during a handshake.
 fn is_nearly_full(load: &Load) -> bool {
     load.streams >= load.streams_max - load.streams_max / 4
 }
@@ -60,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_link_is_made_for_a_reason_and_used_only_then() {
+    fn second_link_is_only_opened_and_used_under_saturation() {
         let load = |streams, bulk| Load { open: true, streams, streams_max: 100, bulk };
         let shut = Load { open: false, ..load(0, 0) };
         use Choice::{Add, Make, Use};

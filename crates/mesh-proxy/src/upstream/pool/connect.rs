@@ -1,4 +1,4 @@
-//! One link: how it is made, and what becomes of it.
+//! Opens a link and supervises it until it closes.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,10 +19,10 @@ use crate::connection::peer::{Verified, Way};
 use crate::connection::tracker::Check;
 use crate::error::Refusal;
 
-/// A second one, which was made while the first was crowded.
+/// The idle timeout of a second link, which was opened because the first was saturated.
 const LINK_EXTRA_IDLE: Duration = Duration::from_secs(30);
 
-/// A link to be made.
+/// The parameters of a new link.
 #[derive(Clone, Copy)]
 pub(super) struct Making<'a> {
     pub(super) key: &'a LinkKey,
@@ -32,7 +32,7 @@ pub(super) struct Making<'a> {
 }
 
 impl Links {
-    /// Makes a link and keeps it. Put a deadline around it; cancelled it leaves nothing behind.
+    /// Opens a link and adds it to the pool. The caller must apply a timeout. Cancel safe.
     pub(super) async fn make(self: &Arc<Self>, making: Making<'_>) -> Result<Arc<Kept>, Refusal> {
         let Making { key, svid, slot, why } = making;
         let failed = |why: String| {
@@ -49,7 +49,8 @@ impl Links {
         let sni = ServerName::try_from(sni).map_err(|why| failed(why.to_string()))?;
         let expected = Expected::Id(key.destination.clone());
         let trust = self.identities.trust();
-        // before the handshake shows it, or what it swaps to would be taken for what was shown
+        // Read this before the handshake. Otherwise a renewed certificate could be mistaken for the
+        // one that was presented.
         let shown_until = svid.current().not_after;
         let config =
             tls::client_config(Some(Arc::clone(svid)), trust, expected, &[mesh_link::ALPN])
@@ -66,7 +67,7 @@ impl Links {
         let life = Life::of(Role::Client, now, end, self.limits.age, jitter());
         let peer = Verified::new(peer, Way::Link);
         let registered = self.connections.register(Check::Link(Arc::clone(&peer)));
-        // after it is registered: what is revoked from now on closes it
+        // Check after registering, so that any later revocation closes the link.
         if self.identities.trust().is_revoked(&peer.identity) {
             return Err(failed("its certificate was revoked".to_owned()));
         }
@@ -99,7 +100,7 @@ impl Links {
     }
 }
 
-/// Who looks after one link.
+/// Supervises one link.
 struct Mind {
     host: Arc<Host>,
     key: LinkKey,
@@ -109,7 +110,7 @@ struct Mind {
 }
 
 impl Mind {
-    /// Retires the link in time, and resolves when it must end.
+    /// Retires the link when it is old or idle, and completes when it must close.
     async fn outlive(&self, life: &Life) {
         let mut draining = false;
         loop {
@@ -133,14 +134,14 @@ impl Mind {
         }
     }
 
-    /// Has a successor made, if calls are still to be expected.
+    /// Marks the link as aging, so that a replacement is opened if more requests are expected.
     fn age(&self) {
         if !self.kept.aging.swap(true, Ordering::Relaxed) {
             self.host.changed.notify_one();
         }
     }
 
-    /// Retires the link if nobody used it; says when to look again.
+    /// Retires the link if it has been idle for too long. Returns the time until the next check.
     fn rest(&self) -> Duration {
         let extra = self.slot.is_extra(&self.kept);
         let idle = if extra { self.idle.min(LINK_EXTRA_IDLE) } else { self.idle };

@@ -1,23 +1,24 @@
-//! How long a link lives: when its successor is due, when it takes no new streams, when it ends.
-//! Pure: time and chance are arguments.
+//! The lifetime of a link: when its replacement is due, when it stops accepting streams, and when
+//! it closes. The logic is pure; time and randomness are arguments.
 
 use std::time::Duration;
 
 use mesh_core::time::UnixMillis;
 use mesh_link::Role;
 
-/// A link takes no new calls this long before its certificates end, or a fifth of what they
-/// last when it is made.
+/// A link accepts no new requests this long before its certificates expire, or a fifth of their
+/// remaining lifetime when it was opened, if that is less.
 const LINK_MARGIN_MAX: Duration = Duration::from_secs(600);
 
-/// Its successor is made this long before that, or an eighth of the time until then.
+/// A link's replacement is opened this long before that, or an eighth of the time until then, if
+/// that is less.
 const LINK_LEAD_MAX: Duration = Duration::from_secs(60);
 
-/// How often a link is looked at when nothing is due.
+/// How often a link is checked when nothing is due.
 const LINK_LOOK: Duration = Duration::from_secs(60);
 
-/// The life of one link. It ends with its first certificate and not before, so that what is in
-/// flight may finish; only what is new goes elsewhere in time.
+/// The lifetime of one link. It closes when the first of its certificates expires and no earlier,
+/// so that requests in flight can finish. Only new requests move to another link before that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Life {
     replace: UnixMillis,
@@ -25,30 +26,32 @@ pub(super) struct Life {
     end: UnixMillis,
 }
 
-/// What is due of a link.
+/// The stage of a link's lifetime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stage {
-    /// It serves.
+    /// The link accepts streams.
     Serving,
-    /// It serves, and a successor is to be made.
+    /// The link accepts streams, and a replacement should be opened.
     Aging,
-    /// It takes no new streams.
+    /// The link accepts no new streams.
     Draining,
-    /// It ends, whatever is in flight.
+    /// The link closes, even with streams in flight.
     Over,
 }
 
 impl Life {
-    /// Of a link made at `now` whose first certificate ends at `end`, and that takes streams for
-    /// `age_max` at most. `draw` spreads the ends of links that were made together.
+    /// Computes the lifetime of a link opened at `now`, whose first certificate expires at `end`
+    /// and which accepts streams for at most `age_max`. `draw` adds jitter, so that links opened
+    /// together do not close together.
     ///
-    /// The client's side drains first, for it alone can make a successor beforehand; what the
-    /// server's side does is for clients that did not.
+    /// The client side drains first, because only it can open a replacement in advance. The server
+    /// side drains later, for clients that did not.
     pub(super) fn of(
         role: Role, now: UnixMillis, end: UnixMillis, age_max: Duration, draw: u64,
     ) -> Self {
         let left = end.since(now);
-        // a fifth of a life that is short: an old certificate may be all that there is
+        // Limit the margin to a fifth of a short lifetime, because a nearly expired certificate may
+        // be the only one available.
         let margin = (left / 5).min(millis(LINK_MARGIN_MAX));
         let age = millis(age_max);
         let part = |of: u64| of / 1000 * (draw % 1000) + of % 1000 * (draw % 1000) / 1000;
@@ -66,7 +69,7 @@ impl Life {
         Self { replace: now.plus(serves - lead), drain: now.plus(serves), end }
     }
 
-    /// What is due at `now`.
+    /// Returns the stage at `now`.
     pub(super) fn stage(&self, now: UnixMillis) -> Stage {
         if now >= self.end {
             Stage::Over
@@ -79,8 +82,9 @@ impl Life {
         }
     }
 
-    /// How long until the next look: at the next stage, or sooner, for timers know nothing of steps
-    /// of the wall clock and stand still while the host is suspended. Nothing once it is over.
+    /// Returns the time until the next check, or zero once the link has expired. Checks can come
+    /// before the next stage, because timers ignore wall clock steps and stop while the host is
+    /// suspended.
     pub(super) fn until_look(&self, now: UnixMillis) -> Duration {
         let next = match self.stage(now) {
             Stage::Serving => self.replace,
@@ -112,7 +116,8 @@ mod tests {
         use Role::{Client, Server};
         let day = 24 * HOUR;
         let (minute, second) = (60_000, 1_000);
-        // role, life left, age, draw → successor due, drained, ended
+        // Each case is role, certificate lifetime, maximum age, draw → times of replacement,
+        // draining and close.
         let cases = [
             ("age first", Client, day, 8 * HOUR, 0, (7 * HOUR - minute, 7 * HOUR, day)),
             (
@@ -148,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_steps_is_looked_at_before_long() {
+    fn check_interval_is_capped_to_notice_clock_steps() {
         for role in [Role::Client, Role::Server] {
             let life = Life::of(role, NOW, NOW.plus(24 * HOUR), Duration::from_secs(6 * 3600), 0);
             for hours in [0, 3, 6, 23] {

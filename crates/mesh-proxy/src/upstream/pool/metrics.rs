@@ -1,4 +1,4 @@
-//! What is counted of links.
+//! Link metrics.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -8,35 +8,35 @@ use prometheus_client::registry::Registry;
 
 use super::choose::Crowded;
 
-/// Why a link was made.
+/// The reason a link was opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Made {
-    /// A call needed it.
+    /// A request needed it.
     Call,
-    /// A call may need it.
+    /// It was opened in advance of expected requests.
     Ahead,
-    /// Another one nears its end.
+    /// It replaces a link that is about to expire.
     Successor,
-    /// Calls of this worker keep using another worker's.
+    /// This worker's requests keep borrowing another worker's link.
     Shared,
-    /// One is not enough.
+    /// The existing link is saturated.
     Beside(Crowded),
 }
 
-/// Why a link takes no new streams.
+/// The reason a link stopped accepting streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Retired {
-    /// Nobody used it.
+    /// It was idle.
     Idle,
-    /// Others need its place.
+    /// The pool needed its slot.
     Evicted,
-    /// Its certificate, or itself, is old; or its successor is there.
+    /// The link or its certificate is old, or its replacement is ready.
     Aged,
-    /// No endpoint is there any more.
+    /// No endpoint is at its address any more.
     Unwanted,
-    /// The proxy stops.
+    /// The proxy is shutting down.
     Stopped,
-    /// Its peer or the network ended it.
+    /// The peer or the network closed it.
     Peer,
 }
 
@@ -45,7 +45,7 @@ struct Why {
     reason: &'static str,
 }
 
-/// Counters of links, from this side. Clones share them.
+/// Metrics of the links that this agent opens. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LinkMetrics {
     open: Gauge,
@@ -54,7 +54,7 @@ pub(crate) struct LinkMetrics {
 }
 
 impl LinkMetrics {
-    /// Counters, entered in `registry`.
+    /// Creates the metrics and registers them in `registry`.
     pub(crate) fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         let m = metrics.clone();
@@ -64,7 +64,7 @@ impl LinkMetrics {
         metrics
     }
 
-    /// Counts a link that was made, as open until dropped.
+    /// Counts a new link, which counts as open until the returned guard is dropped.
     pub(super) fn made(&self, why: Made) -> OpenLink {
         let reason = match why {
             Made::Call => "call",

@@ -1,9 +1,9 @@
-//! Links made before a call needs them: to where declared upstreams and services used lately are,
-//! once each, and in place of those that are lost or near their end while they are in use. A service
-//! that is declared is never left without any.
+//! Prewarms links before requests need them. One link is opened to each agent of a declared
+//! upstream or recently used service, and links that are lost or about to expire while in use are
+//! replaced. A declared upstream is never left without a link.
 //!
-//! What to make is a pure function, [`plan`]; [`follow`] asks it when the snapshot or a link
-//! changed, and has it made by the workers, few at a time.
+//! The pure function `plan` decides what to open. `run_prewarmer` calls it whenever the snapshot or
+//! a link changes, and has the workers open a few links at a time.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -24,45 +24,46 @@ use super::{LinkKey, Links, jitter};
 use crate::state::config_store::Live;
 use crate::upstream::pool::slots::{WARM_RETRY, WARM_RETRY_MAX};
 
-/// Links made before a call needs them, beside those that are there.
+/// Maximum number of links that are opened in advance, in addition to existing ones.
 const WARM_MAX: usize = 256;
 
-/// Of which so many at a time ...
+/// Maximum number of those that are opened concurrently.
 const WARM_AT_ONCE: usize = 4;
 
-/// ... each begun this long after the one before, or up to twice that.
+/// The delay between starting two of them, with up to 100% jitter.
 const WARM_PAUSE: Duration = Duration::from_millis(10);
 
-/// After a change they begin within this, so that not all agents do at once.
+/// After a change, prewarming starts at a random time within this period, so that agents do not all
+/// start at once.
 const WARM_SPREAD: Duration = Duration::from_millis(500);
 
-/// A local identity, a service that it may call, and the agents that host that.
+/// A local identity, a service that it may call, and the agents that host that service.
 #[derive(Clone, Debug)]
 struct Wanted {
     source: SpiffeId,
     destination: SpiffeId,
-    /// By an upstream, or a route of one: a link to some agent stays, though nobody calls.
+    /// Whether an upstream or one of its routes declares the service. If so, one link stays open
+    /// even without traffic.
     declared: bool,
-    /// How long ago it was last called.
+    /// The time since the service was last called.
     used: Option<Duration>,
     agents: Vec<SocketAddr>,
 }
 
-/// A link to make.
+/// A link to open.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Make {
     key: LinkKey,
-    /// The worker whose link nears its end; `None` leaves the choice.
+    /// The worker whose link is about to expire, or `None` if any worker will do.
     replaces: Option<usize>,
 }
 
-/// What to make, in this order. `known` are the keys that once had a link: those are made anew
-/// only if a call used them within `lately`, so that a link that idled out stays away, or if a
-/// declared service has none left.
+/// Returns the links to open, in order. `known` holds the keys that have had a link before. Those
+/// are only reopened if a request used them within `lately` or if a declared service has no link
+/// left, so that a link that was closed for being idle stays closed.
 ///
-/// Successors come first and are not counted, for they replace what is there. Of the rest every
-/// service gets one agent before any gets a second, those used last first, until `most` links are
-/// there in all.
+/// Replacements come first and do not count against the limit. After that, every service gets one
+/// agent before any gets a second, most recently used first, until there are `most` links in total.
 fn plan(
     wanted: &[Wanted], present: &[Present], known: &HashSet<LinkKey>, lately: Duration, most: usize,
 ) -> Vec<Make> {
@@ -112,7 +113,7 @@ fn plan(
     makes
 }
 
-/// Makes links ahead until the proxy closes.
+/// Prewarms links until the proxy shuts down.
 pub(crate) async fn follow(pools: Vec<Arc<Links>>, live: Arc<Live>) {
     let first = &pools[0];
     let closing = first.closing.clone();
@@ -138,7 +139,7 @@ async fn keep_warm(pools: &[Arc<Links>], live: &Live) {
         let mut unmet = present.iter().any(is_unmet);
         for make in plan(&wanted, &present, &known, lately, most) {
             let Some(svid) = first.shows(&make.key.source) else {
-                unmet = true; // its certificate is under way
+                unmet = true; // Its certificate has not been issued yet.
                 continue;
             };
             if spread && make.replaces.is_none() {
@@ -165,12 +166,12 @@ async fn keep_warm(pools: &[Arc<Links>], live: &Live) {
     }
 }
 
-/// Whether a link, or a successor of what ages, may have to be made and cannot be now.
+/// Returns whether a link or a replacement may be needed but cannot be opened right now.
 fn is_unmet(entry: &Present) -> bool {
     entry.waits && entry.open == entry.aging
 }
 
-/// Adds the keys that have a link to those that had one; forgets those that lead nowhere.
+/// Adds the keys that have a link to `known`, and removes those that are no longer wanted.
 fn remember(known: &mut HashSet<LinkKey>, wanted: &[Wanted], present: &[Present]) {
     let leads: HashSet<_> = wanted
         .iter()
@@ -180,10 +181,10 @@ fn remember(known: &mut HashSet<LinkKey>, wanted: &[Wanted], present: &[Present]
     known.retain(|key| leads.contains(&(&key.source, &key.destination, &key.address)));
 }
 
-/// What local services may call by their declarations, with the services that its routes lead to,
-/// and what was called within `lately`.
+/// Returns the declared upstreams of local services, the backends of their routes, and the services
+/// called within `lately`.
 fn wanted(snapshot: &ProxySnapshot, present: &[Present], lately: Duration) -> Vec<Wanted> {
-    // whether it is declared, and when it was called
+    // The values are whether the pair is declared, and the time since it was last called.
     let mut pairs: BTreeMap<(SpiffeId, ServiceName), (bool, Option<Duration>)> = BTreeMap::new();
     for instance in snapshot.hosted.values() {
         let source = snapshot.host.service_id(&instance.service);
@@ -220,20 +221,20 @@ fn wanted(snapshot: &ProxySnapshot, present: &[Present], lately: Duration) -> Ve
     pairs.into_iter().filter_map(agents).collect()
 }
 
-/// The worker on which a key lives that no call chose one for.
+/// Returns the worker for a key that no request has chosen one for.
 fn home(key: &LinkKey, workers: usize) -> usize {
     let mut hasher = DefaultHasher::new();
     key.hash(&mut hasher);
     usize::try_from(hasher.finish() % workers.max(1) as u64).unwrap_or(0)
 }
 
-/// A part of `whole`, by a draw.
+/// Returns the fraction of `whole` that `draw` selects.
 fn part(whole: Duration, draw: u64) -> Duration {
     whole / 1000 * u32::try_from(draw % 1000).unwrap_or(0)
 }
 
 impl Links {
-    /// The certificate of a local identity, if it has one.
+    /// Returns the certificate of a local identity, if it has one.
     fn shows(&self, source: &SpiffeId) -> Option<Arc<SvidSource>> {
         match source.as_service() {
             Some((_, service)) => self.identities.service(service),

@@ -1,6 +1,6 @@
-//! How calls wait for a link of their key: one is made at a time, by a task of its own. Made by a call
-//! it would end with that call's patience, of which hardly any is left once its turn comes: after a
-//! while without network none would ever be finished.
+//! Single-flight link opening. Only one link per key is opened at a time, and in a task of its own.
+//! If a request did it, the attempt would end with that request's timeout, of which almost nothing
+//! is left once its turn comes. After a network outage, no attempt would ever finish.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,10 +9,11 @@ use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-/// What `find` finds once it is this call's turn, or else what `make` comes to on `runtime`, which has
-/// all of `limit` for it.
+/// Waits for this request's turn and returns the result of `find`, or else runs `make` on `runtime`
+/// with the full timeout `limit`.
 ///
-/// Put a deadline around it. Cancel safe: what is being made goes on, and the next call finds it.
+/// The caller must apply its own timeout. Cancel safe: the attempt continues, and the next request
+/// finds its result.
 pub(super) async fn found_or_made<T, E, M>(
     turns: &Arc<Mutex<()>>, runtime: &Handle, limit: Duration, find: impl Fn() -> Option<T>,
     make: impl Fn() -> M,
@@ -32,7 +33,7 @@ where
             let _turn = turn;
             timeout(limit, making).await
         });
-        // one that ran out of time was not refused: who can wait for longer has another one made
+        // A timeout is not a refusal, so a request that can wait longer starts another attempt.
         if let Ok(Ok(made)) = task.await {
             return made;
         }
@@ -48,7 +49,7 @@ mod tests {
 
     use super::*;
 
-    /// A network that is away until it is `back`, and in which a handshake takes a tenth of a second.
+    /// A network that is down until `back`, and on which a handshake takes 100 ms.
     struct Network {
         back: Instant,
         turns: Arc<Mutex<()>>,
@@ -66,7 +67,7 @@ mod tests {
             })
         }
 
-        /// Whether a call that waits for so long has a link then.
+        /// Returns whether a request gets a link within `patience`.
         async fn call(self: Arc<Self>, patience: Duration) -> bool {
             let runtime = Handle::current();
             let find = || self.is_linked.load(Ordering::Relaxed).then_some(());
@@ -87,7 +88,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn after_a_while_without_network_the_first_calls_have_a_link_again() {
+    async fn first_requests_after_outage_get_a_link() {
         let network = Network::back_in(Duration::from_secs(12));
         let mut calls = JoinSet::new();
         for _ in 0..1_000 {
@@ -103,7 +104,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_can_wait_for_longer_than_one_link_may_take_has_another_made() {
+    async fn patient_request_starts_another_attempt_after_timeout() {
         let network = Network::back_in(Duration::from_secs(7));
         assert!(Arc::clone(&network).call(Duration::from_secs(8)).await);
         assert_eq!(network.begun.load(Ordering::Relaxed), 2);

@@ -1,4 +1,4 @@
-//! The links that are kept: by worker and key, under one cap for the host. *Ephemeral*.
+//! Storage for pooled links, by worker and key, under one host-wide limit. The state is ephemeral.
 
 use std::collections::{BTreeSet, HashSet};
 use std::net::SocketAddr;
@@ -18,22 +18,24 @@ use super::choose::{Choice, Crowded, choose};
 use super::metrics::{LinkMetrics, Retired};
 use crate::upstream::pool::choose::LINKS_PER_KEY_MAX;
 
-/// Of which this part at once, lest all be made anew.
+/// Eviction closes the link limit divided by this value at once, so that the links do not all have
+/// to be reopened.
 const LINKS_EVICTED: usize = 16;
 
-/// How often a call that waits for a place looks for links that have come to rest.
+/// How often a request that is waiting for pool capacity checks for links that have become idle.
 const PLACE_LOOK: Duration = Duration::from_millis(50);
 
-/// Calls that take another worker's link before an own one is made ...
+/// The number of requests within `BORROWED_WITHIN` that use another worker's link before a worker
+/// opens its own.
 const BORROWED_MAX: u32 = 8;
 
-/// ... if they come within this.
+/// The window for counting requests that use another worker's link.
 const BORROWED_WITHIN: Duration = Duration::from_secs(30);
 
-/// After one failed it is tried again, twice as late each time ...
+/// The initial delay before retrying a failed prewarm. It doubles each time.
 pub(crate) const WARM_RETRY: Duration = Duration::from_secs(1);
 
-/// ... up to this.
+/// The maximum delay before retrying a failed prewarm.
 pub(crate) const WARM_RETRY_MAX: Duration = Duration::from_secs(60);
 
 /// All links of the host, in one table per worker.
@@ -43,14 +45,15 @@ pub(crate) struct Host {
     /// One permit for each link that may be open.
     places: Arc<Semaphore>,
     max: usize,
-    /// Calls that wait for a place.
+    /// The number of requests waiting for a permit.
     waiting: AtomicUsize,
     evicted: Mutex<Evicted>,
-    /// Who declares that it calls whom: the last link of these does not idle out.
+    /// The declared (caller, service) pairs. The last link of such a pair is never closed for being
+    /// idle.
     declared: Mutex<BTreeSet<(SpiffeId, SpiffeId)>>,
-    /// When the host's time began.
+    /// The origin of the pool's clock.
     origin: Instant,
-    /// Told when links may have to be made ahead.
+    /// Notified when links may need to be opened in advance.
     pub(super) changed: Notify,
     stopped: AtomicBool,
     pub(super) metrics: LinkMetrics,
@@ -58,75 +61,76 @@ pub(crate) struct Host {
 
 type Table = Mutex<HashMap<LinkKey, Arc<Slot>>>;
 
-/// Held as long as the link is open.
+/// A permit that is held for as long as its link is open.
 pub(super) type Place = Arc<OwnedSemaphorePermit>;
 
-/// How links were last made to leave their places.
+/// The state of the most recent eviction.
 #[derive(Debug, Default)]
 struct Evicted {
-    /// The places that are about to be free.
+    /// The permits that are about to be released.
     leaving: Vec<Weak<OwnedSemaphorePermit>>,
-    /// Too few links were idle: none looks before.
+    /// The earliest time for the next scan, set when too few links were idle.
     again: u64,
 }
 
-/// The links of one key at one worker, and what is remembered of the key without any.
+/// The links for one key on one worker, and the state that is kept for the key even without links.
 #[derive(Debug, Default)]
 pub(super) struct Slot {
     state: Mutex<State>,
-    /// Held while connecting, so that a cold key makes one link.
+    /// Held while connecting, so that a cold key opens only one link.
     pub(super) connecting: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// In the order of preference; none that takes no new streams.
+    /// The links that accept new streams, in order of preference.
     kept: Vec<Arc<Kept>>,
-    /// When a call last asked for it, in milliseconds of the host's time.
+    /// When a request last asked for this key, in milliseconds of the pool's clock.
     used: Option<u64>,
-    /// Calls that took another worker's link, since when.
+    /// The start of the current window, and the number of requests in it that borrowed another
+    /// worker's link.
     borrowed: (u64, u32),
-    /// A link is being made for no call in particular.
+    /// Whether a link is being opened in the background.
     opening: bool,
-    /// After failures, none is made ahead before.
+    /// After a failure, the earliest time for the next background attempt.
     retry: u64,
     failures: u32,
 }
 
-/// One link.
+/// One pooled link.
 #[derive(Debug)]
 pub(super) struct Kept {
     pub(super) link: LinkClient,
     used: AtomicU64,
-    /// Its successor is due.
+    /// Whether a replacement is due.
     pub(super) aging: AtomicBool,
     place: Weak<OwnedSemaphorePermit>,
 }
 
-/// What is known of one key at one worker, for who makes links ahead.
+/// The state of one key on one worker, as input for prewarming.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Present {
     pub(super) key: LinkKey,
     pub(super) worker: usize,
-    /// Links that take streams, of which so many soon will not.
+    /// The number of links that accept streams, and how many of those are due for replacement.
     pub(super) open: usize,
     pub(super) aging: usize,
-    /// How long ago a call asked for it.
+    /// The time since a request last asked for this key.
     pub(super) used: Option<Duration>,
-    /// None is to be made now: one is under way, or has just failed.
+    /// Whether no link should be opened now, because an attempt is in progress or has just failed.
     pub(super) waits: bool,
 }
 
-/// What a call gets at once.
+/// The result of looking for a link without waiting.
 pub(super) enum Found {
     Link(LinkClient),
-    /// And another one should be made.
+    /// The link is usable but saturated, so another should be opened.
     Crowded(LinkClient, Crowded),
     Nothing,
 }
 
 impl Host {
-    /// No links yet; `max` may be open.
+    /// Creates an empty pool that allows `max` open links.
     pub(crate) fn new(workers: usize, max: usize, metrics: LinkMetrics) -> Arc<Self> {
         let max = max.max(1);
         Arc::new(Self {
@@ -143,21 +147,21 @@ impl Host {
         })
     }
 
-    /// The slot of `key` at a worker.
+    /// Returns the slot of `key` on `worker`, creating it if necessary.
     pub(super) fn slot(&self, worker: usize, key: &LinkKey) -> Arc<Slot> {
         let mut table = lock(&self.tables[worker]);
         if let Some(slot) = table.get(key) {
             return Arc::clone(slot);
         }
         if table.len() >= self.max {
-            // who waits for one holds it
+            // Keep slots that a waiting request still holds.
             table.retain(|_, slot| Arc::strong_count(slot) > 1 || !slot.state().kept.is_empty());
         }
         Arc::clone(table.entry(key.clone()).or_default())
     }
 
-    /// A link of another worker, for a key that this one has none of; a crowded one only if there is
-    /// no other.
+    /// Finds another worker's link for a key that this worker has none for. A saturated link is
+    /// only returned if there is no other.
     pub(super) fn borrow(&self, worker: usize, key: &LinkKey) -> Found {
         let mut best = Found::Nothing;
         for (_, table) in self.tables.iter().enumerate().filter(|(at, _)| *at != worker) {
@@ -171,26 +175,27 @@ impl Host {
         best
     }
 
-    /// A place for one more link; idle ones make room for it. Waits if all are in use, so put a
-    /// deadline around it. Cancel safe.
+    /// Acquires a permit for one more link, evicting idle links if necessary. Waits if all links
+    /// are busy, so the caller must apply a timeout. Cancel safe.
     pub(super) async fn place(&self) -> Option<Place> {
         if let Ok(place) = Arc::clone(&self.places).try_acquire_owned() {
             return Some(Arc::new(place));
         }
         let _waiting = Waiting::new(&self.waiting);
-        // one all along, for it keeps its turn
+        // Reuse one future, so that it keeps its position in the queue.
         let mut acquiring = pin!(Arc::clone(&self.places).acquire_owned());
         loop {
             self.evict();
-            // what is in use now may rest then
+            // Check again periodically, because links that are busy now may become idle.
             if let Ok(place) = timeout(PLACE_LOOK, acquiring.as_mut()).await {
                 return place.ok().map(Arc::new);
             }
         }
     }
 
-    /// Retires links that nobody uses if more calls wait than places are about to be free: as many
-    /// as are missing, and a part of all at once, lest every new link look through all.
+    /// Retires idle links if more requests are waiting than permits are about to be released. It
+    /// retires as many as are missing, but at least a fixed fraction of the pool, so that not every
+    /// new link has to scan all of them.
     fn evict(&self) {
         let mut evicted = self.evicted.lock().unwrap_or_else(PoisonError::into_inner);
         evicted.leaving.retain(|place| place.strong_count() > 0);
@@ -201,7 +206,7 @@ impl Host {
         }
         for (slot, kept) in self.idle().take(missing.max(self.max / LINKS_EVICTED)) {
             self.retire(&slot, &kept, Retired::Evicted);
-            // unless a stream came first
+            // A stream may have started on it in the meantime.
             if kept.link.in_flight() == 0 {
                 evicted.leaving.push(Weak::clone(&kept.place));
             }
@@ -212,7 +217,7 @@ impl Host {
         }
     }
 
-    /// The links that nobody uses, those first that were not used for longest.
+    /// Returns the idle links, least recently used first.
     fn idle(&self) -> impl Iterator<Item = (Arc<Slot>, Arc<Kept>)> {
         let mut idle: Vec<(u64, Arc<Slot>, Arc<Kept>)> = Vec::new();
         for table in &self.tables {
@@ -226,7 +231,7 @@ impl Host {
         idle.into_iter().map(|(_, slot, kept)| (slot, kept))
     }
 
-    /// Keeps a link that was made, last in line; those whose successor it is take no more.
+    /// Adds a new link as the least preferred one, and retires the links that it replaces.
     pub(super) fn keep(&self, slot: &Slot, link: LinkClient, place: &Place) -> Arc<Kept> {
         let (used, aging) = (AtomicU64::new(self.now()), AtomicBool::new(false));
         let kept = Arc::new(Kept { link, used, aging, place: Arc::downgrade(place) });
@@ -236,7 +241,7 @@ impl Host {
             |kept: &Arc<Kept>| kept.aging.load(Ordering::Relaxed) || !kept.link.load().open;
         let (old, fresh): (Vec<_>, Vec<_>) = state.kept.drain(..).partition(leaves);
         state.kept = fresh;
-        // beside another one it is the second choice
+        // If there is another link, the new one is the second choice.
         state.kept.push(Arc::clone(&kept));
         debug_assert!(state.kept.len() <= LINKS_PER_KEY_MAX, "no third link is made");
         drop(state);
@@ -250,7 +255,8 @@ impl Host {
         kept
     }
 
-    /// Takes no new streams on the link; those that are open finish. Counted once.
+    /// Stops using the link for new streams, and lets open ones finish. Each link is counted only
+    /// once.
     pub(super) fn retire(&self, slot: &Slot, kept: &Arc<Kept>, why: Retired) {
         let mut state = slot.state();
         let before = state.kept.len();
@@ -263,15 +269,15 @@ impl Host {
         kept.link.close_gracefully();
     }
 
-    /// Says which callers declare which services.
+    /// Sets which callers declare which services as upstreams.
     pub(super) fn declare(&self, pairs: BTreeSet<(SpiffeId, SpiffeId)>) {
         *self.declared.lock().unwrap_or_else(PoisonError::into_inner) = pairs;
     }
 
-    /// Retires a link that nobody used, unless it is the last one of a caller to a service that it
-    /// declares: the next call is to find one.
+    /// Retires an idle link, unless it is a caller's last link to a declared upstream, which the
+    /// next request should find ready.
     pub(super) fn idled(&self, key: &LinkKey, slot: &Slot, kept: &Arc<Kept>) {
-        // held meanwhile, so that of several that idle out at once one stays
+        // Hold the lock, so that one link remains if several become idle at once.
         let declared = self.declared.lock().unwrap_or_else(PoisonError::into_inner);
         let pair = (key.source.clone(), key.destination.clone());
         if !declared.contains(&pair) || self.open_of(&pair) > 1 {
@@ -279,7 +285,7 @@ impl Host {
         }
     }
 
-    /// How many links a caller has to a service, to all its agents.
+    /// Returns the number of links from a caller to a service, across all of its agents.
     fn open_of(&self, (source, destination): &(SpiffeId, SpiffeId)) -> usize {
         let of = |table: &Table| -> usize {
             let table = lock(table);
@@ -291,7 +297,7 @@ impl Host {
         self.tables.iter().map(of).sum()
     }
 
-    /// Retires every link of one worker that `wanted` does not hold.
+    /// Retires every link of `worker` for which `unwanted` returns `true`.
     pub(super) fn retire_all(
         &self, worker: usize, why: Retired, unwanted: impl Fn(&LinkKey, &Kept) -> bool,
     ) {
@@ -307,7 +313,7 @@ impl Host {
         }
     }
 
-    /// Forgets keys without links that lead to no address of `wanted`.
+    /// Removes keys that have no links and whose address is not in `wanted`.
     pub(super) fn forget(&self, worker: usize, wanted: &HashSet<SocketAddr>) {
         lock(&self.tables[worker]).retain(|key, slot| {
             wanted.contains(&key.address)
@@ -316,12 +322,12 @@ impl Host {
         });
     }
 
-    /// From now on every link that is made is retired.
+    /// Makes the pool retire every link that is opened from now on.
     pub(super) fn stop(&self) {
         self.stopped.store(true, Ordering::SeqCst);
     }
 
-    /// What there is, at all workers.
+    /// Returns the status of every slot on all workers.
     pub(super) fn present(&self) -> Vec<Present> {
         let now = self.now();
         let mut all = Vec::new();
@@ -332,12 +338,12 @@ impl Host {
         all
     }
 
-    /// Milliseconds of the host's time.
+    /// Returns the pool's clock in milliseconds.
     pub(super) fn now(&self) -> u64 {
         u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// The time that a link was not used, in which `kept` was.
+    /// Returns the time since `kept` was last used.
     pub(super) fn rested(&self, kept: &Kept) -> Duration {
         Duration::from_millis(self.now().saturating_sub(kept.used()))
     }
@@ -348,7 +354,7 @@ impl Slot {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A link for a call at `now`.
+    /// Finds a link for a request at `now`.
     pub(super) fn find(&self, now: u64) -> Found {
         let mut state = self.state();
         state.used = Some(now);
@@ -369,7 +375,8 @@ impl Slot {
         }
     }
 
-    /// Counts a call that took another worker's link; says whether an own one pays.
+    /// Counts a request that borrowed another worker's link. Returns whether this worker should
+    /// open its own.
     pub(super) fn borrowed(&self, now: u64) -> bool {
         let mut state = self.state();
         let (since, count) = state.borrowed;
@@ -379,8 +386,8 @@ impl Slot {
         state.borrowed.1 >= BORROWED_MAX
     }
 
-    /// Whether a link is to be made that no call waits for: no other is under way, and none has
-    /// just failed. If so it is under way until [`Self::opened`].
+    /// Returns whether a background attempt may start, which requires that none is in progress or
+    /// has just failed. If so, it counts as in progress until `finish_opening`.
     pub(super) fn opening(&self, now: u64) -> bool {
         let mut state = self.state();
         let may = !state.opening && now >= state.retry;
@@ -388,7 +395,7 @@ impl Slot {
         may
     }
 
-    /// What [`Self::opening`] allowed is over.
+    /// Ends the attempt that `try_start_opening` started, and backs off if it failed.
     pub(super) fn opened(&self, now: u64, made: bool) {
         let mut state = self.state();
         state.opening = false;
@@ -399,7 +406,7 @@ impl Slot {
         }
     }
 
-    /// Links that take streams and go on to.
+    /// Returns the number of links that accept streams and are not due for replacement.
     pub(super) fn lasting(&self) -> usize {
         let state = self.state();
         let lasts =
@@ -420,7 +427,7 @@ impl Slot {
         }
     }
 
-    /// Whether `kept` is not its only link and not the preferred one.
+    /// Returns whether `kept` is a secondary link, as opposed to the preferred or only one.
     pub(super) fn is_extra(&self, kept: &Arc<Kept>) -> bool {
         self.state().kept.iter().skip(1).any(|other| Arc::ptr_eq(other, kept))
     }
@@ -432,7 +439,7 @@ impl Kept {
     }
 }
 
-/// Counts a call among those that wait, until dropped.
+/// Counts a request as waiting until dropped.
 struct Waiting<'a>(&'a AtomicUsize);
 
 impl<'a> Waiting<'a> {
@@ -448,7 +455,7 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// The load of a link that is not there.
+/// The load of a link that does not exist.
 const NONE: Load = Load { open: false, streams: 0, streams_max: 0, bulk: 0 };
 
 fn lock(table: &Table) -> MutexGuard<'_, HashMap<LinkKey, Arc<Slot>>> {

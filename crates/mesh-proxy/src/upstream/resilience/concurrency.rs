@@ -1,4 +1,4 @@
-//! How many calls of this host are under way to one service: exactly, over all workers.
+//! Limits this host's concurrent requests to one service. The count is exact across all workers.
 
 use std::borrow::Cow;
 use std::pin::pin;
@@ -14,24 +14,24 @@ use tokio::time::{Instant, timeout_at};
 
 use super::Guard;
 
-/// Counts of calls, and what holds for the next ones.
+/// The in-flight counters, pending queue and circuit gate of one service.
 #[derive(Debug)]
 pub(super) struct Places {
     taken: AtomicU32,
-    /// Calls whose answer has not begun, of services for which it is learned how many they bear: what
-    /// goes on for long takes no place from others.
+    /// Requests that are waiting for response headers, if the service has an adaptive limit. Only
+    /// these count against that limit, so long-running streams do not crowd out other requests.
     awaited: AtomicU32,
     waiting: AtomicU32,
     freed: Notify,
-    /// How many more calls pass; [`CLOSED`] for all.
+    /// How many more requests may pass. `CIRCUIT_CLOSED` means all of them.
     gate: AtomicU32,
-    /// The most at once that the service was found to bear.
+    /// The current adaptive concurrency limit.
     bears: AtomicU32,
     calls: Tally,
-    /// Of calls that were let through to see how they fare.
+    /// The outcomes of half-open probes.
     probes: Tally,
     took_us: AtomicU64,
-    /// Calls that took too long.
+    /// Requests that timed out.
     late: AtomicU32,
 }
 
@@ -60,7 +60,7 @@ impl Tally {
     }
 }
 
-/// The gate of a closed circuit.
+/// The gate value of a closed circuit, which lets every request through.
 const CLOSED: u32 = u32::MAX;
 
 impl Default for Places {
@@ -80,46 +80,46 @@ impl Default for Places {
     }
 }
 
-/// Why a call got no place.
+/// The reason a request did not get a permit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NoPlace {
-    /// The service fails, and is left alone.
+    /// The circuit is open because the service is failing.
     Open,
-    /// As much as may be is under way and waits.
+    /// The concurrency limit is reached, and the pending queue is full or the wait timed out.
     Full,
 }
 
-/// A call's place, until dropped.
+/// A concurrency permit, released on drop.
 #[derive(Debug)]
 pub(crate) struct Place {
     guard: Arc<Guard>,
     is_probe: bool,
-    /// Counts among those whose answer has not begun.
+    /// Whether the request counts as waiting for response headers.
     awaits: bool,
     took: Took,
-    /// Whether the call went well, as far as that is known.
+    /// Whether the request succeeded, once that is known.
     judged: Option<bool>,
 }
 
-/// How many calls may be under way at once.
+/// The maximum number of requests in flight.
 #[derive(Clone, Copy, Debug)]
 struct Most {
     all: u32,
-    /// Those whose answer has not begun, if it is learned how many the service bears.
+    /// The adaptive limit on requests that are waiting for response headers, if enabled.
     awaited: Option<u32>,
 }
 
-/// How long a call took.
+/// The latency of a request.
 #[derive(Clone, Copy, Debug)]
 enum Took {
-    /// It was let through then.
+    /// Still waiting. The permit was granted at this instant.
     Since(Instant),
-    /// So many microseconds until its answer began.
+    /// The response started after this many microseconds.
     Us(u64),
 }
 
 impl Guard {
-    /// A place for one more call, waiting for one until `by`; `None` if policy does not count.
+    /// Acquires a permit, waiting until `by` at the latest. Returns `None` if policy sets no limit.
     pub(crate) async fn enter(
         self: &Arc<Self>, resilience: &Resilience, protocol: Protocol, by: Instant,
     ) -> Result<Option<Place>, NoPlace> {
@@ -133,12 +133,12 @@ impl Guard {
         }
         places.wait(most, circuit.max_pending, by).await?;
         let place = self.place(is_probe, awaits);
-        // what the others came to may have opened it meanwhile
+        // The outcomes of other requests may have opened the circuit in the meantime.
         let is_open = !is_probe && places.gate.load(Ordering::Relaxed) != CLOSED;
         if is_open { Err(NoPlace::Open) } else { Ok(Some(place)) }
     }
 
-    /// The same for a call that is made only if there is room at once.
+    /// Like `acquire`, but fails instead of waiting.
     pub(crate) fn enter_now(
         self: &Arc<Self>, resilience: &Resilience, protocol: Protocol,
     ) -> Result<Option<Place>, NoPlace> {
@@ -154,13 +154,13 @@ impl Guard {
         }
     }
 
-    /// The place that was taken.
+    /// Creates the permit for a slot that has already been taken.
     fn place(self: &Arc<Self>, is_probe: bool, awaits: bool) -> Place {
         let took = Took::Since(Instant::now());
         Place { guard: Arc::clone(self), is_probe, awaits, took, judged: None }
     }
 
-    /// How many calls are under way, and how many may be; `None` if policy does not count.
+    /// Returns the number of requests in flight and the limit, or `None` if policy sets no limit.
     pub(super) fn under_way(
         &self, resilience: &Resilience, protocol: Protocol,
     ) -> Option<(u32, u32)> {
@@ -173,7 +173,7 @@ impl Guard {
         Some((now.load(Ordering::Relaxed), most))
     }
 
-    /// Counts of this moment, for the keeper.
+    /// Returns and resets the request counts, probe counts and latency sample for the evaluator.
     pub(super) fn calls(&self) -> (Calls, Calls, Sample) {
         let places = &self.places;
         let (calls, probes) = (places.calls.take(), places.probes.take());
@@ -186,7 +186,7 @@ impl Guard {
         (calls, probes, sample)
     }
 
-    /// Has the next calls pass or not, and so many at once.
+    /// Publishes the circuit state and the adaptive limit `bears` for subsequent requests.
     pub(super) fn publish(&self, state: State, probes: u32, bears: u32) {
         let gate = match state {
             State::Closed => CLOSED,
@@ -201,14 +201,14 @@ impl Guard {
     }
 }
 
-/// By what calls are counted; `None` if they are not.
+/// Returns the circuit breaker settings that apply, or `None` if requests are not limited.
 fn counts(resilience: &Resilience) -> Option<Cow<'_, Circuit>> {
     let usual = || resilience.adaptive.then(|| Cow::Owned(Circuit::default()));
     resilience.circuit.as_deref().map(Cow::Borrowed).or_else(usual)
 }
 
 impl Places {
-    /// How many calls there may be at once.
+    /// Returns the current concurrency limit.
     fn most(&self, circuit: &Circuit, protocol: Protocol, is_adaptive: bool) -> Most {
         if !protocol.is_http() {
             return Most { all: circuit.max_connections, awaited: None };
@@ -217,7 +217,8 @@ impl Places {
         Most { all: circuit.max_requests, awaited }
     }
 
-    /// Whether a call passes the gate, and if so whether as a probe.
+    /// Returns `None` if the circuit rejects the request, and otherwise whether it passes as a
+    /// probe.
     fn pass(&self) -> Option<bool> {
         if self.gate.load(Ordering::Relaxed) == CLOSED {
             return Some(false);
@@ -228,7 +229,8 @@ impl Places {
     }
 
     fn take(&self, most: Most) -> bool {
-        // in one order with `waiting`, or who frees a place and who waits for one might both miss
+        // This must be sequentially consistent with `waiting`, or a releasing task and a waiting
+        // task could miss each other.
         let one_of = |taken: &AtomicU32, most: u32| {
             let more = |taken: u32| (taken < most).then(|| taken + 1);
             taken.fetch_update(Ordering::SeqCst, Ordering::SeqCst, more).is_ok()
@@ -242,14 +244,14 @@ impl Places {
                 return true;
             }
             self.awaited.fetch_sub(1, Ordering::SeqCst);
-            // whoever freed one meanwhile may have found nobody who waits
+            // A task that released a slot in the meantime may have seen no waiter, so check again.
             if self.taken.load(Ordering::SeqCst) >= most.all {
                 return false;
             }
         }
     }
 
-    /// Gives one back of those that `taken` counts.
+    /// Releases one of the slots that `taken` counts.
     fn free(&self, taken: &AtomicU32) {
         taken.fetch_sub(1, Ordering::SeqCst);
         if self.waiting.load(Ordering::SeqCst) > 0 {
@@ -276,7 +278,7 @@ impl Places {
     }
 }
 
-/// Counts as waiting until dropped.
+/// Counts a request as pending until dropped.
 struct Waiting<'a>(&'a AtomicU32);
 
 impl Drop for Waiting<'_> {
@@ -286,7 +288,7 @@ impl Drop for Waiting<'_> {
 }
 
 impl Place {
-    /// The answer began, and what came of the call is still to come.
+    /// Records that the response has started but its outcome is not known yet.
     pub(crate) fn answered(&mut self) {
         self.took = Took::Us(self.took.us());
         self.awaits_no_more();
@@ -299,14 +301,15 @@ impl Place {
         }
     }
 
-    /// What came of the call. The first word counts, and one that it broke off after it began well.
+    /// Records the request's outcome. Only the first outcome counts, except that a later failure
+    /// overrides a success.
     pub(crate) fn judge(&mut self, outcome: Outcome) {
         self.awaits_no_more();
         let places = &self.guard.places;
         let good = outcome.is_good();
         match self.judged.replace(good) {
             None if self.is_probe && good => {
-                // it is one only once it is over
+                // A probe only counts as a success once it has finished.
                 places.probes.lasting.fetch_add(1, Ordering::Relaxed);
                 return;
             }

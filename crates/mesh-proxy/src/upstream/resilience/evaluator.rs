@@ -1,4 +1,5 @@
-//! The one task that decides what holds for guarded services.
+//! The single task that evaluates circuit breakers, adaptive concurrency limits and outlier
+//! ejection.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
@@ -15,10 +16,11 @@ use super::{Guard, Guards, KeyRef, Learned};
 use crate::state::config_store::Live;
 use crate::upstream::resilience::GUARD_LOOK;
 
-/// ... and how soon after something was seen that may change what holds.
+/// The delay before an evaluation after an event that may change the outcome.
 const GUARD_PAUSE: Duration = Duration::from_millis(2);
 
-/// Keeps what is said of services as it is seen, until the worker ends.
+/// Evaluates all services periodically and whenever a worker signals an event, until the worker
+/// stops.
 pub(crate) async fn keep(guards: Arc<Guards>, live: Arc<Live>) {
     loop {
         let is_idle = guards.services.read().unwrap_or_else(PoisonError::into_inner).is_empty();
@@ -30,7 +32,7 @@ pub(crate) async fn keep(guards: Arc<Guards>, live: Arc<Live>) {
         };
         tokio::select! {
             () = due => {}
-            // what fails fast is seen often
+            // Pause briefly, because a service that fails fast signals very often.
             () = guards.seen.notified() => sleep(GUARD_PAUSE).await,
         }
         guards.look(&live.load());
@@ -38,7 +40,7 @@ pub(crate) async fn keep(guards: Arc<Guards>, live: Arc<Live>) {
 }
 
 impl Guards {
-    /// One look at all that was seen.
+    /// Evaluates everything observed since the last run.
     pub(super) fn look(&self, snapshot: &ProxySnapshot) {
         let now_ms = self.now_ms();
         let mut services = self.services.write().unwrap_or_else(PoisonError::into_inner);
@@ -85,14 +87,14 @@ impl Guards {
             tracing::info!(%service, ?state, "circuit changed");
             self.metrics.circuit(service, state != State::Closed);
         }
-        // half open, the gate is what is left of its probes
+        // While half open, the gate holds the number of remaining probes and must not be reset.
         if state != before || !matches!(state, State::HalfOpen { .. }) {
             guard.publish(state, circuit.probes, limit.get());
         }
     }
 
-    /// Says how many endpoints of `service` take no calls; forgets those that are not `usable`,
-    /// which begin anew once they are.
+    /// Evaluates outlier detection for `service` and returns the number of ejected or probing
+    /// endpoints. Endpoints that are not `usable` are forgotten, and start afresh when they return.
     fn look_at_endpoints(
         &self, service: &ServiceName, guard: &Guard, policy: Outlier, usable: &[&Endpoint],
         now_ms: u64,

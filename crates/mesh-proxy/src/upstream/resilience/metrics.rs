@@ -1,4 +1,4 @@
-//! What is counted of services that are slow, failing or busy.
+//! Metrics for retries, hedging, fallbacks, ejections and circuit breakers.
 
 use mesh_core::name::ServiceName;
 use mesh_traffic::retry::Outcome;
@@ -19,7 +19,7 @@ struct Why {
     reason: &'static str,
 }
 
-/// Counters of the caller's side. Clones share them.
+/// Resilience metrics of the caller's side. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct GuardMetrics {
     retries: Family<Why, Counter>,
@@ -32,7 +32,7 @@ pub(crate) struct GuardMetrics {
 }
 
 impl GuardMetrics {
-    /// Counters, entered in `registry`.
+    /// Creates the metrics and registers them in `registry`.
     pub(crate) fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         let m = metrics.clone();
@@ -47,7 +47,7 @@ impl GuardMetrics {
         metrics
     }
 
-    /// Counts answers of `service` that break off.
+    /// Returns the counter of aborted responses from `service`.
     pub(crate) fn broken(&self, service: &ServiceName) -> Counter {
         self.broken.get_or_create_owned(&To::new(service))
     }
@@ -61,7 +61,7 @@ impl GuardMetrics {
         self.hedges.get_or_create(&To::new(service)).inc();
     }
 
-    /// `reason` is the code of the refusal that was not given.
+    /// Counts a fallback response. `reason` is the code of the error that it replaced.
     pub(crate) fn fell_back(&self, service: &ServiceName, reason: &'static str) {
         self.fallbacks.get_or_create(&Why { dst: service.to_string(), reason }).inc();
     }
@@ -75,7 +75,7 @@ impl GuardMetrics {
         self.ejected.get_or_create(&To::new(service)).set(endpoints);
     }
 
-    /// What holds now of a service that is called no more; what was counted of it stays.
+    /// Removes the gauges of a service that is no longer used. Its counters remain.
     pub(super) fn forget(&self, service: &ServiceName) {
         let to = To::new(service);
         self.ejected.remove(&to);

@@ -1,4 +1,4 @@
-//! How one endpoint fares, as all workers see it.
+//! Outlier detection statistics for one endpoint, shared by all workers.
 
 use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,37 +8,37 @@ use mesh_traffic::outlier::{Fault, Record, Seen, Standing};
 use mesh_traffic::retry::Outcome;
 use tokio::sync::Notify;
 
-/// What was seen of an endpoint, and what follows from it.
+/// The outlier statistics and ejection state of one endpoint.
 #[derive(Debug, Default)]
 pub(super) struct Watched {
-    /// One of the constants below.
+    /// `ACTIVE`, `EJECTED` or `PROBING`.
     standing: AtomicU8,
-    /// What came of its trial: one of the constants below.
+    /// The result of the probe: `PROBE_PENDING`, `PROBE_PASSED` or `PROBE_FAILED`.
     trial: AtomicU8,
-    // in a row
+    // Consecutive failures.
     server_errors: AtomicU32,
     gateway_errors: AtomicU32,
     unanswered: AtomicU32,
-    /// Answers that began well and broke off ...
+    /// Responses that started successfully and were then aborted.
     cut: AtomicU32,
-    /// ... or ended with a status of gRPC that says they failed.
+    /// Responses that started successfully and then ended with a gRPC error status.
     failed: AtomicU32,
-    // since the keeper last looked
+    // Counts since the last evaluation.
     calls: AtomicU32,
     good: AtomicU32,
     spoiled: AtomicU32,
-    /// Of the keeper alone.
+    /// Only updated by the evaluator.
     record: Mutex<Record>,
 }
 
-/// It takes calls.
+/// The endpoint receives requests.
 const IN: u8 = 0;
-/// It takes none.
+/// The endpoint receives no requests.
 const OUT: u8 = 1;
-/// It takes one.
+/// The endpoint receives a single probe request.
 const TRIAL: u8 = 2;
 
-/// Nothing is known of its trial.
+/// The probe has no result yet.
 const OPEN: u8 = 0;
 const PASSED: u8 = 1;
 const FAILED: u8 = 2;
@@ -48,7 +48,7 @@ impl Watched {
         self.standing.load(Ordering::Relaxed) == OUT
     }
 
-    /// Until when, by the clock of its guards, and for what.
+    /// Returns when the ejection ends, on the registry's clock, and its reason.
     pub(super) fn out(&self) -> Option<(u64, Option<Fault>)> {
         let record = *self.record.lock().unwrap_or_else(PoisonError::into_inner);
         match record.standing() {
@@ -57,7 +57,8 @@ impl Watched {
         }
     }
 
-    /// What was seen since the last time.
+    /// Returns the current record and the statistics since the last call, and resets the interval
+    /// counters.
     pub(super) fn take(&self) -> (Record, Seen) {
         let seen = Seen {
             server_errors: self
@@ -65,7 +66,7 @@ impl Watched {
                 .load(Ordering::Relaxed)
                 .max(self.failed.load(Ordering::Relaxed)),
             gateway_errors: self.gateway_errors.load(Ordering::Relaxed),
-            // half an answer is none
+            // An aborted response counts as no response.
             unanswered: self
                 .unanswered
                 .load(Ordering::Relaxed)
@@ -82,14 +83,14 @@ impl Watched {
         (*self.record.lock().unwrap_or_else(PoisonError::into_inner), seen)
     }
 
-    /// Puts `next` in force; says whether the endpoint takes no calls from now on.
+    /// Applies `next`, and returns whether the endpoint has just been ejected.
     pub(super) fn put(&self, next: Record) -> bool {
         let mut record = self.record.lock().unwrap_or_else(PoisonError::into_inner);
         let before = std::mem::replace(&mut *record, next).standing();
         if before == next.standing() {
             return false;
         }
-        // what brought it here counts no more
+        // The failures that caused this transition no longer count.
         self.forget();
         self.ended_well();
         let (standing, ejected) = match next.standing() {
@@ -101,29 +102,30 @@ impl Watched {
         ejected
     }
 
-    /// An answer began well.
+    /// Resets the consecutive failure counts after a response started successfully.
     fn forget(&self) {
         clear(&[&self.server_errors, &self.gateway_errors, &self.unanswered]);
     }
 
-    /// An answer ended well.
+    /// Resets the late failure counts after a response ended successfully.
     fn ended_well(&self) {
         clear(&[&self.cut, &self.failed]);
     }
 }
 
-/// Sets to 0 what is not: what many read should not be written for nothing.
+/// Zeroes the counters that are not zero already. This avoids needless writes to memory that many
+/// threads read.
 fn clear(counts: &[&AtomicU32]) {
     let counts = counts.iter().filter(|count| count.load(Ordering::Relaxed) != 0);
     counts.for_each(|count| count.store(0, Ordering::Relaxed));
 }
 
-/// A call to an endpoint that is watched.
+/// One attempt on an endpoint that is subject to outlier detection.
 #[derive(Debug)]
 pub(crate) struct Attempt {
     watched: Arc<Watched>,
     policy: Outlier,
-    /// Whether the endpoint is judged by this one call.
+    /// Whether this is the probe that decides if the endpoint returns to service.
     is_trial: bool,
     seen: Arc<Notify>,
 }
@@ -135,15 +137,16 @@ impl Attempt {
         Self { watched, policy, is_trial, seen }
     }
 
-    /// The call's answer began, or none will. What is left of one that began well counts too.
+    /// Records the outcome when the response starts, or when it is clear that none will. After a
+    /// successful start, returns an observer for the rest of the response.
     pub(crate) fn ended(self, outcome: Outcome) -> Option<Rest> {
         let rest = outcome.is_good().then(|| Rest(Some(Left::Judged(Arc::clone(&self.watched)))));
         self.count(outcome);
         rest
     }
 
-    /// The call's answer began, and does not say yet whether the call went well. A trial passes by that:
-    /// the first message of a stream may be long in coming.
+    /// Records that the response has started but its outcome is not known yet. A probe passes at
+    /// this point, because the first message of a stream may take a long time.
     pub(crate) fn open(self) -> Option<Rest> {
         match self.is_trial {
             true => self.ended(GOOD),
@@ -186,26 +189,28 @@ impl Attempt {
     }
 }
 
-/// The rest of an answer that began well. Dropped, it counts as whole: whoever leaves before its
-/// end says nothing against the endpoint.
+/// Observes the rest of a response that started successfully. If it is dropped, the response counts
+/// as complete, because a client that leaves early says nothing about the endpoint.
 #[derive(Debug)]
 pub(crate) struct Rest(Option<Left>);
 
 #[derive(Debug)]
 enum Left {
-    /// Its first part says whether the call went well: a message of gRPC, or the status without one.
+    /// The first part decides the outcome. It is either a gRPC message or a status without any
+    /// message.
     Open(Box<Attempt>),
-    /// It was counted as a good one.
+    /// The response has already been counted as a success.
     Judged(Arc<Watched>),
 }
 
 impl Rest {
-    /// It was ended from here, and says nothing of the endpoint.
+    /// Discards the observation, because the proxy ended the response and the endpoint is not
+    /// responsible.
     pub(crate) fn forget(mut self) {
         self.0 = None;
     }
 
-    /// A part of it passes, or it ends and `failed` so.
+    /// Observes a body part, or the end of the response with the outcome `failed`.
     pub(crate) fn see(&mut self, failed: Option<Outcome>) {
         match (&self.0, failed) {
             (Some(Left::Open(_)), _) | (Some(Left::Judged(_)), Some(_)) => {}
@@ -224,7 +229,7 @@ impl Rest {
                     | None => &watched.cut,
                 };
                 kind.fetch_add(1, Ordering::Relaxed);
-                // it was counted as a good one when it began
+                // The response was counted as a success when it started.
                 watched.spoiled.fetch_add(1, Ordering::Relaxed);
             }
             None => {}
@@ -243,5 +248,5 @@ impl Drop for Rest {
 }
 
 const GOOD: Outcome = Outcome::Answered(200, None);
-/// The status of a gRPC call whose server is not there.
+/// The gRPC status for an unavailable server.
 const UNAVAILABLE: u8 = 14;

@@ -71,7 +71,7 @@ const SOON: Duration = Duration::from_secs(30);
 const GOOD: Outcome = Outcome::Answered(200, None);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_limit_is_exact_over_all_workers() {
+async fn limit_is_exact_across_workers() {
     let guard = guards().of(&orders());
     let policy =
         Arc::new(with(Circuit { max_requests: 7, max_pending: 1_000, ..Circuit::default() }));
@@ -96,7 +96,7 @@ async fn a_limit_is_exact_over_all_workers() {
 }
 
 #[tokio::test]
-async fn so_many_wait_and_the_next_is_refused() {
+async fn requests_beyond_pending_limit_are_rejected() {
     let guard = guards().of(&orders());
     let policy = with(Circuit { max_requests: 2, max_pending: 1, ..Circuit::default() });
     let enter = |by| guard.enter(&policy, Protocol::Http, Instant::now() + by);
@@ -118,7 +118,7 @@ async fn so_many_wait_and_the_next_is_refused() {
 }
 
 #[tokio::test]
-async fn what_goes_on_takes_no_place_where_the_limit_is_learned() {
+async fn started_streams_do_not_count_against_adaptive_limit() {
     let guard = guards().of(&orders());
     let policy = Resilience { adaptive: true, ..Resilience::default() };
     let bears = guard.under_way(&policy, Protocol::Grpc).unwrap().1;
@@ -137,7 +137,7 @@ async fn what_goes_on_takes_no_place_where_the_limit_is_learned() {
 }
 
 #[test]
-fn a_learned_limit_goes_a_step_at_a_time_however_often_somebody_looks() {
+fn adaptive_limit_steps_once_per_interval() {
     let late = Sample { late: 1, ..Sample::default() };
     let (mut learned, mut limits) = (Learned::default(), Vec::new());
     for now_ms in 0..=200 {
@@ -183,7 +183,7 @@ async fn an_open_circuit_lets_probes_through_and_closes_after_them() {
 }
 
 #[tokio::test]
-async fn who_waits_for_a_place_is_not_sent_to_a_circuit_that_opened() {
+async fn pending_request_is_rejected_when_circuit_opens() {
     let guards = guards();
     let guard = guards.of(&orders());
     let policy =
@@ -194,7 +194,7 @@ async fn who_waits_for_a_place_is_not_sent_to_a_circuit_that_opened() {
     let waiting = enter();
     tokio::pin!(waiting);
     assert!(timeout(Duration::from_millis(20), &mut waiting).await.is_err());
-    // it began well, and broke off
+    // The response starts successfully and is then aborted.
     first.judge(GOOD);
     first.judge(Outcome::Broken);
     guards.look(&snapshot(policy.clone(), &[]));
@@ -204,7 +204,7 @@ async fn who_waits_for_a_place_is_not_sent_to_a_circuit_that_opened() {
 }
 
 #[tokio::test]
-async fn an_endpoint_that_fails_is_out_until_one_call_went_well() {
+async fn failing_endpoint_is_ejected_until_probe_succeeds() {
     let guards = guards();
     let outlier = Outlier { eject_ms: 20, ..Outlier::default() };
     let policy = Resilience { outlier: Some(Box::new(outlier)), ..Resilience::default() };
@@ -233,7 +233,7 @@ async fn an_endpoint_that_fails_is_out_until_one_call_went_well() {
 }
 
 #[tokio::test]
-async fn a_status_counts_the_same_in_the_head_and_after_it() {
+async fn grpc_status_counts_equally_in_headers_and_trailers() {
     let guards = guards();
     let outlier = Outlier { consecutive_5xx: 4, ..Outlier::default() };
     let policy = Resilience { outlier: Some(Box::new(outlier)), ..Resilience::default() };
@@ -254,7 +254,7 @@ async fn a_status_counts_the_same_in_the_head_and_after_it() {
 }
 
 #[tokio::test]
-async fn what_policy_guards_no_more_is_forgotten() {
+async fn state_is_dropped_when_policy_is_removed() {
     let guards = guards();
     let outlier = Outlier { consecutive_local: 1, ..Outlier::default() };
     let policy = Resilience { outlier: Some(Box::new(outlier)), ..Resilience::default() };

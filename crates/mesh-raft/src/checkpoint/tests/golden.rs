@@ -1,7 +1,7 @@
-//! A checkpoint as committed files: what this release writes, and what later ones must read.
+//! Golden files for the checkpoint format, which this release writes and later releases must read.
 //!
-//! After a change of the format that is meant, and that a new format version tells, `MESH_GOLDEN=write
-//! cargo test -p meshd checkpoint` writes the new files.
+//! After an intended format change, which needs a new format version, `MESH_GOLDEN=write cargo test
+//! -p meshd checkpoint` writes the new files.
 
 use std::path::PathBuf;
 
@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::testing;
 
-/// A mesh with something of each kind in its state.
+/// Returns a checkpoint whose state has an object of every kind.
 fn sample() -> Checkpoint {
     let mut world = testing::World::new();
     world.level(2);
@@ -29,7 +29,7 @@ fn sample() -> Checkpoint {
 }
 
 #[test]
-fn a_checkpoint_keeps_its_bytes_and_is_still_read() {
+fn checkpoint_matches_golden_files() {
     let golden = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src/checkpoint/golden");
     let sample = sample();
     let root = TempDir::new().unwrap();

@@ -1,11 +1,11 @@
-//! Histories in files of their own.
+//! Tests for history segment files.
 
 use std::os::unix::fs::MetadataExt;
 
 use super::*;
 use crate::testing::World;
 
-/// A mesh with an audit log, and `versions` versions of policy.
+/// Applies policy until the mesh has `versions` policy versions, with their audit entries.
 fn grown(world: &mut World, versions: u64) {
     while world.state.policy.version < versions {
         let text = format!("# {}\n", world.state.policy.version);
@@ -27,7 +27,7 @@ fn write_now(root: &TempDir, world: &World) -> PathBuf {
 }
 
 #[test]
-fn histories_come_back_whole() {
+fn histories_round_trip() {
     let (root, mut world) = (TempDir::new().unwrap(), begun());
     grown(&mut world, 1300);
     world.state.audit_nodes = world.state.audit.clone();
@@ -41,10 +41,10 @@ fn histories_come_back_whole() {
     assert!(state < 100_000, "the state's own file has {state} bytes");
 }
 
-/// What was written once for each of the two that are kept is not written again, and the two share
-/// no file: a bad sector costs one of them.
+/// A full segment is written once for each of the two retained checkpoints and then reused. The two
+/// share no file, so a bad sector only affects one of them.
 #[test]
-fn full_segments_are_taken_over_and_never_shared_by_both() {
+fn full_segments_are_reused_but_never_shared() {
     let (root, mut world) = (TempDir::new().unwrap(), begun());
     let inode = |path: &Path| fs::metadata(path.join("policy-0.msgpack")).unwrap().ino();
     let mut inodes = Vec::new();
@@ -59,7 +59,7 @@ fn full_segments_are_taken_over_and_never_shared_by_both() {
 }
 
 #[test]
-fn a_damaged_segment_is_found_and_not_taken_over() {
+fn damaged_segment_is_detected_and_not_reused() {
     let (root, mut world) = (TempDir::new().unwrap(), begun());
     let mut paths = Vec::new();
     for versions in [60, 70] {
@@ -80,7 +80,7 @@ fn a_damaged_segment_is_found_and_not_taken_over() {
 }
 
 #[test]
-fn a_segment_of_nothing_is_refused() {
+fn segment_without_matching_history_is_rejected() {
     let mut state = World::new().state;
     for name in ["audit-0.msgpack", "nodes-audit-0.msgpack", "other.msgpack"] {
         let error = crate::checkpoint::segments::join(&mut state, name, &[0x80]).unwrap_err();

@@ -1,5 +1,5 @@
-//! An agent that goes from server to server with what it holds: one that is behind must not take it
-//! back, and no other may leave anything out.
+//! A simulated agent that moves between servers with its cached config. A server that is behind
+//! must not roll the agent back, and no other server may omit anything.
 
 use mesh_core::batch_plan::{Held, Plan, plan};
 use mesh_core::compile;
@@ -15,11 +15,11 @@ use super::clients::services;
 use super::*;
 use crate::wal::sim::Rng;
 
-/// See the module.
+/// The simulated agent.
 #[derive(Clone)]
 pub(super) struct Watcher {
     live: ProxySnapshot,
-    /// How often it asked a server that was behind it.
+    /// How often it queried a server that was behind it.
     behind: usize,
 }
 
@@ -31,7 +31,7 @@ impl Watcher {
         Self { live: ProxySnapshot::empty(host, bundle), behind: 0 }
     }
 
-    /// Asks one server after another until `stop`; what is wrong goes to the ledger.
+    /// Queries random servers until `stop`, and reports violations to the ledger.
     pub(super) async fn go(mut self, lab: &Lab, mut rng: Rng, stop: &AtomicBool) -> Self {
         while !stop.load(Ordering::Relaxed) {
             sleep(Duration::from_millis(1 + rng.draw(100))).await;
@@ -43,7 +43,7 @@ impl Watcher {
         self
     }
 
-    /// Puts in force what a server in `state` sends it, as agents do.
+    /// Applies what a server in `state` would send, as a real agent does.
     fn ask(&mut self, state: &MeshState) -> Result<(), String> {
         let cursor = self.live.revision;
         let mut held: Held = keys().map(|key| (key, Revision::ZERO)).collect();
@@ -59,7 +59,7 @@ impl Watcher {
         self.compare(state)
     }
 
-    /// Whether it holds what `state` compiles to.
+    /// Checks that the agent holds exactly what `state` compiles to.
     fn compare(&self, state: &MeshState) -> Result<(), String> {
         let all = keys().filter_map(|key| compile::resource(state, &key)).collect();
         if self.live.with_batch(state.revision, true, all).as_ref() == Some(&self.live) {
@@ -69,8 +69,8 @@ impl Watcher {
         Err(format!("an agent at {found} does not hold what {expected} compiles to"))
     }
 
-    /// Whether a server in `state`, the last one, leaves it with all of that; how often it asked one
-    /// that was behind.
+    /// Checks that a server in the final `state` brings the agent fully up to date. Returns how
+    /// often it queried a server that was behind.
     pub(super) fn judge(&self, state: &MeshState) -> Result<usize, String> {
         let mut last = self.clone();
         last.ask(state)?;
@@ -79,7 +79,7 @@ impl Watcher {
     }
 }
 
-/// What it subscribes to: all that clients change.
+/// Returns the agent's subscriptions, which cover everything that clients change.
 fn keys() -> impl Iterator<Item = ResourceKey> {
     let both = |of: ServiceName| [ResourceKey::Routes(of.clone()), ResourceKey::Endpoints(of)];
     services().flat_map(both).chain([ResourceKey::Bundle])

@@ -1,4 +1,4 @@
-//! Clients of simulated servers: what they are told must fit one order of all that was asked.
+//! Clients of the simulated servers. Their responses must be linearizable.
 
 use std::sync::Mutex;
 
@@ -11,12 +11,12 @@ use tokio::time::{sleep, timeout};
 use super::*;
 use crate::wal::sim::Rng;
 
-/// How many registers there are: few, so that clients meet.
+/// The number of registers, which is small so that clients conflict.
 const REGISTERS: u64 = 3;
-/// How long a client waits for a server that says nothing.
+/// How long a client waits for an unresponsive server.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// What clients did, and what they were told.
+/// The history of client operations and their results.
 #[derive(Default)]
 pub(super) struct Clients {
     record: Record,
@@ -26,7 +26,7 @@ pub(super) struct Clients {
 }
 
 impl Clients {
-    /// Asks one server after another until `stop`.
+    /// Sends operations to random servers until `stop`.
     pub(super) async fn go(&self, lab: &Lab, mut rng: Rng, stop: &AtomicBool) {
         while !stop.load(Ordering::Relaxed) {
             sleep(Duration::from_millis(5 + rng.draw(200))).await;
@@ -44,7 +44,7 @@ impl Clients {
         }
     }
 
-    /// What the register holds, and the version of the policy that it is from.
+    /// Returns the register's value and the policy version that it was read at.
     async fn read(&self, (node, host): &Server, key: usize) -> Result<(Value, u64), String> {
         let asked = self.record.ask(key, Ask::Read);
         let read = host.run(async {
@@ -61,10 +61,11 @@ impl Clients {
         read
     }
 
-    /// Writes the register; only if nothing was written since, if that is said.
+    /// Writes the register. If `since` is set, the write only succeeds if nothing was written since
+    /// that read.
     async fn write(&self, server: &Server, key: usize, since: Option<(Value, u64)>) {
         let to = self.next.fetch_add(1, Ordering::Relaxed);
-        // says something of a service, so that agents are told
+        // Declare a service, so that agents receive an update.
         let text = format!("# {to}\n[service.register-{key}]");
         let ask = since.map_or(Ask::Write(to), |(from, _)| Ask::Swap { from, to });
         let apply = ApplyPolicy1 {
@@ -79,7 +80,7 @@ impl Clients {
         self.record.answer(asked, told);
     }
 
-    /// Writes something that nobody takes away.
+    /// Writes a numbered value that is never removed.
     async fn number(&self, server: &Server) {
         let number = self.next.fetch_add(1, Ordering::Relaxed) as usize;
         match propose(server, numbered(number)).await {
@@ -89,7 +90,7 @@ impl Clients {
         }
     }
 
-    /// Reads all registers at `server` once more, which must work.
+    /// Reads all registers at `server` one last time, which must succeed.
     pub(super) async fn read_all(&self, server: &Server) -> Result<(), String> {
         for key in 0..REGISTERS as usize {
             let read = self.read(server, key).await;
@@ -98,8 +99,8 @@ impl Clients {
         Ok(())
     }
 
-    /// Whether what clients were told fits, and `node` holds what it must; how many answers there
-    /// were.
+    /// Checks that the history is linearizable and that `node` holds the right writes. Returns the
+    /// number of responses.
     pub(super) fn judge(&self, node: &Node) -> Result<usize, String> {
         self.record.judge().map_err(|wrong| wrong.to_string())?;
         let (acknowledged, refused) =
@@ -117,12 +118,12 @@ fn file(key: usize) -> String {
     format!("register-{key}.toml")
 }
 
-/// The services that registers speak of.
+/// Returns the services that the registers declare.
 pub(super) fn services() -> impl Iterator<Item = ServiceName> {
     (0..REGISTERS).map(|key| format!("register-{key}").parse().unwrap())
 }
 
-/// Only what is surely not applied counts as refused.
+/// Only a write that was definitely not applied counts as refused.
 async fn propose((node, host): &Server, kind: CommandKind) -> Told {
     let write = host.run(node.propose_within(admin(), kind, PATIENCE / 2));
     match timeout(PATIENCE, write).await {

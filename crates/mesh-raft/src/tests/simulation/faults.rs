@@ -1,5 +1,5 @@
-//! What befalls simulated servers, drawn by seed: one or two faults at a time, each mended after a
-//! while.
+//! The faults of simulated servers, chosen by seed. One or two are active at a time, and each is
+//! repaired after a while.
 
 use tokio::time::{sleep, timeout};
 
@@ -10,23 +10,23 @@ use crate::wal::sim::{On, Rng};
 const EIO: i32 = 5;
 const ENOSPC: i32 = 28;
 
-/// A fault that lasts.
+/// An active fault.
 enum Fault {
-    /// These are down.
+    /// These servers are down.
     Down(Vec<u64>),
-    /// It stands still.
+    /// This process is paused.
     Paused(Host),
-    /// Nothing goes these ways.
+    /// These directed links drop all messages.
     Cut(Vec<(u64, u64)>),
-    /// Messages are late and get lost.
+    /// Messages are delayed and lost.
     Weather,
-    /// Its disk takes its time.
+    /// This server's disk is slow.
     Slow(u64),
-    /// It ends by itself, for its disk refuses.
+    /// This server's disk fails, which makes it exit.
     Failing(u64),
 }
 
-/// Faults come and go for as long as `time`; in the end all is mended.
+/// Injects and repairs faults for `time`. All are repaired at the end.
 pub(super) async fn storm(world: &mut World, rng: &mut Rng, time: Duration) {
     let end = Instant::now() + time;
     let mut open = Vec::new();
@@ -45,7 +45,7 @@ pub(super) async fn storm(world: &mut World, rng: &mut Rng, time: Duration) {
     }
 }
 
-/// A server that runs: whoever leads, as often as not.
+/// Picks a running server, preferring the leader half of the time.
 fn victim(world: &World, rng: &mut Rng) -> Option<u64> {
     let leading = world.nodes.values().find(|node| node.is_leader()).map(Node::id);
     let at = rng.draw(world.nodes.len().max(1) as u64);
@@ -97,7 +97,7 @@ async fn begin(world: &mut World, rng: &mut Rng) -> Option<Fault> {
             Fault::Failing(one)
         }
         _ => {
-            // it may have become one that is behind, or cut off
+            // The target may have fallen behind or be partitioned.
             let node = lab.server(one)?.0;
             let _moved = timeout(Duration::from_secs(2), node.transfer(Some(name(one)))).await;
             return None;
@@ -105,7 +105,7 @@ async fn begin(world: &mut World, rng: &mut Rng) -> Option<Fault> {
     })
 }
 
-/// What is cut around `one`, by kind.
+/// Returns the links to cut around `one` for the given kind of fault.
 fn ways(kind: u64, one: u64, others: &[u64]) -> Vec<(u64, u64)> {
     let from = others.iter().map(|id| (one, *id));
     let to = others.iter().map(|id| (*id, one));
@@ -114,7 +114,7 @@ fn ways(kind: u64, one: u64, others: &[u64]) -> Vec<(u64, u64)> {
         5 => from.collect(),
         6 => to.collect(),
         7 => from.take(1).collect(),
-        // it alone sees both sides
+        // Only `one` can reach both sides.
         _ => {
             let (left, right): (Vec<u64>, Vec<u64>) = others.iter().partition(|id| **id % 2 == 0);
             let pairs = left.iter().flat_map(|a| right.iter().map(move |b| (*a, *b)));
@@ -123,7 +123,7 @@ fn ways(kind: u64, one: u64, others: &[u64]) -> Vec<(u64, u64)> {
     }
 }
 
-/// By kind.
+/// The names of the faults, by kind.
 const WHAT: [&str; 13] = [
     "the death",
     "a power cut",
@@ -145,7 +145,7 @@ async fn mend(world: &mut World, fault: Fault) {
     match fault {
         Fault::Down(ids) => {
             for id in ids {
-                // it may have been started since, for another fault
+                // It may already have been restarted to repair another fault.
                 if !world.nodes.contains_key(&id) {
                     lab.note(format!("s{id} starts"));
                     world.boot(id, Start::Resume).await.unwrap();

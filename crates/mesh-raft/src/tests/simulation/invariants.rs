@@ -1,5 +1,5 @@
-//! What must hold whatever befalls the servers, noted as it happens: one vote and one leader per
-//! term, one state per entry of the log, revisions that only rise.
+//! Checks the invariants that must hold under any fault, as events happen: one vote per server and
+//! one leader per term, one state per log entry, and revisions that only increase.
 
 use std::sync::{Mutex, MutexGuard};
 
@@ -11,17 +11,17 @@ use super::*;
 use crate::codec::decode;
 use crate::wire;
 
-/// See the module.
+/// Records votes, leaders and state hashes, and the invariant violations found in them.
 #[derive(Default)]
 pub(super) struct Ledger(Mutex<Seen>);
 
 #[derive(Default)]
 struct Seen {
-    /// By server and term, whom it voted for.
+    /// The candidate that each server voted for, by server and term.
     votes: BTreeMap<(u64, u64), u64>,
-    /// By term.
+    /// The leader of each term.
     leaders: BTreeMap<u64, u64>,
-    /// By index: the hash of the state after the entry, and who had it first.
+    /// By log index: the state hash after that entry, and the server that had it first.
     states: BTreeMap<u64, ([u8; 32], u64)>,
     wrong: Vec<String>,
 }
@@ -31,19 +31,20 @@ impl Ledger {
         self.0.lock().unwrap()
     }
 
-    /// Something does not hold.
+    /// Records an invariant violation.
     pub(super) fn wrong(&self, what: String) {
         self.seen().wrong.push(what);
     }
 
-    /// All that did not hold, or how many terms had a leader.
+    /// Returns the violations as an error, or else the number of terms that had a leader.
     pub(super) fn judge(&self) -> Result<usize, String> {
         let seen = self.seen();
         let Some(first) = seen.wrong.first() else { return Ok(seen.leaders.len()) };
         Err(format!("{first}, and {} more", seen.wrong.len() - 1))
     }
 
-    /// A message of Raft was sent: who stands for election votes for itself, and who appends leads.
+    /// Records a Raft request. A candidate votes for itself, and a server that appends is the
+    /// leader.
     pub(super) fn asked(&self, from: u64, path: &str, sent: &[u8]) {
         if path == wire::VOTE {
             let VoteRequest::<TypeConfig> { vote, .. } = decode(sent).unwrap();
@@ -59,7 +60,7 @@ impl Ledger {
         }
     }
 
-    /// A message was answered: a vote was given, perhaps.
+    /// Records a Raft response, which may grant a vote.
     pub(super) fn answered(&self, from: u64, to: u64, path: &str, sent: &[u8], answer: &[u8]) {
         if path == wire::VOTE {
             let VoteRequest::<TypeConfig> { vote, .. } = decode(sent).unwrap();
@@ -70,7 +71,7 @@ impl Ledger {
         }
     }
 
-    /// Looks at what `node` applies until it fails, which it must not unless `may_fail`.
+    /// Checks what `node` applies until it fails, which is a violation unless `may_fail` is set.
     pub(super) async fn follow(&self, node: Node, may_fail: Arc<AtomicBool>) {
         let mut changed = node.changed();
         let mut failed = std::pin::pin!(node.failed());

@@ -1,5 +1,5 @@
-//! The network between simulated servers: carries their calls with delay and loss, out of order, and
-//! not at all where it is cut.
+//! The network between simulated servers. It delays, loses and reorders their RPCs, and drops all
+//! of them on cut links.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard};
@@ -17,7 +17,7 @@ use crate::service::Service;
 use crate::wal::sim::Rng;
 use crate::wire;
 
-/// See the module.
+/// The simulated network.
 pub(super) struct Net {
     ledger: Arc<Ledger>,
     state: Mutex<State>,
@@ -26,23 +26,23 @@ pub(super) struct Net {
 struct State {
     rng: Rng,
     ends: BTreeMap<u64, End>,
-    /// From whom to whom nothing comes through.
+    /// The directed links, as (from, to), that drop all messages.
     cut: BTreeSet<(u64, u64)>,
     weather: Weather,
     snapshots: Snapshots,
 }
 
-/// What became of the snapshots that came through.
+/// The outcomes of the snapshots that arrived.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Snapshots {
-    /// Those that were cut short.
+    /// The number of snapshots that were interrupted.
     pub(super) lost: usize,
     pub(super) taken: usize,
-    /// Whether the next one is to be cut short.
+    /// Whether to interrupt the next snapshot.
     is_awaited: bool,
 }
 
-/// A server that can be reached.
+/// A reachable server.
 #[derive(Clone)]
 struct End {
     host: Host,
@@ -50,12 +50,12 @@ struct End {
     identity: Arc<PeerIdentity>,
 }
 
-/// How messages fare where nothing is cut.
+/// The loss and delay on links that are not cut.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Weather {
-    /// Of a hundred messages, how many are lost.
+    /// The percentage of messages that are lost.
     pub(super) loss: u64,
-    /// The longest that one takes, in milliseconds.
+    /// The maximum delay in milliseconds.
     pub(super) delay: u64,
 }
 
@@ -78,7 +78,7 @@ impl Net {
         self.state().weather = weather;
     }
 
-    /// Cuts the ways `ways`, or mends them.
+    /// Cuts or restores the links in `ways`.
     pub(super) fn cut(&self, ways: &[(u64, u64)], cut: bool) {
         let mut state = self.state();
         for way in ways {
@@ -90,12 +90,12 @@ impl Net {
         }
     }
 
-    /// Mends all ways.
+    /// Restores all links.
     pub(super) fn mend(&self) {
         self.state().cut.clear();
     }
 
-    /// Has whoever sends the next snapshot be cut off as it arrives.
+    /// Partitions the sender of the next snapshot at the moment when it arrives.
     pub(super) fn ambush_snapshot(&self) {
         self.state().snapshots.is_awaited = true;
     }
@@ -104,7 +104,8 @@ impl Net {
         self.state().snapshots
     }
 
-    /// Cuts off who sent a snapshot that arrives, if that is wanted; whether it is.
+    /// Partitions the sender of an arriving snapshot if that was requested, and returns whether it
+    /// did.
     fn cuts_short(&self, from: u64) -> bool {
         let mut state = self.state();
         let State { ends, cut, snapshots, .. } = &mut *state;
@@ -116,13 +117,13 @@ impl Net {
         wanted
     }
 
-    /// A message goes from one server to the other; one that is lost never ends.
+    /// Delivers a message from one server to another. Never completes if the message is lost.
     async fn travel(&self, from: u64, to: u64) {
         let drawn = {
             let mut state = self.state();
             let Weather { loss, delay } = state.weather;
             let lost = state.rng.draw(100) < loss;
-            // most are quick, so that some overtake others
+            // Most messages are fast, so that some overtake others.
             let most = if state.rng.draw(4) == 0 { delay } else { delay.div_ceil(4) };
             let delay = Duration::from_millis(state.rng.draw(most + 1));
             (!lost).then_some(delay)
@@ -136,7 +137,7 @@ impl Net {
     }
 }
 
-/// A server's place in the network, for one life.
+/// A server's attachment to the network, for the lifetime of one process.
 #[derive(Clone)]
 pub(crate) struct Port {
     pub(super) net: Arc<Net>,
@@ -151,7 +152,7 @@ impl std::fmt::Debug for Port {
 }
 
 impl Port {
-    /// Has `service` answer what is sent to this server.
+    /// Routes messages for this server to `service`.
     pub(crate) fn attach(&self, me: &Me, service: &Arc<Service>) {
         let identity = peer_identity(Some(&me.identity.current().chain)).unwrap().unwrap();
         let (host, service) = (self.host.clone(), Arc::clone(service));
@@ -159,7 +160,8 @@ impl Port {
         self.net.state().ends.insert(self.id, end);
     }
 
-    /// Sends `request` to the server `to`; the answer, if it comes. Refused if nobody is there.
+    /// Sends `request` to the server `to` and returns a future for the response. Fails immediately
+    /// if that server is down.
     pub(crate) fn carry(
         &self, to: u64, request: Request<Full<Bytes>>,
     ) -> Result<impl Future<Output = Result<(StatusCode, Bytes), String>> + Send + use<>, String>
@@ -177,7 +179,7 @@ impl Port {
             let body = Full::new(sent.clone()).map_err(|never| match never {}).boxed_unsync();
             let request = Request::from_parts(head, body);
             let End { host, service, .. } = there;
-            // whoever asked may give up, and the work goes on
+            // The work continues even if the caller gives up.
             let ambush = is_snapshot.then(|| Arc::clone(&net));
             let answer = host.spawn(async move {
                 if ambush.is_some_and(|net| net.cuts_short(from)) {

@@ -1,5 +1,5 @@
-//! openraft's runtime as a simulation has it: tokio's, whose tasks stand still or are gone with the
-//! server that they are a part of, and whose chance comes of a seed.
+//! The openraft runtime for simulations. It wraps tokio, pauses or kills tasks together with their
+//! server, and derives its randomness from a seed.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -25,12 +25,12 @@ thread_local! {
     static CHANCE: Cell<u64> = Cell::new(RandomState::new().build_hasher().finish());
 }
 
-/// From now on, openraft's chance on this thread comes of `seed`.
+/// Seeds openraft's randomness on this thread.
 pub(super) fn seed(seed: u64) {
     CHANCE.set(seed);
 }
 
-/// One process: all that runs by it can be stopped for a while, or for good.
+/// A simulated process, whose tasks can all be paused or killed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Host(Arc<Mutex<Life>>);
 
@@ -46,12 +46,12 @@ impl Host {
         self.0.lock().unwrap()
     }
 
-    /// As SIGSTOP does: time goes on without it.
+    /// Pauses the process like SIGSTOP, while time continues.
     pub(super) fn pause(&self) {
         self.life().paused = true;
     }
 
-    /// As SIGCONT does.
+    /// Resumes the process like SIGCONT.
     pub(super) fn go_on(&self) {
         let waiting = {
             let mut life = self.life();
@@ -61,7 +61,7 @@ impl Host {
         waiting.into_iter().for_each(Waker::wake);
     }
 
-    /// As SIGKILL does: not another step of it is made.
+    /// Kills the process like SIGKILL, so that none of its tasks runs again.
     pub(super) fn kill(&self) {
         self.life().dead = true;
         self.go_on();
@@ -71,7 +71,7 @@ impl Host {
         self.life().dead
     }
 
-    /// Has `future` run as a task of this process.
+    /// Spawns `future` as a task of this process.
     pub(crate) fn spawn<F>(&self, future: F) -> JoinHandle<F::Output>
     where
         F: Future + Send + 'static,
@@ -81,8 +81,8 @@ impl Host {
         tokio::spawn(async move { host.run(future).await })
     }
 
-    /// Runs `future` as a part of this process, and with it all that it has openraft spawn. Never
-    /// ends if the process does.
+    /// Runs `future`, and every task that it makes openraft spawn, as part of this process. Never
+    /// completes if the process is killed.
     pub(crate) async fn run<F: Future>(&self, future: F) -> F::Output {
         let mut future = Some(Box::pin(HOST.scope(self.clone(), future)));
         poll_fn(|cx| {
@@ -103,7 +103,7 @@ impl Host {
     }
 }
 
-/// See the module.
+/// The simulation's implementation of `AsyncRuntime`.
 #[derive(Debug)]
 #[allow(unreachable_pub, reason = "the type of the log's configuration, which is public, names it")]
 pub struct Runtime(Tokio);
@@ -172,7 +172,7 @@ impl AsyncRuntime for Runtime {
     }
 }
 
-/// This thread's chance.
+/// This thread's seeded random number generator.
 #[derive(Clone, Copy, Debug)]
 #[allow(unreachable_pub, reason = "as for the runtime")]
 pub struct Chance;

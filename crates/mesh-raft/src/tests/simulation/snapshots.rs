@@ -1,10 +1,10 @@
-//! Snapshots that are cut short: by luck on a real network, for certain here.
+//! Tests for interrupted snapshots, which a real network only produces by luck.
 
 use super::net::Snapshots;
 use super::*;
 
-/// Writes until the others' logs begin after all that `follower` has: only a snapshot helps it then.
-/// The number written last.
+/// Writes until the other logs are purged past everything that `follower` has, so that it needs a
+/// snapshot. Returns the last number written.
 async fn outrun(world: &World, follower: u64, mut number: usize) -> usize {
     let others = || world.nodes.values().filter(|node| node.id() != follower);
     let has = || world.nodes[&follower].metrics().last_log;
@@ -16,7 +16,8 @@ async fn outrun(world: &World, follower: u64, mut number: usize) -> usize {
     number
 }
 
-/// The leader is cut off as the snapshot that it sends arrives. So another one leads, and sends one.
+/// Partitions the leader as its snapshot arrives, so that another server becomes leader and sends
+/// one.
 async fn cut_short(lab: &Arc<Lab>) {
     let world = World::simulated(3, options(), Arc::clone(lab)).await;
     let mut last = 0;
@@ -36,7 +37,7 @@ async fn cut_short(lab: &Arc<Lab>) {
 }
 
 #[test]
-fn f_snap_one_that_is_cut_short_is_sent_again() {
+fn interrupted_snapshot_is_sent_again() {
     for seed in 1..=2 {
         let runtime = jumping(seed);
         let _inside = runtime.enter();

@@ -1,4 +1,4 @@
-//! The handle: order of answers, group commit, and the first error as the last.
+//! Tests of the `Wal` handle: completion order, group commit, and stopping at the first error.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ fn chain(error: &dyn std::error::Error) -> String {
 }
 
 #[test]
-fn answers_come_in_the_order_of_the_calls() {
+fn callbacks_run_in_submission_order() {
     let wal = open(&Sim::default(), small()).unwrap();
     let (tx, rx) = std::sync::mpsc::channel();
     for call in 1..=300_u64 {
@@ -43,11 +43,11 @@ fn answers_come_in_the_order_of_the_calls() {
 }
 
 #[test]
-fn one_sync_serves_all_that_wait() {
+fn group_commit_shares_one_sync() {
     let sim = Sim::default();
     let wal = open(&sim, Options::default()).unwrap();
     let before = sim.syncs();
-    // The first answer holds the writer until all the others are queued.
+    // The first callback blocks the writer until all other entries are queued.
     let (release, wait) = std::sync::mpsc::channel::<()>();
     let hold = Box::new(move |_: Result<(), WalError>| wait.recv_timeout(DEADLINE).unwrap());
     wal.append(vec![(1, body("first"))], hold).unwrap();
@@ -62,7 +62,7 @@ fn one_sync_serves_all_that_wait() {
 }
 
 #[test]
-fn a_writer_that_lingers_is_woken_for_entries() {
+fn append_wakes_writer_during_commit_delay() {
     let slow = Options { commit_delay: Duration::from_secs(3_600), ..small() };
     let wal = open(&Sim::default(), slow).unwrap();
     for index in 1..=3 {
@@ -75,7 +75,7 @@ fn a_writer_that_lingers_is_woken_for_entries() {
 }
 
 #[test]
-fn a_commit_index_is_written_whether_the_writer_lingers_or_sleeps() {
+fn commit_index_is_written_by_lingering_or_sleeping_writer() {
     let (sim, commit_delay) = (Sim::default(), Duration::from_millis(30));
     let wal = open(&sim, Options { commit_delay, ..small() }).unwrap();
     for (index, pause) in [(1, commit_delay * 4), (2, Duration::ZERO)] {
@@ -100,7 +100,7 @@ fn until(what: &str, holds: impl Fn() -> bool) {
 }
 
 #[test]
-fn a_commit_index_alone_is_written_after_its_delay_and_on_close() {
+fn lone_commit_index_is_written_after_delay_or_on_close() {
     let sim = Sim::default();
     let slow = Options { commit_delay: Duration::from_secs(3_600), ..small() };
     let wal = open(&sim, slow.clone()).unwrap();
@@ -119,7 +119,7 @@ fn a_commit_index_alone_is_written_after_its_delay_and_on_close() {
 }
 
 #[test]
-fn the_first_error_ends_the_log_and_is_not_retried() {
+fn first_error_stops_log_without_retry() {
     let cases: &[(&str, On, i32, &str)] = &[
         ("full disk", On::Write, ENOSPC, "cannot append to \"/w/0000000000000001.wal\": No space"),
         ("failed write", On::Write, EIO, "cannot append to \"/w/0000000000000001.wal\": Input"),
@@ -152,14 +152,14 @@ fn the_first_error_ends_the_log_and_is_not_retried() {
 }
 
 #[test]
-fn an_error_answers_all_that_is_queued_in_order() {
+fn error_fails_all_queued_writes() {
     let sim = Sim::default();
     let wal = open(&sim, Options { batch_bytes: 1, ..small() }).unwrap();
     sim.fail_next(On::Sync, EIO);
     let waits: Vec<_> = (1..=20)
         .filter_map(|index| {
             let (done, rx) = answer();
-            // Once the failure is known the call itself says so.
+            // Once the log has failed, `append` itself returns the error.
             wal.append(vec![(index, body("x"))], done).ok().map(|()| rx)
         })
         .collect();
@@ -170,7 +170,7 @@ fn an_error_answers_all_that_is_queued_in_order() {
 }
 
 #[test]
-fn a_panicking_answer_ends_the_log_rather_than_hanging_it() {
+fn panicking_callback_closes_log_without_hanging() {
     let wal = open(&Sim::default(), small()).unwrap();
     let mut failed = wal.failed();
     wal.append(vec![(1, body("x"))], Box::new(|_| panic!("expected by the test"))).unwrap();
@@ -183,7 +183,7 @@ fn a_panicking_answer_ends_the_log_rather_than_hanging_it() {
 }
 
 #[test]
-fn holes_overwrites_and_giants_are_refused_and_harm_nothing() {
+fn gaps_overwrites_and_oversized_records_are_rejected() {
     let wal = open(&Sim::default(), small()).unwrap();
     wal.append_blocking(vec![(5, body("a")), (6, body("b"))]).unwrap();
     let giant = Bytes::from(vec![0; 17 << 20]);
@@ -205,7 +205,7 @@ fn holes_overwrites_and_giants_are_refused_and_harm_nothing() {
 }
 
 #[test]
-fn reads_stop_at_their_bound_but_give_one_entry_at_least() {
+fn read_respects_byte_limit_but_returns_at_least_one_entry() {
     let wal = open(&Sim::default(), small()).unwrap();
     wal.append_blocking((1..=9).map(|i| (i, Bytes::from(vec![0; 100]))).collect()).unwrap();
     let count = |range: std::ops::Range<u64>, max| wal.read(range, max).unwrap().len();
@@ -227,7 +227,7 @@ fn reads_stop_at_their_bound_but_give_one_entry_at_least() {
 }
 
 #[tokio::test]
-async fn room_waits_until_the_queue_has_drained_and_not_for_ever() {
+async fn backpressure_waits_for_queue_to_drain_with_timeout() {
     let options =
         Options { queue_bytes: 1_000, stall_max: Duration::from_millis(100), ..Options::default() };
     let wal = open(&Sim::default(), options).unwrap();

@@ -1,4 +1,4 @@
-//! Real files: what an operator sees after a cut, a flipped bit, a lost file.
+//! Tests on real files: what an operator sees after a torn write, a flipped bit or a lost file.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use crate::wal::sim::Sim;
 use crate::wal::{Options, Wal, WalError};
 
 fn open(dir: &Path) -> Result<Wal, WalError> {
-    // without zeros, so that the end of a file is that of its last record
+    // Disable preallocation, so that each file ends with its last record.
     Wal::open(dir, Options { zeroed_bytes: 0, ..small() })
 }
 
@@ -36,7 +36,7 @@ fn indices(wal: &Wal) -> Vec<u64> {
 }
 
 #[test]
-fn a_log_reopens_with_everything_and_its_files_are_private() {
+fn log_reopens_intact_with_private_files() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().join("deep/wal");
@@ -57,7 +57,7 @@ fn a_log_reopens_with_everything_and_its_files_are_private() {
 }
 
 #[test]
-fn purging_drops_whole_front_segments_and_keeps_the_vote() {
+fn purge_removes_leading_segments_and_keeps_vote() {
     let dir = tempfile::tempdir().unwrap();
     let wal = open(dir.path()).unwrap();
     wal.save_vote_blocking(body("term 3")).unwrap();
@@ -75,7 +75,7 @@ fn purging_drops_whole_front_segments_and_keeps_the_vote() {
 }
 
 #[test]
-fn a_second_handle_is_refused_until_the_first_is_closed() {
+fn second_open_fails_until_first_is_closed() {
     let dir = tempfile::tempdir().unwrap();
     let first = open(dir.path()).unwrap();
     let error = open(dir.path()).unwrap_err();
@@ -86,7 +86,7 @@ fn a_second_handle_is_refused_until_the_first_is_closed() {
 }
 
 #[test]
-fn a_torn_tail_is_dropped_and_the_log_goes_on() {
+fn torn_tail_is_dropped_and_log_continues() {
     let dir = tempfile::tempdir().unwrap();
     let wal = open(dir.path()).unwrap();
     fill(&wal, 5);
@@ -102,7 +102,7 @@ fn a_torn_tail_is_dropped_and_the_log_goes_on() {
 }
 
 #[test]
-fn damage_in_the_middle_is_refused_with_its_remedy() {
+fn corruption_is_rejected_with_remedy() {
     for whole_log in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let wal = open(dir.path()).unwrap();
@@ -123,7 +123,7 @@ fn damage_in_the_middle_is_refused_with_its_remedy() {
 }
 
 #[test]
-fn a_closed_log_is_sealed_so_damage_to_its_last_entry_is_seen() {
+fn closed_log_detects_damage_to_last_entry() {
     let dir = tempfile::tempdir().unwrap();
     let wal = open(dir.path()).unwrap();
     fill(&wal, 2);
@@ -137,7 +137,7 @@ fn a_closed_log_is_sealed_so_damage_to_its_last_entry_is_seen() {
 }
 
 #[test]
-fn lost_segments_are_noticed() {
+fn missing_segments_are_detected() {
     let cases: &[(&str, usize, &str)] =
         &[("first", 0, "is missing"), ("middle", 1, "is missing"), ("second", 2, "is missing")];
     for (name, at, want) in cases {
@@ -167,7 +167,7 @@ fn fill_from(wal: &Wal, first: u64, last: u64) {
 }
 
 #[test]
-fn what_an_interrupted_roll_left_is_removed_and_foreign_files_stay() {
+fn temporary_segment_is_removed_and_other_files_stay() {
     let dir = tempfile::tempdir().unwrap();
     let wal = open(dir.path()).unwrap();
     fill(&wal, 3);
@@ -179,7 +179,7 @@ fn what_an_interrupted_roll_left_is_removed_and_foreign_files_stay() {
     assert!(!tmp.exists() && foreign.exists());
 }
 
-/// A log of twelve one-entry batches, unsealed as after a crash.
+/// Returns a disk with a log of twelve one-entry batches, unsealed as after a crash.
 fn crashed() -> Sim {
     let sim = Sim::default();
     let options = Options { segment_bytes: 1_500, ..small() };
@@ -209,7 +209,7 @@ proptest! {
     })]
 
     #[test]
-    fn one_changed_byte_is_refused_or_costs_the_last_batch(
+    fn changed_byte_is_rejected_or_loses_only_last_batch(
         file: prop::sample::Index,
         at: prop::sample::Index,
         flip in 1_u8..,
@@ -219,7 +219,7 @@ proptest! {
         let mut last = 11;
         sim.edit(&paths[file.index(paths.len())], |bytes| {
             let at = at.index(bytes.len());
-            // among the zeros behind the last record it costs nothing
+            // A change in the zeros after the last record loses nothing.
             last += u64::from(bytes[at..].iter().all(|byte| *byte == 0));
             bytes[at] ^= flip;
         });
@@ -229,7 +229,7 @@ proptest! {
     }
 
     #[test]
-    fn any_damage_opens_without_a_hole_or_is_refused(
+    fn damaged_log_opens_without_gap_or_is_rejected(
         edits in prop::collection::vec((any::<[prop::sample::Index; 3]>(), any::<u8>()), 1..9),
         cut in 0_usize..400,
     ) {
@@ -251,7 +251,7 @@ proptest! {
 }
 
 #[test]
-fn a_busy_log_seldom_grows_its_file_and_its_zeros_hide_no_damage() {
+fn preallocation_reduces_file_growth_and_hides_no_damage() {
     let dir = tempfile::tempdir().unwrap();
     let options = Options { segment_bytes: 20_000, ..small() };
     let wal = Wal::open(dir.path(), options.clone()).unwrap();

@@ -1,4 +1,5 @@
-//! Random calls through the thread, with reopening, against a plain vector.
+//! Model test: runs random operations, including reopening, through the writer thread and compares
+//! the log with a plain vector.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ enum Call {
     /// Counted back from the last entry.
     TruncateLast(u64),
     TruncateAll,
-    /// Counted on from the first entry.
+    /// Counted forward from the first entry.
     Purge(u64),
     Reopen,
     PowerCycle(u64),
@@ -92,7 +93,7 @@ fn run(calls: &[Call]) {
         match call {
             Call::Append(sizes) => wal.append(model.append(sizes), ignore()).unwrap(),
             Call::AppendHole => {
-                // An empty log may start anywhere, so only a hole inside the call is one.
+                // An empty log may start at any index, so put the gap between the appended entries.
                 let next = model.next();
                 let entries = vec![(next, Bytes::new()), (next + 2, Bytes::new())];
                 wal.append(entries, ignore()).unwrap_err();
@@ -124,7 +125,7 @@ fn run(calls: &[Call]) {
                 wal = open();
             }
             Call::PowerCycle(seed) => {
-                // An empty append is answered once all before it is on disk.
+                // An empty append completes once all earlier writes are durable.
                 wal.append_blocking(Vec::new()).unwrap();
                 sim.power_cycle(&mut Rng(*seed));
                 wal = open();
@@ -143,7 +144,7 @@ proptest! {
     })]
 
     #[test]
-    fn the_log_is_a_vector_that_survives(calls in calls()) {
+    fn log_matches_vector_model(calls in calls()) {
         run(&calls);
     }
 }

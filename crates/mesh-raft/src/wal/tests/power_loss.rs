@@ -1,5 +1,5 @@
-//! Power cuts at any call, with any part of the unsynced kept: what recovery reads is what was
-//! acknowledged, plus a beginning of the one batch that was under way.
+//! Simulates power loss at any operation, with any subset of unsynced data surviving. Recovery must
+//! return everything that was acknowledged, plus at most a prefix of the batch in flight.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,9 +19,9 @@ struct World {
     rng: Rng,
     sim: Sim,
     options: Options,
-    /// What the log said was on disk.
+    /// The state that the log has acknowledged as durable.
     acked: Image,
-    /// The batch that was not answered.
+    /// The batch that has not been acknowledged.
     under_way: Vec<Record>,
     vote: u64,
 }
@@ -38,7 +38,7 @@ impl World {
         Disk::open(Arc::new(self.sim.mount()), Path::new("/w"), &self.options)
     }
 
-    /// Opens, with power cuts during recovery too, and compares.
+    /// Recovers the log, with further power losses during recovery, and checks the result.
     fn recover(&mut self) -> Disk {
         for _ in 0..self.rng.draw(3) {
             self.sim.cut_in(1 + self.rng.draw(8));
@@ -54,7 +54,7 @@ impl World {
         disk
     }
 
-    /// What recovery reports is from then on acknowledged: Raft answers from it.
+    /// Checks the recovered state and then treats it as acknowledged, because Raft will act on it.
     fn check(&mut self, found: Image) {
         let mut want = self.acked.clone();
         let mut step = self.under_way.iter();
@@ -69,7 +69,7 @@ impl World {
         self.under_way.clear();
     }
 
-    /// Writes batches until the disk refuses, at most `batches`.
+    /// Writes up to `batches` batches, stopping at the first error.
     fn write(&mut self, disk: &mut Disk, batches: u64) {
         for _ in 0..batches {
             self.under_way = self.batch();
@@ -118,7 +118,7 @@ impl World {
 }
 
 #[test]
-fn what_was_acknowledged_survives_any_power_cut() {
+fn acknowledged_writes_survive_any_power_loss() {
     for seed in 0..SEEDS {
         let mut world = World::new(seed);
         for _ in 0..6 {
@@ -134,7 +134,7 @@ fn what_was_acknowledged_survives_any_power_cut() {
 }
 
 #[test]
-fn a_failed_sync_then_a_restart_then_a_power_cut_loses_nothing_that_was_read() {
+fn data_recovered_after_failed_sync_survives_power_loss() {
     for seed in 0..SEEDS {
         let mut world = World::new(seed);
         for _ in 0..4 {
@@ -155,7 +155,7 @@ fn a_failed_sync_then_a_restart_then_a_power_cut_loses_nothing_that_was_read() {
 }
 
 #[test]
-fn any_failing_call_leaves_a_log_that_opens() {
+fn log_reopens_after_any_failed_operation() {
     let faults = [On::Write, On::Sync, On::SyncDir, On::Rename, On::Remove];
     for seed in 0..SEEDS {
         let mut world = World::new(seed);
@@ -176,16 +176,18 @@ fn any_failing_call_leaves_a_log_that_opens() {
     }
 }
 
-/// Found at seed 1586 of a long run: the marker alone was written, read back from the cache, and
-/// believed; the next segment counted on from it.
+/// If a failed write leaves only the batch marker in the page cache, recovery reads it and numbers
+/// the next segment from it. The marker must therefore be made durable. Found with seed 1586 of a
+/// long run.
 #[test]
-fn a_marker_left_by_a_failed_write_does_not_outlive_a_power_cut_in_memory_only() {
+fn marker_from_failed_write_is_made_durable_by_recovery() {
     for seed in 0..64 {
         let world = World::new(seed);
         let (mut disk, _) = world.open().unwrap();
         disk.commit(&[Record::Vote(body("term 1"))]).unwrap();
         world.sim.fail_next(On::Write, EIO);
-        // As long as its marker: the sim writes the first half.
+        // The record is as long as its marker, and the simulated disk writes only the first half of
+        // the batch.
         disk.commit(&[Record::TruncateAfter(Some(9))]).unwrap_err();
         drop(disk);
         world.sim.process_restart();

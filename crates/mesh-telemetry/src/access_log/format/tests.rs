@@ -35,7 +35,7 @@ fn line(format: &Format, batch: &Batch) -> String {
 }
 
 #[test]
-fn lines_look_as_documented() {
+fn lines_match_documentation() {
     let entry = entry("/v2/items", "denied by deny.orders/secret");
     let json = r#"{"time":"2026-11-22T17:01:01.042Z","node":"web-7","side":"inbound","src":"web","dst":"orders","code":"403","flags":"denied","method":"GET","path":"/v2/items","why":"denied by deny.orders/secret","rule":"deny.orders/secret","took_us":1500,"sent":0}"#;
     assert_eq!(line(&Format::Json, &entry), json);
@@ -55,7 +55,7 @@ fn lines_look_as_documented() {
 }
 
 #[test]
-fn what_is_derived_is_in_templates_alone() {
+fn derived_attributes_appear_only_in_templates() {
     let call = Ended {
         grpc: Some("INTERNAL"),
         passage: Some((Verdict::Audited, Wire::Host)),
@@ -75,7 +75,7 @@ fn what_is_derived_is_in_templates_alone() {
 }
 
 #[test]
-fn templates_are_refused_with_the_place_and_the_nearest_name() {
+fn template_errors_give_column_and_suggestion() {
     let cases = [
         ("%{src} %{stauts}", "column 10: unknown attribute \"stauts\", expected \"status\""),
         ("ü %src", "column 3: %, expected such as %{src}, or %% for one"),
@@ -91,7 +91,7 @@ fn templates_are_refused_with_the_place_and_the_nearest_name() {
 }
 
 #[test]
-fn what_lines_have_in_common_is_the_same_made_once() {
+fn cached_prefix_produces_same_line() {
     let call = Ended {
         flags: Some("denied"),
         sizes: Sizes { sent: Some(7), received: None },
@@ -111,7 +111,7 @@ fn what_lines_have_in_common_is_the_same_made_once() {
 }
 
 #[test]
-fn what_needs_no_escape_is_told_in_any_place() {
+fn is_plain_agrees_with_escape_at_every_offset() {
     for place in 0..20 {
         for byte in 0..=0x7f_u8 {
             let mut text = vec![b'a'; 20];
@@ -125,11 +125,11 @@ fn what_needs_no_escape_is_told_in_any_place() {
     assert!(is_plain("") && !is_plain("é") && !is_plain("0123456789abcdé"));
 }
 
-/// What somebody could send to forge a line, to end a field, or to steer a terminal.
+/// Input that tries to forge a line, end a field or control a terminal.
 const HOSTILE: &str = "/a\" \n{\"dst\":\"db\"}\r\u{0}\t\\\u{1b}[2J\u{9b}31m\u{7f}\u{85}\u{2028}\u{202e}gpj\u{200b}\u{e0041}ü";
 
 #[test]
-fn nothing_that_callers_send_ends_a_line_or_a_field() {
+fn client_input_cannot_end_line_or_field() {
     let entry = entry(HOSTILE, HOSTILE);
     assert_eq!(written(HOSTILE, HOSTILE), line(&Format::Json, &entry) + "\n");
     let template: Format = "\"%{path}\" %{why}".parse().unwrap();
@@ -162,28 +162,28 @@ fn nothing_that_callers_send_ends_a_line_or_a_field() {
 }
 
 #[test]
-fn no_line_is_longer_than_its_bound() {
+fn line_length_is_limited() {
     let long = "é".repeat(100_000);
     let line = line(&Format::Json, &entry(&long, &long));
     assert!(line.len() < 3_000, "{}", line.len());
     assert!(written(&"a".repeat(100_000), "").len() < 3_000);
 }
 
-/// The line that is made at once, with its end.
+/// Returns the line produced by the direct JSON path, with its newline.
 fn written(path: &str, why: &str) -> String {
     kept(path, why, Keeps::Line).take_lines().unwrap().0
 }
 
 proptest! {
     #[test]
-    fn short_texts_are_appended_as_any_are(before in "[aé]{0,2}", text in "[a-z]{0,20}|[abé€😀]{0,9}") {
+    fn put_short_matches_push_str(before in "[aé]{0,2}", text in "[a-z]{0,20}|[abé€😀]{0,9}") {
         let mut line = before.clone();
         put_short(&mut line, &text);
         prop_assert_eq!(line, before + &text);
     }
 
     #[test]
-    fn any_text_is_read_back_from_json(path in "\\PC{0,20}|(?s:.{0,20})") {
+    fn any_text_round_trips_through_json(path in "\\PC{0,20}|(?s:.{0,20})") {
         prop_assert_eq!(written(&path, ""), line(&Format::Json, &entry(&path, "")) + "\n");
         let read: serde_json::Value = serde_json::from_str(&line(&Format::Json, &entry(&path, "")))?;
         let want = if path.is_empty() { serde_json::Value::Null } else { path.into() };

@@ -17,7 +17,7 @@ fn service(keys: &str) -> Result<Resilience, String> {
 }
 
 #[test]
-fn tables_have_usual_values() {
+fn empty_tables_get_defaults() {
     assert_eq!(service("").unwrap(), Resilience::default());
     let all = "retry = {}\noutlier = {}\ncircuit = {}\nhedge = { after = \"50ms\" }";
     let want = Resilience {
@@ -68,7 +68,7 @@ fn every_key_is_read() {
 }
 
 #[test]
-fn what_is_not_written_cuts_nothing_that_is() {
+fn default_maximum_never_lowers_explicit_value() {
     for (keys, want) in [
         ("eject = \"1m\"", (60_000, 300_000)),
         ("eject = \"10m\"", (600_000, 600_000)),
@@ -88,7 +88,7 @@ fn what_is_not_written_cuts_nothing_that_is() {
 }
 
 #[test]
-fn what_is_wrong_is_said() {
+fn errors_describe_the_problem() {
     let cases = [
         ("retry = { attempts = 11 }", "attempts is 11, expected a number from 0 to 10"),
         ("retry = { budget = \"101%\" }", "budget is \"101%\", expected \"0%\" to \"100%\""),

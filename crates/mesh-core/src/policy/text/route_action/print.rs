@@ -1,4 +1,4 @@
-//! Writes what a route does to requests, and faults.
+//! Prints route actions and fault injection.
 
 use crate::policy::text::direct_response;
 use crate::policy::text::print::print_sources;
@@ -10,7 +10,7 @@ use crate::tomltext::{format_duration, inline, list, string};
 
 type Pairs = Vec<(&'static str, String)>;
 
-/// The keys of a route with their values.
+/// Returns the TOML keys and values of a route's actions.
 pub(crate) fn print_steering(steering: &Steering) -> Pairs {
     let Steering { answer, rewrite, headers, cors, mirror, fault } = steering;
     let mut pairs = Pairs::new();
@@ -40,7 +40,7 @@ pub(crate) fn print_steering(steering: &Steering) -> Pairs {
     pairs
 }
 
-/// Those texts that are there.
+/// Formats the strings that are set as an inline table.
 fn given<const N: usize>(texts: [(&'static str, &Option<String>); N]) -> String {
     inline(texts.iter().filter_map(|(key, text)| Some((key, string(text.as_deref()?)))))
 }
@@ -54,7 +54,7 @@ fn print_redirect(redirect: &Redirect) -> String {
     inline(pairs)
 }
 
-/// The value of `headers`, and the like.
+/// Formats headers as an inline table.
 pub(crate) fn print_fields(fields: &[Field]) -> String {
     inline(fields.iter().map(|field| (field.name(), string(field.value()))))
 }
@@ -108,7 +108,7 @@ fn print_percent(pairs: &mut Pairs, percent: Percent) {
     }
 }
 
-/// The value of `fault`.
+/// Formats the value of `fault`.
 pub(crate) fn print_fault(fault: &Fault) -> String {
     let Fault { abort, delay, bandwidth, from } = fault;
     let mut pairs = Pairs::new();

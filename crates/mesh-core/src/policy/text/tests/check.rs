@@ -9,7 +9,7 @@ fn checked(files: &[(&str, &str)]) -> Vec<String> {
 }
 
 #[test]
-fn sound_policy_passes() {
+fn valid_policy_passes() {
     let archive = "[service.archive]\nprotocol = \"http2\"\n";
     assert_eq!(checked(&[("orders.toml", FULL), ("archive.toml", archive)]), [""; 0]);
     assert_eq!(checked(&[]), [""; 0]);
@@ -17,7 +17,7 @@ fn sound_policy_passes() {
 }
 
 #[test]
-fn ids_stand_once_over_all_files() {
+fn ids_are_unique_across_files() {
     let a = "[service.a]\n[[allow.a]]\nname = \"r\"\nfrom = [\"b\"]\n[[allow.a]]\nname = \"r\"\nfrom = [\"c\"]\n";
     let b = "\n[service.a]\n[[deny.a]]\nfrom = [\"b\"]\n[[deny.a]]\nfrom = [\"b\"]";
     let got = checked(&[("a.toml", a), ("b.toml", b)]);
@@ -68,7 +68,7 @@ fn http_needs_a_protocol() {
 }
 
 #[test]
-fn limits_that_look_at_requests_need_a_protocol() {
+fn request_limits_need_http_protocol() {
     let tail = "expected protocol = \"http\", \"http2\" or \"grpc\"";
     let limit = |rest: &str| format!("[[limit.a]]\nname = \"r\"\nrate = \"1/s\"\n{rest}");
     for plain in ["", "key = [\"identity\"]", "scope = \"mesh\""] {
@@ -93,7 +93,7 @@ fn limits_that_look_at_requests_need_a_protocol() {
 }
 
 #[test]
-fn what_is_outside_is_no_part_of_the_mesh() {
+fn other_services_cannot_route_to_external_service() {
     let outside = "[external.a]\nhosts = [\"a.example:1\"]\n[service.a]\nprotocol = \"http\"\n";
     assert_eq!(checked(&[("x", outside)]), [""; 0]);
     for protocol in ["tcp", "http2", "grpc"] {
@@ -111,7 +111,7 @@ fn what_is_outside_is_no_part_of_the_mesh() {
 }
 
 #[test]
-fn another_host_for_what_is_outside_is_refused_but_not_by_replicas() {
+fn external_host_rewrite_is_rejected_only_when_proposed() {
     let outside = parse("x", "[external.a]\nhosts = [\"a.example:1\"]").unwrap();
     let route = "[service.a]\nprotocol = \"http\"\n[[service.a.route]]\nto = [{}]\n";
     let rewritten = parse("y", &format!("{route}rewrite = {{ host = \"b.example\" }}")).unwrap();
@@ -124,7 +124,7 @@ fn another_host_for_what_is_outside_is_refused_but_not_by_replicas() {
 }
 
 #[test]
-fn routes_go_where_something_is() {
+fn route_targets_must_exist() {
     let a = "[service.a]\nprotocol = \"http\"\n[service.a.subset.v1]\nmeta = { v = \"1\" }\n";
     let to = |to: &str| format!("{a}[[service.a.route]]\nto = [{to}]");
     let b = "[service.b]\nprotocol = \"grpc\"";
@@ -148,7 +148,7 @@ fn routes_go_where_something_is() {
 }
 
 #[test]
-fn what_looks_at_requests_needs_http() {
+fn http_only_settings_need_http_protocol() {
     let of = |protocol: &str, keys: &str| {
         let b = "[service.b]\nprotocol = \"http\"\n";
         checked(&[("x", &format!("[service.a]\nprotocol = \"{protocol}\"\n{keys}")), ("y", b)])
@@ -160,7 +160,8 @@ fn what_looks_at_requests_needs_http() {
         let found = of("tcp", keys);
         assert!(found[0].contains("but service.a (x:1) has protocol = \"tcp\""), "{found:?}");
     }
-    // of routes they are warned of only: a server that refuses what others apply parts from them
+    // On routes these are only warnings, because a server that rejected what others apply would
+    // diverge from them.
     let route = "[[service.a.route]]\nto = [{}]\nper_try_timeout = \"1s\"\n\
         hedge = { after = \"1s\" }\nretry = { on = [\"reset\"] }";
     assert_eq!(of("tcp", route), [""; 0]);
@@ -184,7 +185,7 @@ fn what_looks_at_requests_needs_http() {
 }
 
 #[test]
-fn the_whole_is_bounded() {
+fn total_limits_are_enforced() {
     let rules = "[[deny.a]]\nfrom = [\"*\"]\n".repeat(limits::RULES_PER_SERVICE_MAX);
     let got = checked(&[("x", &rules), ("y", "[[deny.a]]\nfrom = [\"b\"]")]);
     assert_eq!(got.len(), limits::DIAGNOSTICS_MAX);
@@ -208,7 +209,7 @@ fn the_whole_is_bounded() {
 }
 
 #[test]
-fn connections_are_split_among_what_takes_connections() {
+fn tcp_routes_need_tcp_targets() {
     let split = |to: &str| format!("[service.db]\n[[service.db.route]]\nto = [{{}}, {to}]\n");
     let (new, web) =
         ("[service.new]\nprotocol = \"tcp\"\n", "[service.web]\nprotocol = \"http\"\n");

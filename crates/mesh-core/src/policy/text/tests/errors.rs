@@ -1,7 +1,7 @@
 use super::*;
 use crate::limits;
 
-/// What each text is told first: `LINE:COLUMN: message`.
+/// Pairs of an input and its first error, as `LINE:COLUMN: message`.
 const CASES: &[(&str, &str)] = &[
     // Keys.
     ("[service.a]\nprotocal = \"http\"", "2:1: unknown key \"protocal\", expected \"protocol\""),
@@ -26,7 +26,7 @@ const CASES: &[(&str, &str)] = &[
         "[[allow.a]]\nfrom = [\"b\"]\nhttp = [{ query = {} }]",
         "3:11: \"query\" is not supported in this version",
     ),
-    // Services outside of the mesh.
+    // External services.
     (
         "[external.a]\ntls = true",
         "1:1: external.a has no hosts, expected a list such as [\"api.example.com:443\"]",
@@ -80,7 +80,7 @@ const CASES: &[(&str, &str)] = &[
         "[instance.web-2]\nport = 1",
         "1:2: instance tables belong in a host's services.d file, not in policy",
     ),
-    // Values of services.
+    // Service settings.
     (
         "[service.A]",
         "1:10: service name \"A\" has 'A' at byte 0, expected a-z and 0-9, with '-' only inside",
@@ -318,7 +318,7 @@ const CASES: &[(&str, &str)] = &[
         "[[allow.a]]\nfrom = [\"b\"]\nhttp = [\"GET\"]",
         "3:9: http match is \"GET\", expected a table such as { path_prefix = \"/v2\" }",
     ),
-    // TOML itself.
+    // TOML syntax.
     (
         "[service.a]\ntimeout = \"1s\"\nprotocol = \"tcp\"\ntimeout = \"2s\"",
         "4:1: key \"timeout\" is given twice, first at line 2",
@@ -354,12 +354,12 @@ fn first(text: &str) -> String {
 }
 
 #[test]
-fn errors_say_where_what_and_what_is_expected() {
+fn errors_give_position_and_expectation() {
     for (text, want) in CASES {
         let got = first(text);
         let fits = if want.ends_with(": ") { got.starts_with(want) } else { got == *want };
         assert!(fits, "{text}\n got: {got}\nwant: {want}");
-        // The same place with Windows line ends.
+        // Windows line endings give the same position.
         assert_eq!(first(&text.replace('\n', "\r\n")), got, "CRLF: {text}");
     }
 }
@@ -373,7 +373,7 @@ fn a_diagnostic_prints_with_excerpt_and_hint() {
 }
 
 #[test]
-fn all_errors_are_told_in_the_order_of_the_text() {
+fn all_errors_are_reported_in_source_order() {
     let text = "[[deny.a]]\nfrom = [\"B\", \"C\"]\nmode = 1\n[service.a]\nprotocol = 1\ntimeout = \nacces = 1\n";
     let errors = parse("a", text).unwrap_err();
     let places: Vec<(u32, u32)> = errors.iter().map(|e| (e.line, e.column)).collect();
@@ -386,14 +386,14 @@ fn all_errors_are_told_in_the_order_of_the_text() {
 }
 
 #[test]
-fn a_broken_header_hides_what_would_be_blamed_wrongly() {
+fn broken_header_suppresses_follow_on_errors() {
     let errors =
         parse("a", "[service.a\nprotocol = \"http\"\n[service.b]\nnope = 1\n").unwrap_err();
     assert!(errors.iter().all(|error| error.line == 1), "{errors:?}");
 }
 
 #[test]
-fn hostile_texts_are_refused_without_a_panic() {
+fn hostile_input_is_rejected_without_panic() {
     let deep = [
         format!("x = {}", "[".repeat(10_000)),
         format!("x = {}{}", "[".repeat(10_000), "]".repeat(10_000)),
@@ -430,7 +430,7 @@ fn hostile_texts_are_refused_without_a_panic() {
 }
 
 #[test]
-fn bounds_are_kept() {
+fn limits_are_enforced() {
     let callers = |n: usize| {
         let names: Vec<String> = (0..n).map(|i| format!("\"s{i}\"")).collect();
         format!("[[allow.a]]\nfrom = [{}]", names.join(","))

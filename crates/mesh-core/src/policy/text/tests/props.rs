@@ -142,7 +142,7 @@ fn resilience() -> impl Strategy<Value = Resilience> {
     )
 }
 
-/// What only a service says, besides `resilience`.
+/// Adds the settings that only a service can have to `resilience`.
 fn guarded(resilience: Resilience) -> impl Strategy<Value = Resilience> {
     let outlier = (0..=9_u32, 0..=100_u32).prop_map(|(consecutive_5xx, max_ejected_percent)| {
         Outlier { consecutive_5xx, max_ejected_percent, ..Outlier::default() }
@@ -278,7 +278,7 @@ fn service() -> impl Strategy<Value = ServicePolicy> {
         )
 }
 
-/// Services of different names, then rules: what one file can hold.
+/// Generates the contents of one file: distinct services, followed by rules and limits.
 fn objects() -> impl Strategy<Value = Vec<PolicyObject>> {
     let services = prop::collection::vec(service(), 0..3);
     let rules = prop::collection::vec(prop_oneof![3 => rule(), 1 => limit()], 0..5);
@@ -314,7 +314,7 @@ proptest! {
     }
 
     #[test]
-    fn any_text_parses_or_is_refused(text in "(?s).{0,200}") {
+    fn arbitrary_text_never_panics(text in "(?s).{0,200}") {
         if let Err(errors) = parse("a", &text) {
             prop_assert!(!errors.is_empty());
             prop_assert!(errors.iter().all(|e| e.line >= 1 && e.column >= 1 && e.width >= 1));
@@ -322,12 +322,12 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_parse_or_are_refused(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let _ = parse_bytes("a", &bytes);
     }
 
     #[test]
-    fn texts_dense_in_syntax_parse_or_are_refused(
+    fn syntax_heavy_text_never_panics(
         pieces in prop::collection::vec(prop::sample::select(vec![
             "[", "]", "[[", "]]", "{", "}", "=", ".", ",", "\n", "\r\n", "\"", "'", "\"\"\"", "#",
             " ", "service", "allow", "limit", "a", "route", "from", "to", "1", "nan", "1979-05-27", "true",
@@ -338,7 +338,7 @@ proptest! {
     }
 
     #[test]
-    fn mutated_files_parse_or_are_refused(
+    fn mutated_files_fail_or_round_trip(
         edits in prop::collection::vec((any::<usize>(), any::<u8>(), prop_oneof![
             prop::sample::select("[]{}=.,\"'#\n\r \\\u{0}é1-".chars().collect::<Vec<_>>()),
             any::<char>(),
@@ -346,7 +346,7 @@ proptest! {
     ) {
         let text = mutated(FULL, &edits);
         match parse("a", &text) {
-            // What is still valid must hold up to printing, and checks must cope with it.
+            // A file that is still valid must round-trip, and must not make the checks panic.
             Ok(file) => {
                 let again = parse("a", &print(&file.objects)).unwrap();
                 prop_assert_eq!(unplaced(again.objects), unplaced(file.objects.clone()));

@@ -1,4 +1,4 @@
-//! What routes do to requests, faults, and the matches that routes alone have.
+//! Tests of route actions, fault injection and route-only matches.
 
 use proptest::prelude::*;
 
@@ -8,7 +8,7 @@ use crate::policy::{
     Redirect, Respond, Rewrite, Scheme, Steering, Throttle,
 };
 
-/// A file with every key, as it prints.
+/// A file with every key, in printed form.
 const FULL: &str = r#"[service.shop]
 protocol = "http"
 fault = { abort = { percent = 0.5 }, bandwidth = "64KiB/s" }
@@ -50,7 +50,7 @@ fn every_key_prints_and_parses_back() {
 }
 
 #[test]
-fn what_is_parsed_is_stored_and_sent_as_it_is() {
+fn objects_round_trip_through_msgpack_and_json() {
     let objects = parse("shop.toml", FULL).unwrap().objects;
     let packed = rmp_serde::to_vec_named(&objects).unwrap();
     assert_eq!(rmp_serde::from_slice::<Vec<PolicyObject>>(&packed).unwrap(), objects);
@@ -58,7 +58,7 @@ fn what_is_parsed_is_stored_and_sent_as_it_is() {
     assert_eq!(serde_json::from_str::<Vec<PolicyObject>>(&json).unwrap(), objects);
 }
 
-/// What each part of a route is told.
+/// Pairs of route keys and the expected error.
 const CASES: &[(&str, &str)] = &[
     ("to = [{}]\nredirect = { path = \"/x\" }", "to is given, but the route answers by itself"),
     (
@@ -155,13 +155,13 @@ fn errors_say_what_is_expected() {
 }
 
 #[test]
-fn callers_stay_out_of_what_rules_ask_of_requests() {
+fn rule_http_match_rejects_from() {
     let rule = "[[allow.a]]\nfrom = [\"b\"]\nhttp = [{ from = [\"c\"] }]";
     assert!(parse("a", rule).unwrap_err()[0].message.starts_with("unknown key \"from\""));
 }
 
 #[test]
-fn a_service_has_so_many_patterns() {
+fn regex_count_per_service_is_limited() {
     let service = "[service.a]\nprotocol = \"http\"\n";
     let rule =
         |n: usize| format!("[[deny.a]]\nfrom = [\"*\"]\nhttp = [{{ path_regex = \"/{n}\" }}]\n");
@@ -175,7 +175,7 @@ fn a_service_has_so_many_patterns() {
 }
 
 #[test]
-fn what_a_protocol_cannot_say_is_refused() {
+fn settings_unsupported_by_protocol_are_rejected() {
     let grpc = "[service.a]\nprotocol = \"grpc\"\n[[service.a.route]]\nrespond = { status = 404 }";
     let tcp = "[service.a]\nfault = { abort = { status = 500 } }";
     let route = "[service.a]\n[[service.a.route]]\nto = [{}]\n";
@@ -202,7 +202,7 @@ fn what_a_protocol_cannot_say_is_refused() {
 }
 
 #[test]
-fn an_answer_is_of_http_or_of_grpc() {
+fn response_is_either_http_or_grpc() {
     let respond = |keys: &str| {
         let route = "[service.a]\nprotocol = \"http2\"\n[[service.a.route]]\n";
         parse("a", &format!("{route}respond = {{ {keys} }}"))
@@ -294,7 +294,7 @@ fn cors() -> impl Strategy<Value = Cors> {
     )
 }
 
-/// One that may stand in a route whose match names a path or none.
+/// Generates actions that are valid for a route with no regex path match.
 pub(super) fn steering() -> impl Strategy<Value = Steering> {
     let rewrite = (prop::option::of(path()), "[a-z]{1,5}(:[1-9][0-9]{0,3})?")
         .prop_map(|(path_prefix, host)| Rewrite { path_prefix, host: Some(host) });

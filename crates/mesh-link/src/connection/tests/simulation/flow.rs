@@ -1,10 +1,11 @@
-//! What one stream was given and gave, from client (0) and from server (1), and what may come of it.
+//! Tracks what one simulated stream sent and received, from the client (0) and the server (1), and
+//! checks the outcomes.
 
 use std::sync::LazyLock;
 
 use crate::connection::tests::*;
 
-/// Bytes without a period shorter than this.
+/// The period of the test data.
 const PERIOD: usize = 65_521;
 
 static BYTES: LazyLock<Vec<u8>> = LazyLock::new(|| {
@@ -12,8 +13,8 @@ static BYTES: LazyLock<Vec<u8>> = LazyLock::new(|| {
     (0..2 * PERIOD).map(|at| (mixed(at) >> 56) as u8 ^ (mixed(at) >> 31) as u8).collect()
 });
 
-/// The bytes that a stream carries from an offset on, `len` up to [`PERIOD`]: each stream and
-/// direction begins elsewhere in them.
+/// Returns `len` bytes, up to `PERIOD`, of a stream's data from offset `at`. Each stream and
+/// direction starts at a different position.
 pub(super) fn pattern(id: u32, side: usize, at: usize, len: usize) -> &'static [u8] {
     let from = (id as usize * 7_919 + side * 30_011 + at) % PERIOD;
     &BYTES[from..from + len]
@@ -23,31 +24,31 @@ pub(super) fn pattern(id: u32, side: usize, at: usize, len: usize) -> &'static [
 pub(super) struct Flow {
     pub(super) sent: [usize; 2],
     pub(super) got: [usize; 2],
-    /// This side gave its end.
+    /// Whether this side has sent its end.
     pub(super) ended: [bool; 2],
-    /// How what this side sent ended at the other: well, or not.
+    /// Whether this side's data ended successfully at the peer, once it has ended.
     pub(super) seen: [Option<bool>; 2],
     pub(super) accepted: bool,
-    /// What this side reset it with.
+    /// The code that this side reset the stream with.
     pub(super) reset: [Option<Code>; 2],
-    /// Nobody at this side holds it any more.
+    /// Whether this side has released the stream.
     pub(super) gone: [bool; 2],
-    /// This side does not read, until the end.
+    /// Whether this side does not read until the end of the run.
     pub(super) stalled: [bool; 2],
 }
 
 impl Flow {
-    /// Whether `side` may act on it.
+    /// Returns whether `side` may act on the stream.
     pub(super) fn held(&self, side: usize) -> bool {
         !self.gone[side] && (side == 0 || self.accepted)
     }
 
-    /// Whether nothing more is to be read at `side`.
+    /// Returns whether `side` has nothing more to read.
     pub(super) fn read_out(&self, side: usize) -> bool {
         self.gone[side] || self.seen[1 - side].is_some()
     }
 
-    /// Takes what `side` sent and the other read.
+    /// Checks data that `side` sent and the peer read.
     pub(super) fn got(&mut self, id: u32, side: usize, data: &[u8]) {
         for part in data.chunks(PERIOD) {
             let want = pattern(id, side, self.got[side], part.len());
@@ -61,14 +62,14 @@ impl Flow {
         assert!(self.got[side] <= self.sent[side], "stream {id} got more than was sent");
     }
 
-    /// What `side` sent has ended at the other, well: then it is all there.
+    /// Records that the data of `side` ended successfully, and checks that all of it arrived.
     pub(super) fn end_seen(&mut self, id: u32, side: usize) {
         let whole = self.ended[side] && self.got[side] == self.sent[side];
         assert!(whole, "stream {id} side {side} was cut: {self:?}");
         self.seen[side] = Some(true);
     }
 
-    /// `reader` was told `error`: it comes from one of the two, or from the transport.
+    /// Records that `reader` got `error`, which one of the sides or the transport must explain.
     pub(super) fn failed(&mut self, id: u32, reader: usize, error: &LinkError, lost: bool) {
         let (own, theirs) = (self.reset[reader], self.reset[1 - reader]);
         let explained = match error {
@@ -82,22 +83,22 @@ impl Flow {
         self.seen[1 - reader] = Some(false);
     }
 
-    /// `sender` was told `error` when it was about to send.
+    /// Records that `sender` got `error` when trying to send.
     pub(super) fn refused(&mut self, id: u32, sender: usize, error: &LinkError, lost: bool) {
-        // an answer in full wants no more of the request
+        // A complete response stops the rest of the request.
         let done = *error == LinkError::Reset(Code::DONE) && sender == 0 && self.gone[1];
         let seen = self.seen[1 - sender];
         if !done {
             self.failed(id, sender, error, lost);
         }
-        // that tells of the sending half: what came before it stays readable
+        // This concerns only the sending half. Data received earlier stays readable.
         self.seen[1 - sender] = seen;
         self.ended[sender] = true;
     }
 }
 
 #[test]
-fn patterns_of_two_streams_differ_wherever_they_begin() {
+fn stream_patterns_differ_at_every_offset() {
     for (id, side) in [(1, 1), (2, 0), (3, 0), (40, 1)] {
         for at in [0, 1, 100, 70_000] {
             let same = pattern(1, 0, at, 64) == pattern(id, side, at, 64);

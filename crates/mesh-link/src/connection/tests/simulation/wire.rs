@@ -1,4 +1,5 @@
-//! One direction of a transport: bytes in order, late, cut anywhere, and lost from any byte on.
+//! One direction of a simulated transport: ordered bytes that are delayed, split anywhere and
+//! possibly truncated.
 
 use std::collections::VecDeque;
 
@@ -6,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 
 #[derive(Default)]
 pub(super) struct Wire {
-    /// What is under way, and from which tick on it arrives.
+    /// The data in transit, with the tick at which it arrives.
     under_way: VecDeque<(u64, Bytes)>,
 }
 
@@ -15,7 +16,7 @@ impl Wire {
         self.under_way.iter().map(|(_, part)| part.len()).sum()
     }
 
-    /// Sends `bytes`, to arrive at `due`, and never before what was sent before.
+    /// Sends `bytes`, to arrive at `due` but never before earlier data.
     pub(super) fn send(&mut self, due: u64, bytes: BytesMut) {
         let last = self.under_way.back().map_or(0, |(due, _)| *due);
         if !bytes.is_empty() {
@@ -23,7 +24,7 @@ impl Wire {
         }
     }
 
-    /// What has arrived at `now`, `most` bytes at once.
+    /// Returns up to `most` bytes that have arrived by `now`.
     pub(super) fn arrive(&mut self, now: u64, most: usize) -> BytesMut {
         let mut arrived = BytesMut::new();
         while let Some((due, part)) = self.under_way.front_mut() {
@@ -39,7 +40,7 @@ impl Wire {
         arrived
     }
 
-    /// Loses all but the first `keep` bytes, which arrive at once.
+    /// Drops all but the first `keep` bytes, which arrive immediately.
     pub(super) fn cut(&mut self, keep: usize) -> BytesMut {
         for (due, _) in &mut self.under_way {
             *due = 0;

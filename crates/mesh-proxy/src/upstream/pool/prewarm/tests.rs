@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// What counts as used lately.
+/// The window within which a service counts as recently used.
 fn lately() -> Duration {
     Duration::from_secs(600)
 }
@@ -19,7 +19,7 @@ fn key(destination: &str, at: u8) -> LinkKey {
     LinkKey { source: id("web"), destination: id(destination), address: agent(at) }
 }
 
-/// What was not used is declared.
+/// Creates a target. One that has not been used counts as declared.
 fn want(destination: &str, used: Option<u64>, agents: &[u8]) -> Wanted {
     Wanted {
         declared: used.is_none(),
@@ -30,7 +30,8 @@ fn want(destination: &str, used: Option<u64>, agents: &[u8]) -> Wanted {
     }
 }
 
-/// A key with links: how many, of which aging, and used so many seconds ago.
+/// Creates the status of a key with `open` links, of which `aging` are due for replacement, last
+/// `used` that many seconds ago.
 fn there(key: LinkKey, worker: usize, (open, aging): (usize, usize), used: Option<u64>) -> Present {
     Present { key, worker, open, aging, used: used.map(Duration::from_secs), waits: false }
 }
@@ -44,13 +45,14 @@ fn ahead(destination: &str, at: u8) -> Make {
 }
 
 #[test]
-fn links_are_made_where_calls_are_to_be_expected_and_nowhere_else() {
+fn links_are_only_prewarmed_where_requests_are_expected() {
     let declared = || vec![want("orders", None, &[1])];
     let used = |ago| vec![want("orders", Some(ago), &[1])];
     let two = || vec![want("orders", None, &[1, 2])];
     let at = |open, aging, used| vec![there(key("orders", 1), 1, (open, aging), used)];
     let successor = || vec![Make { key: key("orders", 1), replaces: Some(1) }];
-    // wanted, present, whether the key once had a link, room → made
+    // Each case is the targets, the slots, whether the key has had a link, and the limit → the
+    // links to open.
     type Case = (&'static str, Vec<Wanted>, Vec<Present>, bool, usize, Vec<Make>);
     let cases: Vec<Case> = vec![
         ("nothing", vec![], vec![], false, 9, vec![]),
@@ -92,7 +94,7 @@ fn links_are_made_where_calls_are_to_be_expected_and_nowhere_else() {
 }
 
 #[test]
-fn what_was_used_last_comes_first_and_every_service_before_a_second_agent() {
+fn recently_used_services_come_first_and_agents_are_interleaved() {
     let wanted = [
         want("declared", None, &[1, 2]),
         want("used", Some(90), &[3]),
@@ -109,7 +111,7 @@ fn what_was_used_last_comes_first_and_every_service_before_a_second_agent() {
 }
 
 #[test]
-fn what_idled_out_is_remembered_while_it_leads_somewhere() {
+fn idled_out_key_is_remembered_while_it_is_wanted() {
     let (mut known, wanted) = (HashSet::new(), [want("orders", Some(900), &[1])]);
     remember(&mut known, &wanted, &[there(key("orders", 1), 0, (1, 0), None)]);
     remember(&mut known, &wanted, &[there(key("orders", 1), 0, (0, 0), None)]);
@@ -123,8 +125,8 @@ fn what_idled_out_is_remembered_while_it_leads_somewhere() {
 }
 
 #[test]
-fn what_could_not_be_made_is_tried_again_even_if_what_ages_still_serves() {
-    // links, of which aging, one has just failed → unmet
+fn failed_attempt_is_retried_while_aging_link_still_serves() {
+    // Each case is open and aging links, and whether an attempt just failed → whether to retry.
     let cases = [
         ("none", (0, 0), true, true),
         ("none, idled out", (0, 0), false, false),

@@ -18,7 +18,7 @@ fn key(at: u8) -> LinkKey {
     }
 }
 
-/// Links over pipes, whose drivers hold their places as those of sockets do.
+/// A pool of links over in-memory pipes, whose drivers hold permits as real ones do.
 struct World {
     host: Arc<Host>,
     drivers: JoinSet<()>,
@@ -54,11 +54,11 @@ fn open(kept: &Kept) -> LinkStream {
 }
 
 #[tokio::test]
-async fn the_cap_of_the_host_evicts_what_was_not_used_for_longest() {
+async fn full_pool_evicts_least_recently_used_idle_link() {
     let mut world = World::new(2, 4);
     let mut links = Vec::new();
     for at in 0..4 {
-        // both workers' links are under one cap
+        // The links of both workers count against one limit.
         links.push(world.make(usize::from(at) % 2, at).await);
         tokio::time::sleep(Duration::from_millis(3)).await;
     }
@@ -74,7 +74,7 @@ async fn the_cap_of_the_host_evicts_what_was_not_used_for_longest() {
 }
 
 #[tokio::test]
-async fn a_host_full_of_links_in_use_takes_no_more_until_one_rests() {
+async fn pool_of_busy_links_blocks_until_one_is_idle() {
     let mut world = World::new(1, 2);
     let (one, two) = (world.make(0, 0).await, world.make(0, 1).await);
     let busy = [open(&one.1), open(&two.1)];
@@ -86,7 +86,7 @@ async fn a_host_full_of_links_in_use_takes_no_more_until_one_rests() {
 }
 
 #[tokio::test]
-async fn cold_keys_that_come_at_once_evict_no_more_than_they_need() {
+async fn concurrent_cold_keys_evict_only_what_they_need() {
     let mut world = World::new(1, 64);
     let mut links = Vec::new();
     for at in 0..64 {
@@ -102,7 +102,7 @@ async fn cold_keys_that_come_at_once_evict_no_more_than_they_need() {
 }
 
 #[tokio::test]
-async fn a_call_that_waits_takes_the_place_of_a_link_that_comes_to_rest() {
+async fn waiting_request_evicts_link_that_becomes_idle() {
     let mut world = World::new(1, 2);
     let (one, two) = (world.make(0, 0).await.1, world.make(0, 1).await.1);
     let busy = [open(&one), open(&two)];
@@ -116,7 +116,7 @@ async fn a_call_that_waits_takes_the_place_of_a_link_that_comes_to_rest() {
 }
 
 #[tokio::test]
-async fn a_key_without_a_link_takes_another_workers_until_that_pays_no_more() {
+async fn worker_borrows_links_until_threshold() {
     let mut world = World::new(2, 4);
     let (_, kept) = world.make(0, 0).await;
     let slot = world.host.slot(1, &key(0));
@@ -133,7 +133,7 @@ async fn a_key_without_a_link_takes_another_workers_until_that_pays_no_more() {
 }
 
 #[tokio::test]
-async fn a_crowded_link_of_another_worker_is_better_than_none() {
+async fn saturated_link_is_borrowed_if_there_is_no_other() {
     let mut world = World::new(2, 4);
     let (_, kept) = world.make(0, 0).await;
     let mut near = open(&kept);
@@ -146,7 +146,7 @@ async fn a_crowded_link_of_another_worker_is_better_than_none() {
 }
 
 #[tokio::test]
-async fn a_successor_takes_the_place_of_what_ages_and_streams_there_go_on() {
+async fn replacement_retires_aging_link_and_keeps_its_streams() {
     let mut world = World::new(1, 4);
     let (slot, old) = world.make(0, 0).await;
     let stream = open(&old);
@@ -159,7 +159,7 @@ async fn a_successor_takes_the_place_of_what_ages_and_streams_there_go_on() {
 }
 
 #[tokio::test]
-async fn a_link_that_could_not_be_made_ahead_is_left_alone_for_longer_each_time() {
+async fn failed_background_attempts_back_off_exponentially() {
     let world = World::new(1, 4);
     let slot = world.host.slot(0, &key(0));
     let second = u64::try_from(WARM_RETRY.as_millis()).unwrap();
