@@ -6,7 +6,7 @@
 //! last report survive a restart.
 
 mod outbox;
-mod plaintext;
+pub(crate) mod plaintext;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -227,7 +227,8 @@ fn settled(found: Result<u32, UserError>, before: &User, now: Instant) -> User {
             let is_kept = |uid: &Uid| *uid != Uid::Unknown && now < since + MISSING_MAX;
             (before.uid.filter(is_kept), Some(since))
         }
-        UserError::Passwd { .. } | UserError::Getent { .. } | UserError::Failed { .. } => {
+        // The lookup itself failed.
+        _ => {
             (Some(before.uid.unwrap_or(Uid::Unknown)), Some(since))
         }
     };

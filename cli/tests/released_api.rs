@@ -7,7 +7,7 @@
 fn released_api() {
     {
         use mesh_agent::{Clock, Deps, RunError, run};
-        { let _ = |mesh_agent::Deps { clock, registry, shutdown, handover, predecessor, .. }| (); }
+        { let _ = |mesh_agent::Deps { clock, registry, shutdown, handover, predecessor, .. }: &mesh_agent::Deps| (); }
         { use mesh_agent::RunError::{DataDir, InUse, OtherDataDir, NotReady, Handover, Address, Enrol, Store, Trust, Client, Callers, Socket, Accept, Admin, Proxy, Task}; }
     }
     {
@@ -15,7 +15,7 @@ fn released_api() {
         { let _ = mesh_agent::access_log::AccessMetrics::register; }
         { use mesh_agent::access_log::Format::{Json, Template}; }
         { use mesh_agent::access_log::Part::{Text, Of}; }
-        { let _ = |mesh_agent::access_log::Sink { name, to, when, format, rate, .. }| (); let _ = mesh_agent::access_log::Sink::usual; }
+        { let _ = |mesh_agent::access_log::Sink { name, to, when, format, rate, .. }: &mesh_agent::access_log::Sink| (); let _ = mesh_agent::access_log::Sink::usual; }
         { use mesh_agent::access_log::Target::{Log, Journal, File, Syslog, Local, Udp, Tcp, Otlp}; }
     }
     {
@@ -28,7 +28,7 @@ fn released_api() {
     {
         use mesh_agent::callers::{Caller, CallerRule, Callers, CallersError, GETENT_TIMEOUT, KernelAnswer, Place, Sockets, SocketsError, Uid, UnknownReason, UserError, resolve, uid_of};
         { use mesh_agent::callers::Caller::{Service, Other, Unknown}; }
-        { let _ = |mesh_agent::callers::CallerRule { service, unit, uid, .. }| (); }
+        { let _ = |mesh_agent::callers::CallerRule { service, unit, uid, .. }: &mesh_agent::callers::CallerRule| (); }
         { let _ = mesh_agent::callers::Callers::new; let _ = mesh_agent::callers::Callers::set_rules; let _ = mesh_agent::callers::Callers::cgroup_root; let _ = mesh_agent::callers::Callers::tells_units; }
         { use mesh_agent::callers::CallersError::{Kernel, Mounts, NotCgroup2}; }
         { use mesh_agent::callers::Place::{At, Elsewhere, Unavailable, Unresolved}; }
@@ -40,11 +40,11 @@ fn released_api() {
     }
     {
         use mesh_agent::config::{Collector, Config, ConfigError, InterceptOthers, Limits, LocalCallers, LogFormat, Settings, Sink, Wrong};
-        { let _ = |mesh_agent::config::Config { node, servers, token_file, data_dir, services_dir, address, inbound, http, intercept, intercept_others, admin, socket, local_callers, dns_zone, dns, dns_consul, dns_left_ports, zone, ca_bundle, cgroup_root, workers, limits, access_log, otlp, log, log_format, .. }| (); let _ = mesh_agent::config::Config::new; let _ = mesh_agent::config::Config::resolve; let _ = mesh_agent::config::Config::settings; let _ = mesh_agent::config::Config::sample; }
+        { let _ = |mesh_agent::config::Config { node, servers, token_file, data_dir, services_dir, address, inbound, http, intercept, intercept_others, admin, socket, local_callers, dns_zone, dns, dns_consul, dns_left_ports, zone, ca_bundle, cgroup_root, workers, limits, access_log, otlp, log, log_format, .. }: &mesh_agent::config::Config| (); let _ = mesh_agent::config::Config::new; let _ = mesh_agent::config::Config::resolve; let _ = mesh_agent::config::Config::settings; let _ = mesh_agent::config::Config::sample; }
         { use mesh_agent::config::InterceptOthers::{Pass, Refuse}; }
-        { let _ = |mesh_agent::config::Limits { connections, drain, handover, .. }| (); }
+        { let _ = |mesh_agent::config::Limits { connections, drain, handover, .. }: &mesh_agent::config::Limits| (); }
         { use mesh_agent::config::LocalCallers::{Deny, Node}; }
-        { let _ = |mesh_agent::config::Sink { name, to, when, format, rate, .. }| (); let _ = mesh_agent::config::Sink::usual; }
+        { let _ = |mesh_agent::config::Sink { name, to, when, format, rate, .. }: &mesh_agent::config::Sink| (); let _ = mesh_agent::config::Sink::usual; }
     }
     {
         use mesh_agent::control::{};
@@ -55,7 +55,7 @@ fn released_api() {
     {
         use mesh_agent::control::cache::{Cache, Found, run};
         { let _ = mesh_agent::control::cache::Cache::open; let _ = mesh_agent::control::cache::Cache::write; }
-        { let _ = |mesh_agent::control::cache::Found { snapshot, note, .. }| (); }
+        { let _ = |mesh_agent::control::cache::Found { snapshot, note, .. }: &mesh_agent::control::cache::Found| (); }
     }
     {
         use mesh_agent::control::register::{Specs, diff};
@@ -74,7 +74,7 @@ fn released_api() {
         { use mesh_agent::edge::BodyError::{Incomplete, Malformed}; }
         { let _ = mesh_agent::edge::Fate::malformed; }
         { let _ = mesh_agent::edge::RecvBody::empty; let _ = mesh_agent::edge::RecvBody::fate; let _ = mesh_agent::edge::RecvBody::uploading; }
-        { let _ = |mesh_agent::edge::Reject { status, why, .. }| (); }
+        { let _ = |mesh_agent::edge::Reject { status, why, .. }: &mesh_agent::edge::Reject| (); }
         { use mesh_agent::edge::Spoken::{Http1, Http2}; }
     }
     {
@@ -101,7 +101,7 @@ fn released_api() {
     }
     {
         use mesh_agent::handover::{Handover, HandoverError, Launch, Predecessor, Role, launch, pass_on, role};
-        { let _ = |mesh_agent::handover::Handover { listeners, launch, asked, .. }| (); }
+        { let _ = |mesh_agent::handover::Handover { listeners, launch, asked, .. }: &mesh_agent::handover::Handover| (); }
         { use mesh_agent::handover::HandoverError::{Alone, NotReady, Stopping, Launch, Refused, Ended, Late, Wire}; }
         { let _ = mesh_agent::handover::Predecessor::new; let _ = mesh_agent::handover::Predecessor::on_stdin; let _ = mesh_agent::handover::Predecessor::refuse; }
         { use mesh_agent::handover::Role::{Agent, Launcher, Successor}; }
@@ -111,34 +111,34 @@ fn released_api() {
         { use mesh_agent::health::CheckState::{Unknown, Restored, Known}; let _ = mesh_agent::health::CheckState::after; let _ = mesh_agent::health::CheckState::status; }
         { use mesh_agent::health::Exec::{Allowed, Refused}; }
         { let _ = mesh_agent::health::HealthStore::new; let _ = mesh_agent::health::HealthStore::load; let _ = mesh_agent::health::HealthStore::save; }
-        { let _ = |mesh_agent::health::Sources { host, words, cgroups, .. }| (); }
-        { let _ = |mesh_agent::health::Try { good, output, .. }| (); }
-        { let _ = |mesh_agent::health::Word { instances, tried, reply, .. }| (); }
+        { let _ = |mesh_agent::health::Sources { host, words, cgroups, .. }: &mesh_agent::health::Sources| (); }
+        { let _ = |mesh_agent::health::Try { good, output, .. }: &mesh_agent::health::Try| (); }
+        { let _ = |mesh_agent::health::Word { instances, tried, reply, .. }: &mesh_agent::health::Word| (); }
     }
     {
         use mesh_agent::host::{Answer, Change, Declared, HostCommand, HostState, Loader, PlainCall, PlainReport, Problem, Request, SocketError, bind, run};
         { use mesh_agent::host::Answer::{Good, Bad}; }
         { use mesh_agent::host::Change::{Maintenance, Drain}; }
-        { let _ = |mesh_agent::host::Declared { file, source, exec, out, .. }| (); let _ = mesh_agent::host::Declared::address; }
+        { let _ = |mesh_agent::host::Declared { file, source, exec, out, .. }: &mesh_agent::host::Declared| (); let _ = mesh_agent::host::Declared::address; }
         { use mesh_agent::host::HostCommand::{Add, Remove, Change}; }
-        { let _ = |mesh_agent::host::HostState { instances, problems, .. }| (); let _ = mesh_agent::host::HostState::services; let _ = mesh_agent::host::HostState::wanted; let _ = mesh_agent::host::HostState::meant; }
+        { let _ = |mesh_agent::host::HostState { instances, problems, .. }: &mesh_agent::host::HostState| (); let _ = mesh_agent::host::HostState::services; let _ = mesh_agent::host::HostState::wanted; let _ = mesh_agent::host::HostState::meant; }
         { let _ = mesh_agent::host::Loader::new; let _ = mesh_agent::host::Loader::with_cgroups; let _ = mesh_agent::host::Loader::dirs; let _ = mesh_agent::host::Loader::scan; }
-        { let _ = |mesh_agent::host::PlainCall { from, port, connections, .. }| (); }
-        { let _ = |mesh_agent::host::PlainReport { watched, calls, .. }| (); }
-        { let _ = |mesh_agent::host::Problem { file, message, .. }| (); }
+        { let _ = |mesh_agent::host::PlainCall { from, port, connections, .. }: &mesh_agent::host::PlainCall| (); }
+        { let _ = |mesh_agent::host::PlainReport { watched, calls, .. }: &mesh_agent::host::PlainReport| (); }
+        { let _ = |mesh_agent::host::Problem { file, message, .. }: &mesh_agent::host::Problem| (); }
         { use mesh_agent::host::Request::{ServiceAdd, ServiceRemove, Services, Status, Proxy, Reload, ServiceWord, ServiceMaintenance, ServiceDrain, Certificate, ServiceDrained, PlainCalls}; }
     }
     {
         use mesh_agent::host::exposed::{Plan, plan, run};
-        { let _ = |mesh_agent::host::exposed::Plan { exposed, to_try, .. }| (); }
+        { let _ = |mesh_agent::host::exposed::Plan { exposed, to_try, .. }: &mesh_agent::host::exposed::Plan| (); }
     }
     {
         use mesh_agent::identity::{EnrolError, Enrolled, Identities, IdentityStore, Inverted, Join, LeafError, StoreError, credential, load_or_enrol, renew_at};
         { use mesh_agent::identity::EnrolError::{Store, Leaf, NoToken, TokenFile, Token, TokenKind, Key, OtherNode, Refused, Known, Client}; let _ = mesh_agent::identity::EnrolError::wants_token; }
-        { let _ = |mesh_agent::identity::Enrolled { host, chain_pem, roots_pem, servers, .. }| (); }
+        { let _ = |mesh_agent::identity::Enrolled { host, chain_pem, roots_pem, servers, .. }: &mesh_agent::identity::Enrolled| (); }
         { let _ = mesh_agent::identity::Identities::new; let _ = mesh_agent::identity::Identities::node; let _ = mesh_agent::identity::Identities::service; let _ = mesh_agent::identity::Identities::trust; let _ = mesh_agent::identity::Identities::leaves; let _ = mesh_agent::identity::Identities::put; let _ = mesh_agent::identity::Identities::remove; let _ = mesh_agent::identity::Identities::services; }
         { let _ = mesh_agent::identity::IdentityStore::open; }
-        { let _ = |mesh_agent::identity::Inverted { not_before, not_after, .. }| (); }
+        { let _ = |mesh_agent::identity::Inverted { not_before, not_after, .. }: &mesh_agent::identity::Inverted| (); }
         { use mesh_agent::identity::LeafError::{Tls, Identity}; }
         { use mesh_agent::identity::StoreError::{Directory, File, Content}; }
     }
@@ -146,38 +146,38 @@ fn released_api() {
         use mesh_agent::link::{ALPN, BodySink, Chunk, Code, Config, Connection, Decoder, Driver, Frame, HEADER, Incoming, Limits, LinkBody, LinkClient, LinkError, LinkServer, LinkStream, Load, Open, Output, ReadAhead, RequestHead, Responder, ResponseFuture, ResponseHead, Role, SendBodyError, Settings, Slices, Target, TcpOpen, client, server};
         { let _ = mesh_agent::link::BodySink::send; let _ = mesh_agent::link::BodySink::send_by; let _ = mesh_agent::link::BodySink::finish; let _ = mesh_agent::link::BodySink::finish_with; let _ = mesh_agent::link::BodySink::reset; let _ = mesh_agent::link::BodySink::cancelled; }
         { use mesh_agent::link::Chunk::{Data, Trailers}; }
-        { let _ = |mesh_agent::link::Config { limits, keepalive, pong_timeout, hello_timeout, write_timeout, .. }| (); }
+        { let _ = |mesh_agent::link::Config { limits, keepalive, pong_timeout, hello_timeout, write_timeout, .. }: &mesh_agent::link::Config| (); }
         { let _ = mesh_agent::link::Connection::new; let _ = mesh_agent::link::Connection::input; let _ = mesh_agent::link::Connection::end; let _ = mesh_agent::link::Connection::shutdown; let _ = mesh_agent::link::Connection::ping; let _ = mesh_agent::link::Connection::awaits_pong; let _ = mesh_agent::link::Connection::active; let _ = mesh_agent::link::Connection::greeted; let _ = mesh_agent::link::Connection::draining; let _ = mesh_agent::link::Connection::poll_draining; let _ = mesh_agent::link::Connection::load; let _ = mesh_agent::link::Connection::finished; let _ = mesh_agent::link::Connection::error; let _ = mesh_agent::link::Connection::poll_accept; let _ = mesh_agent::link::Connection::refuse_all; let _ = mesh_agent::link::Connection::reset; let _ = mesh_agent::link::Connection::release_send; let _ = mesh_agent::link::Connection::release_recv; let _ = mesh_agent::link::Connection::rest; let _ = mesh_agent::link::Connection::is_choked; let _ = mesh_agent::link::Connection::poll_head; let _ = mesh_agent::link::Connection::poll_chunk; let _ = mesh_agent::link::Connection::arrived; let _ = mesh_agent::link::Connection::drained; let _ = mesh_agent::link::Connection::send_head; let _ = mesh_agent::link::Connection::send_data; let _ = mesh_agent::link::Connection::send_trailers; let _ = mesh_agent::link::Connection::break_off; let _ = mesh_agent::link::Connection::poll_room; let _ = mesh_agent::link::Connection::queue_max; let _ = mesh_agent::link::Connection::batch_max; let _ = mesh_agent::link::Connection::poll_failed; let _ = mesh_agent::link::Connection::has_output; }
         { let _ = mesh_agent::link::Decoder::next; }
         { use mesh_agent::link::Frame::{Settings, Open, Head, Data, Trailers, Reset, Window, Ping, Pong, GoAway, Ignored}; let _ = mesh_agent::link::Frame::encode; }
-        { let _ = |mesh_agent::link::Incoming { open, body, responder, .. }| (); let _ = mesh_agent::link::Incoming::accept_tcp; }
-        { let _ = |mesh_agent::link::Limits { stream_window, stream_window_max, connection_window, unread_max, data_max, head_max, headers_max, streams_max, backlog_max, send_queue, write_batch, quiet_max, quiet_period, rapid_reset, resets_max, .. }| (); let _ = mesh_agent::link::Limits::settings; }
+        { let _ = |mesh_agent::link::Incoming { open, body, responder, .. }: &mesh_agent::link::Incoming| (); let _ = mesh_agent::link::Incoming::accept_tcp; }
+        { let _ = |mesh_agent::link::Limits { stream_window, stream_window_max, connection_window, unread_max, data_max, head_max, headers_max, streams_max, backlog_max, send_queue, write_batch, quiet_max, quiet_period, rapid_reset, resets_max, .. }: &mesh_agent::link::Limits| (); let _ = mesh_agent::link::Limits::settings; }
         { let _ = mesh_agent::link::LinkBody::chunk; let _ = mesh_agent::link::LinkBody::has_come; }
         { let _ = mesh_agent::link::LinkClient::open_http; let _ = mesh_agent::link::LinkClient::open_tcp; let _ = mesh_agent::link::LinkClient::in_flight; let _ = mesh_agent::link::LinkClient::is_open; let _ = mesh_agent::link::LinkClient::load; let _ = mesh_agent::link::LinkClient::draining; let _ = mesh_agent::link::LinkClient::close_gracefully; }
         { use mesh_agent::link::LinkError::{UnknownKind, Length, Oversized, Flags, StreamId, Malformed, Setting, State, WindowExceeded, BadCredit, Flood, TooManyStreams, Draining, HeadTooLarge, TooManyHeaders, BadHead, Misuse, Reset, Ended, GoneAway, PeerGone, Io, TooSlow, Dropped, Deadline}; let _ = mesh_agent::link::LinkError::code; let _ = mesh_agent::link::LinkError::unprocessed; let _ = mesh_agent::link::LinkError::is_overload; }
         { let _ = mesh_agent::link::LinkServer::accept; let _ = mesh_agent::link::LinkServer::in_flight; let _ = mesh_agent::link::LinkServer::close_gracefully; }
         { let _ = mesh_agent::link::LinkStream::new; let _ = mesh_agent::link::LinkStream::connected; let _ = mesh_agent::link::LinkStream::into_parts; let _ = mesh_agent::link::LinkStream::reset; let _ = mesh_agent::link::LinkStream::poll_into; let _ = mesh_agent::link::LinkStream::poll_from; let _ = mesh_agent::link::LinkStream::appetite; }
-        { let _ = |mesh_agent::link::Load { open, streams, streams_max, bulk, .. }| (); }
+        { let _ = |mesh_agent::link::Load { open, streams, streams_max, bulk, .. }: &mesh_agent::link::Load| (); }
         { use mesh_agent::link::Open::{Http, Tcp}; let _ = mesh_agent::link::Open::fields; let _ = mesh_agent::link::Open::target; }
-        { let _ = |mesh_agent::link::RequestHead { target, method, path, authority, upgrade, fields, .. }| (); }
+        { let _ = |mesh_agent::link::RequestHead { target, method, path, authority, upgrade, fields, .. }: &mesh_agent::link::RequestHead| (); }
         { let _ = mesh_agent::link::Responder::inform; let _ = mesh_agent::link::Responder::respond; let _ = mesh_agent::link::Responder::reset; let _ = mesh_agent::link::Responder::cancelled; }
         { let _ = mesh_agent::link::ResponseFuture::head; let _ = mesh_agent::link::ResponseFuture::into_body; }
-        { let _ = |mesh_agent::link::ResponseHead { status, fields, .. }| (); let _ = mesh_agent::link::ResponseHead::new; let _ = mesh_agent::link::ResponseHead::connected; let _ = mesh_agent::link::ResponseHead::informational; }
+        { let _ = |mesh_agent::link::ResponseHead { status, fields, .. }: &mesh_agent::link::ResponseHead| (); let _ = mesh_agent::link::ResponseHead::new; let _ = mesh_agent::link::ResponseHead::connected; let _ = mesh_agent::link::ResponseHead::informational; }
         { use mesh_agent::link::Role::{Client, Server}; }
         { use mesh_agent::link::SendBodyError::{Link, Body}; }
-        { let _ = |mesh_agent::link::Settings { minor, stream_window, connection_window, data_max, head_max, headers_max, streams_max, .. }| (); }
+        { let _ = |mesh_agent::link::Settings { minor, stream_window, connection_window, data_max, head_max, headers_max, streams_max, .. }: &mesh_agent::link::Settings| (); }
         { let _ = mesh_agent::link::Slices::is_empty; let _ = mesh_agent::link::Slices::first; let _ = mesh_agent::link::Slices::advance; let _ = mesh_agent::link::Slices::settle; }
-        { let _ = |mesh_agent::link::Target { instance, port, .. }| (); }
-        { let _ = |mesh_agent::link::TcpOpen { target, fields, .. }| (); }
+        { let _ = |mesh_agent::link::Target { instance, port, .. }: &mesh_agent::link::Target| (); }
+        { let _ = |mesh_agent::link::TcpOpen { target, fields, .. }: &mesh_agent::link::TcpOpen| (); }
     }
     {
         use mesh_agent::link::tls::{Session, Shaken, accept, connect};
-        { let _ = |mesh_agent::link::tls::Shaken { chain, .. }| (); }
+        { let _ = |mesh_agent::link::tls::Shaken { chain, .. }: &mesh_agent::link::tls::Shaken| (); }
     }
     {
         use mesh_agent::live::{Hosted, Live, MeshBatch, Refused};
         { let _ = mesh_agent::live::Live::kept; let _ = mesh_agent::live::Live::confirm; let _ = mesh_agent::live::Live::hopes; let _ = mesh_agent::live::Live::new; let _ = mesh_agent::live::Live::load; let _ = mesh_agent::live::Live::publish; let _ = mesh_agent::live::Live::publish_mesh; let _ = mesh_agent::live::Live::accepts; let _ = mesh_agent::live::Live::publish_local; let _ = mesh_agent::live::Live::changed; let _ = mesh_agent::live::Live::want; let _ = mesh_agent::live::Live::wanted; let _ = mesh_agent::live::Live::wanted_changed; }
-        { let _ = |mesh_agent::live::MeshBatch { revision, full, resources, deltas, .. }| (); }
+        { let _ = |mesh_agent::live::MeshBatch { revision, full, resources, deltas, .. }: &mesh_agent::live::MeshBatch| (); }
         { use mesh_agent::live::Refused::{Older, EpochNotFull, OtherBase}; }
     }
     {
@@ -185,37 +185,37 @@ fn released_api() {
         { use mesh_agent::message::FieldError::{Name, Value, Count}; }
         { let _ = mesh_agent::message::Fields::new; let _ = mesh_agent::message::Fields::with_capacity; let _ = mesh_agent::message::Fields::len; let _ = mesh_agent::message::Fields::is_empty; let _ = mesh_agent::message::Fields::append; let _ = mesh_agent::message::Fields::set; let _ = mesh_agent::message::Fields::set_number; let _ = mesh_agent::message::Fields::get; let _ = mesh_agent::message::Fields::contains; let _ = mesh_agent::message::Fields::remove; let _ = mesh_agent::message::Fields::pairs; let _ = mesh_agent::message::Fields::iter; }
         { use mesh_agent::message::Part::{Data, Trailers}; }
-        { let _ = |mesh_agent::message::Target { authority, path_and_query, .. }| (); let _ = mesh_agent::message::Target::parts; }
+        { let _ = |mesh_agent::message::Target { authority, path_and_query, .. }: &mesh_agent::message::Target| (); let _ = mesh_agent::message::Target::parts; }
     }
     {
         use mesh_agent::metrics::{ControlMetrics, InstanceLabels, OutcomeLabels};
-        { let _ = |mesh_agent::metrics::ControlMetrics { connected, stale_since, epoch, index, batches, streams, leaf_expiry, leaf_late, instances, refused, problems, exposed, dns_queries, .. }| (); let _ = mesh_agent::metrics::ControlMetrics::register; let _ = mesh_agent::metrics::ControlMetrics::show; }
-        { let _ = |mesh_agent::metrics::InstanceLabels { service, health, .. }| (); }
-        { let _ = |mesh_agent::metrics::OutcomeLabels { outcome, .. }| (); }
+        { let _ = |mesh_agent::metrics::ControlMetrics { connected, stale_since, epoch, index, batches, streams, leaf_expiry, leaf_late, instances, refused, problems, exposed, dns_queries, .. }: &mesh_agent::metrics::ControlMetrics| (); let _ = mesh_agent::metrics::ControlMetrics::register; let _ = mesh_agent::metrics::ControlMetrics::show; }
+        { let _ = |mesh_agent::metrics::InstanceLabels { service, health, .. }: &mesh_agent::metrics::InstanceLabels| (); }
+        { let _ = |mesh_agent::metrics::OutcomeLabels { outcome, .. }: &mesh_agent::metrics::OutcomeLabels| (); }
     }
     {
         use mesh_agent::proxy::{Exemplars, LinkLimits, ListenerState, LocalCallers, MakePage, NameState, NameStates, Named, ProxyDeps, ProxyError, ProxyHandle, ProxyLimits, ProxyMetrics, Redirected, Viewer, start};
-        { let _ = |mesh_agent::proxy::LinkLimits { max, age, idle, .. }| (); }
-        { let _ = |mesh_agent::proxy::ListenerState { address, instance, service, error, .. }| (); }
+        { let _ = |mesh_agent::proxy::LinkLimits { max, age, idle, .. }: &mesh_agent::proxy::LinkLimits| (); }
+        { let _ = |mesh_agent::proxy::ListenerState { address, instance, service, error, .. }: &mesh_agent::proxy::ListenerState| (); }
         { use mesh_agent::proxy::LocalCallers::{Deny, Node}; }
-        { let _ = |mesh_agent::proxy::NameState { address, ports, problem, .. }| (); }
-        { let _ = |mesh_agent::proxy::Named { services, left, others, redirected, .. }| (); }
-        { let _ = |mesh_agent::proxy::ProxyDeps { live, identities, callers, limiter, metrics, access_log, tracer, page, local_callers, inbound, http, redirected, named, dns_zone, zone, ca_bundle, limits, workers, shutdown, listeners, .. }| (); }
+        { let _ = |mesh_agent::proxy::NameState { address, ports, problem, .. }: &mesh_agent::proxy::NameState| (); }
+        { let _ = |mesh_agent::proxy::Named { services, left, others, redirected, .. }: &mesh_agent::proxy::Named| (); }
+        { let _ = |mesh_agent::proxy::ProxyDeps { live, identities, callers, limiter, metrics, access_log, tracer, page, local_callers, inbound, http, redirected, named, dns_zone, zone, ca_bundle, limits, workers, shutdown, listeners, .. }: &mesh_agent::proxy::ProxyDeps| (); }
         { use mesh_agent::proxy::ProxyError::{Bind, Worker, Tls}; }
         { let _ = mesh_agent::proxy::ProxyHandle::inbound; let _ = mesh_agent::proxy::ProxyHandle::http; let _ = mesh_agent::proxy::ProxyHandle::listeners; let _ = mesh_agent::proxy::ProxyHandle::names; let _ = mesh_agent::proxy::ProxyHandle::stopped; let _ = mesh_agent::proxy::ProxyHandle::rests; let _ = mesh_agent::proxy::ProxyHandle::closed; let _ = mesh_agent::proxy::ProxyHandle::viewer; }
-        { let _ = |mesh_agent::proxy::ProxyLimits { connections_max, handshake, head, rest, idle, drain, first_use, links, .. }| (); }
+        { let _ = |mesh_agent::proxy::ProxyLimits { connections_max, handshake, head, rest, idle, drain, first_use, links, .. }: &mesh_agent::proxy::ProxyLimits| (); }
         { let _ = mesh_agent::proxy::ProxyMetrics::register; }
-        { let _ = |mesh_agent::proxy::Redirected { address, passes, .. }| (); }
+        { let _ = |mesh_agent::proxy::Redirected { address, passes, .. }: &mesh_agent::proxy::Redirected| (); }
         { let _ = mesh_agent::proxy::Viewer::view; let _ = mesh_agent::proxy::Viewer::take_flows; let _ = mesh_agent::proxy::Viewer::serving; }
     }
     {
         use mesh_agent::status::{Board, InstanceLine, Life, ListenerLine, NameLine, Status};
         { let _ = mesh_agent::status::Board::new; let _ = mesh_agent::status::Board::status; let _ = mesh_agent::status::Board::changed; }
-        { let _ = |mesh_agent::status::InstanceLine { service, address, health, failing, out, .. }| (); }
-        { let _ = |mesh_agent::status::Life { begins, ends, .. }| (); }
-        { let _ = |mesh_agent::status::ListenerLine { address, instance, service, error, .. }| (); }
-        { let _ = |mesh_agent::status::NameLine { address, ports, problem, .. }| (); }
-        { let _ = |mesh_agent::status::Status { node, version, generation, started_at, revision, listening, listeners, stale_since, server, stream_error, cache, leaves, identity_errors, instances, refused, barred, register_error, problems, exposed, reload_error, names, dns_errors, .. }| (); let _ = mesh_agent::status::Status::is_settled; let _ = mesh_agent::status::Status::uncertified; let _ = mesh_agent::status::Status::ready; }
+        { let _ = |mesh_agent::status::InstanceLine { service, address, health, failing, out, .. }: &mesh_agent::status::InstanceLine| (); }
+        { let _ = |mesh_agent::status::Life { begins, ends, .. }: &mesh_agent::status::Life| (); }
+        { let _ = |mesh_agent::status::ListenerLine { address, instance, service, error, .. }: &mesh_agent::status::ListenerLine| (); }
+        { let _ = |mesh_agent::status::NameLine { address, ports, problem, .. }: &mesh_agent::status::NameLine| (); }
+        { let _ = |mesh_agent::status::Status { node, version, generation, started_at, revision, listening, listeners, stale_since, server, stream_error, cache, leaves, identity_errors, instances, refused, barred, register_error, problems, exposed, reload_error, names, dns_errors, .. }: &mesh_agent::status::Status| (); let _ = mesh_agent::status::Status::is_settled; let _ = mesh_agent::status::Status::uncertified; let _ = mesh_agent::status::Status::ready; }
     }
     {
         use mesh_agent::traffic::{};
@@ -225,11 +225,11 @@ fn released_api() {
     }
     {
         use mesh_agent::traffic::balance::choice::{Cost, at, cheaper, cheaper_by_share, turn, two};
-        { let _ = |mesh_agent::traffic::balance::choice::Cost { each, load, .. }| (); let _ = mesh_agent::traffic::balance::choice::Cost::total; }
+        { let _ = |mesh_agent::traffic::balance::choice::Cost { each, load, .. }: &mesh_agent::traffic::balance::choice::Cost| (); let _ = mesh_agent::traffic::balance::choice::Cost::total; }
     }
     {
         use mesh_agent::traffic::balance::ewma::{DECAY_NS, Ewma, FADES_AFTER_NS, FADE_NS, FAILURE_NS, INITIAL_NS};
-        { let _ = |mesh_agent::traffic::balance::ewma::Ewma { average_ns, at_ns, .. }| (); let _ = mesh_agent::traffic::balance::ewma::Ewma::new; let _ = mesh_agent::traffic::balance::ewma::Ewma::observe; let _ = mesh_agent::traffic::balance::ewma::Ewma::observe_least; let _ = mesh_agent::traffic::balance::ewma::Ewma::decayed; let _ = mesh_agent::traffic::balance::ewma::Ewma::cost; }
+        { let _ = |mesh_agent::traffic::balance::ewma::Ewma { average_ns, at_ns, .. }: &mesh_agent::traffic::balance::ewma::Ewma| (); let _ = mesh_agent::traffic::balance::ewma::Ewma::new; let _ = mesh_agent::traffic::balance::ewma::Ewma::observe; let _ = mesh_agent::traffic::balance::ewma::Ewma::observe_least; let _ = mesh_agent::traffic::balance::ewma::Ewma::decayed; let _ = mesh_agent::traffic::balance::ewma::Ewma::cost; }
     }
     {
         use mesh_agent::traffic::balance::locality::{panics, staying};
@@ -245,12 +245,12 @@ fn released_api() {
     }
     {
         use mesh_agent::traffic::balance::table::{Placed, Table};
-        { let _ = |mesh_agent::traffic::balance::table::Placed { hash, weight, .. }| (); }
+        { let _ = |mesh_agent::traffic::balance::table::Placed { hash, weight, .. }: &mesh_agent::traffic::balance::table::Placed| (); }
     }
     {
         use mesh_agent::traffic::breaker::{Breaker, Calls, State};
         { let _ = mesh_agent::traffic::breaker::Breaker::state; let _ = mesh_agent::traffic::breaker::Breaker::step; }
-        { let _ = |mesh_agent::traffic::breaker::Calls { good, failed, spoiled, lasting, .. }| (); }
+        { let _ = |mesh_agent::traffic::breaker::Calls { good, failed, spoiled, lasting, .. }: &mesh_agent::traffic::breaker::Calls| (); }
         { use mesh_agent::traffic::breaker::State::{Closed, Open, HalfOpen}; }
     }
     {
@@ -260,7 +260,7 @@ fn released_api() {
     {
         use mesh_agent::traffic::concurrency::{Limit, Sample};
         { let _ = mesh_agent::traffic::concurrency::Limit::get; let _ = mesh_agent::traffic::concurrency::Limit::step; }
-        { let _ = |mesh_agent::traffic::concurrency::Sample { answers, took_us, late, in_flight, .. }| (); let _ = mesh_agent::traffic::concurrency::Sample::and; }
+        { let _ = |mesh_agent::traffic::concurrency::Sample { answers, took_us, late, in_flight, .. }: &mesh_agent::traffic::concurrency::Sample| (); let _ = mesh_agent::traffic::concurrency::Sample::and; }
     }
     {
         use mesh_agent::traffic::even::{Draw, even};
@@ -269,24 +269,24 @@ fn released_api() {
     {
         use mesh_agent::traffic::limit::{Bucket, Buckets, Empty, Pace};
         { let _ = mesh_agent::traffic::limit::Buckets::take; let _ = mesh_agent::traffic::limit::Buckets::give_back; let _ = mesh_agent::traffic::limit::Buckets::len; let _ = mesh_agent::traffic::limit::Buckets::is_empty; }
-        { let _ = |mesh_agent::traffic::limit::Empty { wait, .. }| (); }
-        { let _ = |mesh_agent::traffic::limit::Pace { per_second, burst, .. }| (); let _ = mesh_agent::traffic::limit::Pace::part; }
+        { let _ = |mesh_agent::traffic::limit::Empty { wait, .. }: &mesh_agent::traffic::limit::Empty| (); }
+        { let _ = |mesh_agent::traffic::limit::Pace { per_second, burst, .. }: &mesh_agent::traffic::limit::Pace| (); let _ = mesh_agent::traffic::limit::Pace::part; }
     }
     {
         use mesh_agent::traffic::outlier::{Fault, Record, Seen, Standing, step};
         { use mesh_agent::traffic::outlier::Fault::{ServerErrors, GatewayErrors, Unanswered, FewGood}; }
         { let _ = mesh_agent::traffic::outlier::Record::standing; let _ = mesh_agent::traffic::outlier::Record::fault; }
-        { let _ = |mesh_agent::traffic::outlier::Seen { server_errors, gateway_errors, unanswered, calls, good, spoiled, trial, .. }| (); }
+        { let _ = |mesh_agent::traffic::outlier::Seen { server_errors, gateway_errors, unanswered, calls, good, spoiled, trial, .. }: &mesh_agent::traffic::outlier::Seen| (); }
         { use mesh_agent::traffic::outlier::Standing::{In, Out, Trial}; }
     }
     {
         use mesh_agent::traffic::rest::{Clocks, Rest};
-        { let _ = |mesh_agent::traffic::rest::Clocks { wall, cpu, .. }| (); }
+        { let _ = |mesh_agent::traffic::rest::Clocks { wall, cpu, .. }: &mesh_agent::traffic::rest::Clocks| (); }
         { let _ = mesh_agent::traffic::rest::Rest::step; let _ = mesh_agent::traffic::rest::Rest::is_due; let _ = mesh_agent::traffic::rest::Rest::trimmed; }
     }
     {
         use mesh_agent::traffic::retry::{Failed, Outcome, Price, again, is_idempotent, may_come_back, pause_ms, wants};
-        { let _ = |mesh_agent::traffic::retry::Failed { number, outcome, is_whole, may_repeat, all_refuse, .. }| (); }
+        { let _ = |mesh_agent::traffic::retry::Failed { number, outcome, is_whole, may_repeat, all_refuse, .. }: &mesh_agent::traffic::retry::Failed| (); }
         { use mesh_agent::traffic::retry::Outcome::{Unseen, Crowded, Broken, TooSlow, Answered}; let _ = mesh_agent::traffic::retry::Outcome::as_str; let _ = mesh_agent::traffic::retry::Outcome::is_good; }
         { use mesh_agent::traffic::retry::Price::{Nothing, One}; }
     }
@@ -294,7 +294,7 @@ fn released_api() {
         use mesh_agent::traffic::shed::{Shed, Takes, Use};
         { let _ = mesh_agent::traffic::shed::Shed::is_due; let _ = mesh_agent::traffic::shed::Shed::takes; }
         { use mesh_agent::traffic::shed::Takes::{All, Calls, Nothing}; }
-        { let _ = |mesh_agent::traffic::shed::Use { now, max, .. }| (); }
+        { let _ = |mesh_agent::traffic::shed::Use { now, max, .. }: &mesh_agent::traffic::shed::Use| (); }
     }
     {
         use mesh_cli::{run};
@@ -302,84 +302,84 @@ fn released_api() {
     {
         use mesh_cli::args::{Access, AccessArgs, AdoptArgs, AgentCertificateArgs, AgentCommand, AgentReloadArgs, ApplyArgs, AuditCommand, AuditListArgs, AuditVerifyArgs, CaCommand, CaRotateArgs, Check, Cli, Command, ConfirmArgs, DebugArgs, DeleteArgs, DeniedArgs, DevArgs, DiffArgs, DoctorArgs, DrainArgs, EdgesArgs, EventsArgs, ExplainArgs, Format, GetArgs, GlobalArgs, InitArgs, InterceptArgs, InterceptCommand, JoinArgs, LogArgs, LoginArgs, MaintenanceArgs, NetArgs, NetCommand, NetPart, NodeCommand, NodeDrainArgs, NodePolicyArgs, NodePruneArgs, Places, ProxyArgs, ProxyCommand, ProxyHost, RevokeArgs, RoleName, RollbackArgs, ServerAddArgs, ServerCommand, ServerJoinArgs, ServerRecoverArgs, ServerSettings, ServerTransferArgs, ServiceAddArgs, ServiceAdoptArgs, ServiceCommand, SlowArgs, SnapshotCommand, SocketArgs, StatArgs, StatusArgs, Switch, TapArgs, TokenCommand, TokenCreateArgs, TokenRenewArgs, TokenRescueArgs, TopArgs, Topic, WaitArgs, WhyArgs, WordArgs, parse};
         { use mesh_cli::args::Access::{Enforce, Audit}; }
-        { let _ = |mesh_cli::args::AccessArgs { mode, yes, .. }| (); }
-        { let _ = |mesh_cli::args::AdoptArgs { host, minutes, out, .. }| (); }
-        { let _ = |mesh_cli::args::AgentCertificateArgs { service, out, socket, .. }| (); }
+        { let _ = |mesh_cli::args::AccessArgs { mode, yes, .. }: &mesh_cli::args::AccessArgs| (); }
+        { let _ = |mesh_cli::args::AdoptArgs { host, minutes, out, .. }: &mesh_cli::args::AdoptArgs| (); }
+        { let _ = |mesh_cli::args::AgentCertificateArgs { service, out, socket, .. }: &mesh_cli::args::AgentCertificateArgs| (); }
         { use mesh_cli::args::AgentCommand::{Reload, Certificate}; }
-        { let _ = |mesh_cli::args::AgentReloadArgs { limit, socket, .. }| (); }
-        { let _ = |mesh_cli::args::ApplyArgs { paths, file, prune, if_version, dry_run, confirm, message, .. }| (); }
+        { let _ = |mesh_cli::args::AgentReloadArgs { limit, socket, .. }: &mesh_cli::args::AgentReloadArgs| (); }
+        { let _ = |mesh_cli::args::ApplyArgs { paths, file, prune, if_version, dry_run, confirm, message, .. }: &mesh_cli::args::ApplyArgs| (); }
         { use mesh_cli::args::AuditCommand::{List, Verify}; }
-        { let _ = |mesh_cli::args::AuditListArgs { since, by, what, of, .. }| (); }
-        { let _ = |mesh_cli::args::AuditVerifyArgs { expect, file, of, .. }| (); }
+        { let _ = |mesh_cli::args::AuditListArgs { since, by, what, of, .. }: &mesh_cli::args::AuditListArgs| (); }
+        { let _ = |mesh_cli::args::AuditVerifyArgs { expect, file, of, .. }: &mesh_cli::args::AuditVerifyArgs| (); }
         { use mesh_cli::args::CaCommand::{Status, Rotate, Csr, Import}; }
-        { let _ = |mesh_cli::args::CaRotateArgs { plan, intermediates, force, abort, compromised, yes, .. }| (); }
-        { let _ = |mesh_cli::args::Check { key, value, .. }| (); }
-        { let _ = |mesh_cli::args::Cli { global, command, .. }| (); }
+        { let _ = |mesh_cli::args::CaRotateArgs { plan, intermediates, force, abort, compromised, yes, .. }: &mesh_cli::args::CaRotateArgs| (); }
+        { let _ = |mesh_cli::args::Check { key, value, .. }: &mesh_cli::args::Check| (); }
+        { let _ = |mesh_cli::args::Cli { global, command, .. }: &mesh_cli::args::Cli| (); }
         { use mesh_cli::args::Command::{Init, Join, Login, Logout, Logins, Server, Token, Service, Proxy, Agent, Intercept, Net, Node, Tokens, Nodes, Services, Members, Apply, Confirm, Log, Show, Diff, Rollback, Lint, Get, Delete, Access, Why, Edges, Stat, Denied, Top, Status, Wait, Tap, Slow, Events, Debug, Doctor, Adopt, Revoke, Audit, Ca, Snapshot, Dev, Completions, Man, Version}; }
-        { let _ = |mesh_cli::args::ConfirmArgs { number, undo, .. }| (); }
-        { let _ = |mesh_cli::args::DebugArgs { node, out, .. }| (); }
-        { let _ = |mesh_cli::args::DeleteArgs { ids, if_version, .. }| (); }
-        { let _ = |mesh_cli::args::DeniedArgs { service, since, .. }| (); }
-        { let _ = |mesh_cli::args::DevArgs { servers, check, dir, .. }| (); }
-        { let _ = |mesh_cli::args::DiffArgs { from, to, .. }| (); }
-        { let _ = |mesh_cli::args::DoctorArgs { topic, agent_config, server_config, .. }| (); }
-        { let _ = |mesh_cli::args::DrainArgs { name, reason, wait, limit, socket, .. }| (); }
-        { let _ = |mesh_cli::args::EdgesArgs { service, since, .. }| (); }
-        { let _ = |mesh_cli::args::EventsArgs { since, follow, .. }| (); }
-        { let _ = |mesh_cli::args::ExplainArgs { address, user, unit, socket, .. }| (); }
+        { let _ = |mesh_cli::args::ConfirmArgs { number, undo, .. }: &mesh_cli::args::ConfirmArgs| (); }
+        { let _ = |mesh_cli::args::DebugArgs { node, out, .. }: &mesh_cli::args::DebugArgs| (); }
+        { let _ = |mesh_cli::args::DeleteArgs { ids, if_version, .. }: &mesh_cli::args::DeleteArgs| (); }
+        { let _ = |mesh_cli::args::DeniedArgs { service, since, .. }: &mesh_cli::args::DeniedArgs| (); }
+        { let _ = |mesh_cli::args::DevArgs { servers, check, dir, .. }: &mesh_cli::args::DevArgs| (); }
+        { let _ = |mesh_cli::args::DiffArgs { from, to, .. }: &mesh_cli::args::DiffArgs| (); }
+        { let _ = |mesh_cli::args::DoctorArgs { topic, agent_config, server_config, .. }: &mesh_cli::args::DoctorArgs| (); }
+        { let _ = |mesh_cli::args::DrainArgs { name, reason, wait, limit, socket, .. }: &mesh_cli::args::DrainArgs| (); }
+        { let _ = |mesh_cli::args::EdgesArgs { service, since, .. }: &mesh_cli::args::EdgesArgs| (); }
+        { let _ = |mesh_cli::args::EventsArgs { since, follow, .. }: &mesh_cli::args::EventsArgs| (); }
+        { let _ = |mesh_cli::args::ExplainArgs { address, user, unit, socket, .. }: &mesh_cli::args::ExplainArgs| (); }
         { use mesh_cli::args::Format::{Table, Json}; }
-        { let _ = |mesh_cli::args::GetArgs { id, name, .. }| (); }
-        { let _ = |mesh_cli::args::GlobalArgs { addr, token, token_file, login_file, cacert, output, timeout, consistent, stale, settings, .. }| (); }
-        { let _ = |mesh_cli::args::InitArgs { server, trust_domain, datacenter, access, token_out, token_ttl, .. }| (); }
-        { let _ = |mesh_cli::args::InterceptArgs { places, command, .. }| (); }
+        { let _ = |mesh_cli::args::GetArgs { id, name, .. }: &mesh_cli::args::GetArgs| (); }
+        { let _ = |mesh_cli::args::GlobalArgs { addr, token, token_file, login_file, cacert, output, timeout, consistent, stale, settings, .. }: &mesh_cli::args::GlobalArgs| (); }
+        { let _ = |mesh_cli::args::InitArgs { server, trust_domain, datacenter, access, token_out, token_ttl, .. }: &mesh_cli::args::InitArgs| (); }
+        { let _ = |mesh_cli::args::InterceptArgs { places, command, .. }: &mesh_cli::args::InterceptArgs| (); }
         { use mesh_cli::args::InterceptCommand::{Plan, Apply, Confirm, Verify, Explain, Callers, Undo}; }
-        { let _ = |mesh_cli::args::JoinArgs { servers, node, address, config, token_out, force, .. }| (); }
-        { let _ = |mesh_cli::args::LogArgs { limit, .. }| (); }
-        { let _ = |mesh_cli::args::LoginArgs { name, ttl, .. }| (); }
-        { let _ = |mesh_cli::args::MaintenanceArgs { name, switch, reason, socket, .. }| (); }
-        { let _ = |mesh_cli::args::NetArgs { places, command, .. }| (); }
+        { let _ = |mesh_cli::args::JoinArgs { servers, node, address, config, token_out, force, .. }: &mesh_cli::args::JoinArgs| (); }
+        { let _ = |mesh_cli::args::LogArgs { limit, .. }: &mesh_cli::args::LogArgs| (); }
+        { let _ = |mesh_cli::args::LoginArgs { name, ttl, .. }: &mesh_cli::args::LoginArgs| (); }
+        { let _ = |mesh_cli::args::MaintenanceArgs { name, switch, reason, socket, .. }: &mesh_cli::args::MaintenanceArgs| (); }
+        { let _ = |mesh_cli::args::NetArgs { places, command, .. }: &mesh_cli::args::NetArgs| (); }
         { use mesh_cli::args::NetCommand::{Up, Down, Join, Count, Knock, Guard}; }
         { use mesh_cli::args::NetPart::{Rules, Names}; }
         { use mesh_cli::args::NodeCommand::{List, Show, Policy, Drain, Undrain, AcceptLoss, Prune, Remove}; }
-        { let _ = |mesh_cli::args::NodeDrainArgs { node, reason, .. }| (); }
-        { let _ = |mesh_cli::args::NodePolicyArgs { node, service, .. }| (); }
-        { let _ = |mesh_cli::args::NodePruneArgs { older_than, dry_run, .. }| (); }
-        { let _ = |mesh_cli::args::Places { etc, state, .. }| (); }
-        { let _ = |mesh_cli::args::ProxyArgs { host, to, .. }| (); }
+        { let _ = |mesh_cli::args::NodeDrainArgs { node, reason, .. }: &mesh_cli::args::NodeDrainArgs| (); }
+        { let _ = |mesh_cli::args::NodePolicyArgs { node, service, .. }: &mesh_cli::args::NodePolicyArgs| (); }
+        { let _ = |mesh_cli::args::NodePruneArgs { older_than, dry_run, .. }: &mesh_cli::args::NodePruneArgs| (); }
+        { let _ = |mesh_cli::args::Places { etc, state, .. }: &mesh_cli::args::Places| (); }
+        { let _ = |mesh_cli::args::ProxyArgs { host, to, .. }: &mesh_cli::args::ProxyArgs| (); }
         { use mesh_cli::args::ProxyCommand::{Status, Routes, Endpoints, Names}; }
-        { let _ = |mesh_cli::args::ProxyHost { node, socket, .. }| (); }
-        { let _ = |mesh_cli::args::RevokeArgs { identity, node, operator, key, serial, reason, .. }| (); }
+        { let _ = |mesh_cli::args::ProxyHost { node, socket, .. }: &mesh_cli::args::ProxyHost| (); }
+        { let _ = |mesh_cli::args::RevokeArgs { identity, node, operator, key, serial, reason, .. }: &mesh_cli::args::RevokeArgs| (); }
         { use mesh_cli::args::RoleName::{Admin, Operator, Viewer, Metrics}; }
-        { let _ = |mesh_cli::args::RollbackArgs { number, if_version, dry_run, confirm, message, .. }| (); }
-        { let _ = |mesh_cli::args::ServerAddArgs { server, ttl, out, wait, .. }| (); }
+        { let _ = |mesh_cli::args::RollbackArgs { number, if_version, dry_run, confirm, message, .. }: &mesh_cli::args::RollbackArgs| (); }
+        { let _ = |mesh_cli::args::ServerAddArgs { server, ttl, out, wait, .. }: &mesh_cli::args::ServerAddArgs| (); }
         { use mesh_cli::args::ServerCommand::{List, Join, Add, Remove, Transfer, Recover}; }
-        { let _ = |mesh_cli::args::ServerJoinArgs { member, server, .. }| (); }
-        { let _ = |mesh_cli::args::ServerRecoverArgs { backup, epoch, yes, server, .. }| (); }
-        { let _ = |mesh_cli::args::ServerSettings { config, name, api_address, raft_address, api, raft, data_dir, kek_file, kek_passphrase_file, .. }| (); }
-        { let _ = |mesh_cli::args::ServerTransferArgs { to, .. }| (); }
-        { let _ = |mesh_cli::args::ServiceAddArgs { service, port, name, address, unit, user, meta, upstream, check, file, socket, .. }| (); }
-        { let _ = |mesh_cli::args::ServiceAdoptArgs { unit, port, service, dry_run, undo, services_dir, units_dir, .. }| (); }
+        { let _ = |mesh_cli::args::ServerJoinArgs { member, server, .. }: &mesh_cli::args::ServerJoinArgs| (); }
+        { let _ = |mesh_cli::args::ServerRecoverArgs { backup, epoch, yes, server, .. }: &mesh_cli::args::ServerRecoverArgs| (); }
+        { let _ = |mesh_cli::args::ServerSettings { config, name, api_address, raft_address, api, raft, data_dir, kek_file, kek_passphrase_file, .. }: &mesh_cli::args::ServerSettings| (); }
+        { let _ = |mesh_cli::args::ServerTransferArgs { to, .. }: &mesh_cli::args::ServerTransferArgs| (); }
+        { let _ = |mesh_cli::args::ServiceAddArgs { service, port, name, address, unit, user, meta, upstream, check, file, socket, .. }: &mesh_cli::args::ServiceAddArgs| (); }
+        { let _ = |mesh_cli::args::ServiceAdoptArgs { unit, port, service, dry_run, undo, services_dir, units_dir, .. }: &mesh_cli::args::ServiceAdoptArgs| (); }
         { use mesh_cli::args::ServiceCommand::{Add, List, Remove, Pass, Warn, Fail, Maintenance, Drain, Undrain, Adopt, Show}; }
-        { let _ = |mesh_cli::args::SlowArgs { service, since, count, .. }| (); }
+        { let _ = |mesh_cli::args::SlowArgs { service, since, count, .. }: &mesh_cli::args::SlowArgs| (); }
         { use mesh_cli::args::SnapshotCommand::{Save, Restore, Inspect}; }
-        { let _ = |mesh_cli::args::SocketArgs { socket, .. }| (); }
-        { let _ = |mesh_cli::args::StatArgs { service, since, .. }| (); }
-        { let _ = |mesh_cli::args::StatusArgs { adoption, since, agent, .. }| (); }
+        { let _ = |mesh_cli::args::SocketArgs { socket, .. }: &mesh_cli::args::SocketArgs| (); }
+        { let _ = |mesh_cli::args::StatArgs { service, since, .. }: &mesh_cli::args::StatArgs| (); }
+        { let _ = |mesh_cli::args::StatusArgs { adoption, since, agent, .. }: &mesh_cli::args::StatusArgs| (); }
         { use mesh_cli::args::Switch::{On, Off}; }
-        { let _ = |mesh_cli::args::TapArgs { service, to, from, path, method, status, when, node, count, duration, .. }| (); }
+        { let _ = |mesh_cli::args::TapArgs { service, to, from, path, method, status, when, node, count, duration, .. }: &mesh_cli::args::TapArgs| (); }
         { use mesh_cli::args::TokenCommand::{Create, Renew, Rescue, List, Delete}; }
-        { let _ = |mesh_cli::args::TokenCreateArgs { node, any_node, server, any_server, role, service, ttl, note, out, .. }| (); }
-        { let _ = |mesh_cli::args::TokenRenewArgs { ttl, out, .. }| (); }
-        { let _ = |mesh_cli::args::TokenRescueArgs { ttl, out, server, .. }| (); }
-        { let _ = |mesh_cli::args::TopArgs { service, since, every, .. }| (); }
+        { let _ = |mesh_cli::args::TokenCreateArgs { node, any_node, server, any_server, role, service, ttl, note, out, .. }: &mesh_cli::args::TokenCreateArgs| (); }
+        { let _ = |mesh_cli::args::TokenRenewArgs { ttl, out, .. }: &mesh_cli::args::TokenRenewArgs| (); }
+        { let _ = |mesh_cli::args::TokenRescueArgs { ttl, out, server, .. }: &mesh_cli::args::TokenRescueArgs| (); }
+        { let _ = |mesh_cli::args::TopArgs { service, since, every, .. }: &mesh_cli::args::TopArgs| (); }
         { use mesh_cli::args::Topic::{Host, Agent, Dns, Interception, Server, Cluster}; let _ = mesh_cli::args::Topic::as_str; }
-        { let _ = |mesh_cli::args::WaitArgs { revision, limit, .. }| (); }
-        { let _ = |mesh_cli::args::WhyArgs { caller, service, method, path, header, .. }| (); }
-        { let _ = |mesh_cli::args::WordArgs { name, note, socket, .. }| (); }
+        { let _ = |mesh_cli::args::WaitArgs { revision, limit, .. }: &mesh_cli::args::WaitArgs| (); }
+        { let _ = |mesh_cli::args::WhyArgs { caller, service, method, path, header, .. }: &mesh_cli::args::WhyArgs| (); }
+        { let _ = |mesh_cli::args::WordArgs { name, note, socket, .. }: &mesh_cli::args::WordArgs| (); }
     }
     {
         use mesh_cli::context::{Context, Credentials, DEFAULT_ADDRESS, SETTINGS_FILE};
-        { let _ = |mesh_cli::context::Context { output, .. }| (); let _ = mesh_cli::context::Context::new; let _ = mesh_cli::context::Context::client; let _ = mesh_cli::context::Context::credentials; let _ = mesh_cli::context::Context::by_token; let _ = mesh_cli::context::Context::login_path; let _ = mesh_cli::context::Context::token_in_use; let _ = mesh_cli::context::Context::read; let _ = mesh_cli::context::Context::addresses; let _ = mesh_cli::context::Context::join_token; }
+        { let _ = |mesh_cli::context::Context { output, .. }: &mesh_cli::context::Context| (); let _ = mesh_cli::context::Context::new; let _ = mesh_cli::context::Context::client; let _ = mesh_cli::context::Context::credentials; let _ = mesh_cli::context::Context::by_token; let _ = mesh_cli::context::Context::login_path; let _ = mesh_cli::context::Context::token_in_use; let _ = mesh_cli::context::Context::read; let _ = mesh_cli::context::Context::addresses; let _ = mesh_cli::context::Context::join_token; }
         { let _ = mesh_cli::context::Credentials::client; let _ = mesh_cli::context::Credentials::with_token; }
     }
     {
@@ -396,115 +396,115 @@ fn released_api() {
     }
     {
         use mesh_core::access::{AccessRequest, Decision, HttpRequest, Reason, RuleRef, counts, decide, is_caller, matches};
-        { let _ = |mesh_core::access::Decision { allowed, reason, audited, .. }| (); }
+        { let _ = |mesh_core::access::Decision { allowed, reason, audited, .. }: &mesh_core::access::Decision| (); }
         { use mesh_core::access::Reason::{Rule, NoRule, AuditOnly}; let _ = mesh_core::access::Reason::id; }
-        { let _ = |mesh_core::access::RuleRef { id, origin, version, .. }| (); }
+        { let _ = |mesh_core::access::RuleRef { id, origin, version, .. }: &mesh_core::access::RuleRef| (); }
     }
     {
         use mesh_core::api::{AddressRequest, AgentStatus, ApiError, ApplyAnswer, ApplyRequest, AuditAnswer, AutopilotInfo, BackupDone, BackupInfo, Body, BundleAnswer, CaStatus, CaStepAsked, CaStepRequest, CaWritten, CertInfo, CircuitState, ConfirmRequest, CreateTokenAnswer, CreateTokenRequest, CsrAnswer, DeleteRequest, DrainRequest, Edge, EdgesAnswer, EnrolAnswer, EnrolRequest, Event, EventsAnswer, FlowSums, FlowsAnswer, FormerInfo, HeldLimit, HostSockets, ImportRequest, InstanceHealth, IssueRequest, JoinServerAnswer, JoinServerRequest, LEADER_HEADER, LeafAnswer, LoginInfo, LoginRequest, NodeAnswer, NodeGap, NodesWritten, OutOfService, OwnedSocket, Point, PolicyEntry, PolicyHistory, PolicyList, PolicyText, ProxyView, PruneRequest, REQUEST_ID_HEADER, REVISION_HEADER, ROUTES, Ready, RenewRequest, Report, RequestInfo, RetriesLeft, RevokeRequest, RollbackRequest, RotateRequest, RotationInfo, RouteId, RouteSpec, ScrapeGroup, SeenCircuit, SeenEndpoint, SeenName, ServerHealth, ServerInfo, ServerStatus, ServiceAnswer, ServiceSummary, SetAccessAnswer, SetAccessRequest, SlowAnswer, SyncRequest, TapLine, TapRequest, TapTold, TokenInfo, TokenPurpose, TransferRequest, VersionInfo, VersionTexts, WaitingNode, Window, Written};
-        { let _ = |mesh_core::api::AddressRequest { address, port, zone, .. }| (); }
-        { let _ = |mesh_core::api::AgentStatus { node, connected, server, generation, version, seen, report, error, wanted, .. }| (); }
-        { let _ = |mesh_core::api::ApiError { code, message, field, request_id, .. }| (); }
-        { let _ = |mesh_core::api::ApplyAnswer { version, revision, added, changed, removed, warnings, confirm_until, .. }| (); }
-        { let _ = |mesh_core::api::ApplyRequest { expected, files, prune, dry_run, message, confirm_seconds, .. }| (); }
-        { let _ = |mesh_core::api::AuditAnswer { dropped, head, entries, revision, .. }| (); }
-        { let _ = |mesh_core::api::AutopilotInfo { dead_after_seconds, stable_after_seconds, voters_min, .. }| (); }
-        { let _ = |mesh_core::api::BackupDone { at, file, bytes, revision, .. }| (); }
-        { let _ = |mesh_core::api::BackupInfo { folder, every_seconds, keep, last, error, .. }| (); }
+        { let _ = |mesh_core::api::AddressRequest { address, port, zone, .. }: &mesh_core::api::AddressRequest| (); }
+        { let _ = |mesh_core::api::AgentStatus { node, connected, server, generation, version, seen, report, error, wanted, .. }: &mesh_core::api::AgentStatus| (); }
+        { let _ = |mesh_core::api::ApiError { code, message, field, request_id, .. }: &mesh_core::api::ApiError| (); }
+        { let _ = |mesh_core::api::ApplyAnswer { version, revision, added, changed, removed, warnings, confirm_until, .. }: &mesh_core::api::ApplyAnswer| (); }
+        { let _ = |mesh_core::api::ApplyRequest { expected, files, prune, dry_run, message, confirm_seconds, .. }: &mesh_core::api::ApplyRequest| (); }
+        { let _ = |mesh_core::api::AuditAnswer { dropped, head, entries, revision, .. }: &mesh_core::api::AuditAnswer| (); }
+        { let _ = |mesh_core::api::AutopilotInfo { dead_after_seconds, stable_after_seconds, voters_min, .. }: &mesh_core::api::AutopilotInfo| (); }
+        { let _ = |mesh_core::api::BackupDone { at, file, bytes, revision, .. }: &mesh_core::api::BackupDone| (); }
+        { let _ = |mesh_core::api::BackupInfo { folder, every_seconds, keep, last, error, .. }: &mesh_core::api::BackupInfo| (); }
         { use mesh_core::api::Body::{None, Json, Binary, Stream, Lines}; }
-        { let _ = |mesh_core::api::BundleAnswer { trust_domain, datacenter, roots_pem, fingerprints, revision, .. }| (); }
-        { let _ = |mesh_core::api::CaStatus { anchor, intermediates, rotations, rotation, former, request, live, away, warnings, leaf_seconds, agent_leaf_seconds, grace_seconds, .. }| (); }
+        { let _ = |mesh_core::api::BundleAnswer { trust_domain, datacenter, roots_pem, fingerprints, revision, .. }: &mesh_core::api::BundleAnswer| (); }
+        { let _ = |mesh_core::api::CaStatus { anchor, intermediates, rotations, rotation, former, request, live, away, warnings, leaf_seconds, agent_leaf_seconds, grace_seconds, .. }: &mesh_core::api::CaStatus| (); }
         { use mesh_core::api::CaStepAsked::{Force, Abort}; }
-        { let _ = |mesh_core::api::CaStepRequest { number, step, .. }| (); }
-        { let _ = |mesh_core::api::CaWritten { number, revision, .. }| (); }
-        { let _ = |mesh_core::api::CertInfo { what, fingerprint, key, serial, subject, issuer, not_before, not_after, .. }| (); }
+        { let _ = |mesh_core::api::CaStepRequest { number, step, .. }: &mesh_core::api::CaStepRequest| (); }
+        { let _ = |mesh_core::api::CaWritten { number, revision, .. }: &mesh_core::api::CaWritten| (); }
+        { let _ = |mesh_core::api::CertInfo { what, fingerprint, key, serial, subject, issuer, not_before, not_after, .. }: &mesh_core::api::CertInfo| (); }
         { use mesh_core::api::CircuitState::{Closed, Open, HalfOpen}; }
-        { let _ = |mesh_core::api::ConfirmRequest { version, keep, .. }| (); }
-        { let _ = |mesh_core::api::CreateTokenAnswer { id, token, expires_at, revision, .. }| (); }
-        { let _ = |mesh_core::api::CreateTokenRequest { purpose, ttl_seconds, note, .. }| (); }
-        { let _ = |mesh_core::api::CsrAnswer { csr_pem, revision, .. }| (); }
-        { let _ = |mesh_core::api::DeleteRequest { expected, ids, .. }| (); }
-        { let _ = |mesh_core::api::DrainRequest { drained, reason, .. }| (); }
-        { let _ = |mesh_core::api::Edge { src, dst, traffic, series, .. }| (); }
-        { let _ = |mesh_core::api::EdgesAnswer { window, step_ms, edges, .. }| (); }
-        { let _ = |mesh_core::api::EnrolAnswer { chain_pem, roots_pem, trust_domain, datacenter, servers, revision, .. }| (); }
-        { let _ = |mesh_core::api::EnrolRequest { token, secret, node, address, port, csr_pem, .. }| (); }
-        { let _ = |mesh_core::api::Event { at, revision, what, subject, by, text, .. }| (); }
-        { let _ = |mesh_core::api::EventsAnswer { server, since, last, events, .. }| (); }
-        { let _ = |mesh_core::api::FlowSums { flow, sums, .. }| (); }
-        { let _ = |mesh_core::api::FlowsAnswer { window, flows, .. }| (); }
-        { let _ = |mesh_core::api::FormerInfo { anchor, number, retired_at, until, .. }| (); }
-        { let _ = |mesh_core::api::HeldLimit { id, rate, share, leased, keys, .. }| (); }
-        { let _ = |mesh_core::api::HostSockets { listening, connected, .. }| (); }
-        { let _ = |mesh_core::api::ImportRequest { cert_pem, .. }| (); }
-        { let _ = |mesh_core::api::InstanceHealth { instance, endpoint, .. }| (); }
-        { let _ = |mesh_core::api::IssueRequest { service, csr_pem, .. }| (); }
-        { let _ = |mesh_core::api::JoinServerAnswer { id, chain_pem, roots_pem, trust_domain, datacenter, wrapped_kek, servers, revision, .. }| (); }
-        { let _ = |mesh_core::api::JoinServerRequest { token, secret, name, api_address, raft_address, csr_pem, wrap_key, feature_level, .. }| (); }
-        { let _ = |mesh_core::api::LeafAnswer { id, chain_pem, roots_pem, expires_at, .. }| (); }
-        { let _ = |mesh_core::api::LoginInfo { operator, role, token, serial, at, expires_at, .. }| (); }
-        { let _ = |mesh_core::api::LoginRequest { operator, ttl_seconds, csr_pem, .. }| (); }
-        { let _ = |mesh_core::api::NodeAnswer { node, instances, .. }| (); }
-        { let _ = |mesh_core::api::NodeGap { node, gap, .. }| (); }
-        { let _ = |mesh_core::api::NodesWritten { nodes, revision, .. }| (); }
-        { let _ = |mesh_core::api::OutOfService { node, instance, reason, .. }| (); }
-        { let _ = |mesh_core::api::OwnedSocket { unit, local, remote, .. }| (); }
-        { let _ = |mesh_core::api::Point { at, traffic, .. }| (); }
-        { let _ = |mesh_core::api::PolicyEntry { id, origin, version, summary, .. }| (); }
-        { let _ = |mesh_core::api::PolicyHistory { version, confirm_until, versions, .. }| (); }
-        { let _ = |mesh_core::api::PolicyList { version, objects, .. }| (); }
-        { let _ = |mesh_core::api::PolicyText { id, text, version, .. }| (); }
-        { let _ = |mesh_core::api::ProxyView { node, revision, workers, open, routes, endpoints, limits, retries, circuits, names, .. }| (); }
-        { let _ = |mesh_core::api::PruneRequest { silent_seconds, dry_run, .. }| (); }
-        { let _ = |mesh_core::api::Ready { ready, reason, .. }| (); }
-        { let _ = |mesh_core::api::RenewRequest { csr_pem, .. }| (); }
-        { let _ = |mesh_core::api::Report { files, .. }| (); }
-        { let _ = |mesh_core::api::RequestInfo { csr_pem, at, .. }| (); }
-        { let _ = |mesh_core::api::RetriesLeft { service, left, most, .. }| (); }
-        { let _ = |mesh_core::api::RevokeRequest { what, reason, .. }| (); }
-        { let _ = |mesh_core::api::RollbackRequest { version, expected, dry_run, message, confirm_seconds, .. }| (); }
-        { let _ = |mesh_core::api::RotateRequest { scope, compromised, .. }| (); }
-        { let _ = |mesh_core::api::RotationInfo { number, scope, phase, by, staged_at, since, other, waiting, waiting_count, until, missing, .. }| (); }
-        { let _ = |mesh_core::api::RouteSpec { id, method, path, permission, watch, request, response, summary, .. }| (); }
-        { let _ = |mesh_core::api::ScrapeGroup { targets, labels, .. }| (); }
-        { let _ = |mesh_core::api::SeenCircuit { service, state, open_ms, under_way, most, .. }| (); }
-        { let _ = |mesh_core::api::SeenEndpoint { service, endpoint, weight_now, in_flight, latency_us, ejected_ms, ejected_for, .. }| (); }
-        { let _ = |mesh_core::api::SeenName { service, address, ports, problem, .. }| (); }
-        { let _ = |mesh_core::api::ServerHealth { well, for_ms, silent_ms, behind, same_state, clock_off_ms, .. }| (); }
-        { let _ = |mesh_core::api::ServerInfo { name, id, api_address, raft_address, voter, leader, feature_level, health, .. }| (); }
-        { let _ = |mesh_core::api::ServerStatus { server, id, leader, term, role, revision, applied_index, state_hash, trust_domain, datacenter, access, policy_version, feature_level, version, nodes, services, instances, certificate_ends, autopilot, backups, warnings, .. }| (); }
-        { let _ = |mesh_core::api::ServiceAnswer { summary, id, endpoints, instances, policy, .. }| (); }
-        { let _ = |mesh_core::api::ServiceSummary { service, protocol, access, healthy, instances, rules, modified, out, .. }| (); }
-        { let _ = |mesh_core::api::SetAccessAnswer { mode, without_allow, revision, .. }| (); }
-        { let _ = |mesh_core::api::SetAccessRequest { mode, dry_run, .. }| (); }
-        { let _ = |mesh_core::api::SlowAnswer { calls, asked, missing, .. }| (); }
-        { let _ = |mesh_core::api::SyncRequest { upsert, remove, .. }| (); }
-        { let _ = |mesh_core::api::TapLine { node, told, .. }| (); }
-        { let _ = |mesh_core::api::TapRequest { filter, nodes, seconds, .. }| (); }
+        { let _ = |mesh_core::api::ConfirmRequest { version, keep, .. }: &mesh_core::api::ConfirmRequest| (); }
+        { let _ = |mesh_core::api::CreateTokenAnswer { id, token, expires_at, revision, .. }: &mesh_core::api::CreateTokenAnswer| (); }
+        { let _ = |mesh_core::api::CreateTokenRequest { purpose, ttl_seconds, note, .. }: &mesh_core::api::CreateTokenRequest| (); }
+        { let _ = |mesh_core::api::CsrAnswer { csr_pem, revision, .. }: &mesh_core::api::CsrAnswer| (); }
+        { let _ = |mesh_core::api::DeleteRequest { expected, ids, .. }: &mesh_core::api::DeleteRequest| (); }
+        { let _ = |mesh_core::api::DrainRequest { drained, reason, .. }: &mesh_core::api::DrainRequest| (); }
+        { let _ = |mesh_core::api::Edge { src, dst, traffic, series, .. }: &mesh_core::api::Edge| (); }
+        { let _ = |mesh_core::api::EdgesAnswer { window, step_ms, edges, .. }: &mesh_core::api::EdgesAnswer| (); }
+        { let _ = |mesh_core::api::EnrolAnswer { chain_pem, roots_pem, trust_domain, datacenter, servers, revision, .. }: &mesh_core::api::EnrolAnswer| (); }
+        { let _ = |mesh_core::api::EnrolRequest { token, secret, node, address, port, csr_pem, .. }: &mesh_core::api::EnrolRequest| (); }
+        { let _ = |mesh_core::api::Event { at, revision, what, subject, by, text, .. }: &mesh_core::api::Event| (); }
+        { let _ = |mesh_core::api::EventsAnswer { server, since, last, events, .. }: &mesh_core::api::EventsAnswer| (); }
+        { let _ = |mesh_core::api::FlowSums { flow, sums, .. }: &mesh_core::api::FlowSums| (); }
+        { let _ = |mesh_core::api::FlowsAnswer { window, flows, .. }: &mesh_core::api::FlowsAnswer| (); }
+        { let _ = |mesh_core::api::FormerInfo { anchor, number, retired_at, until, .. }: &mesh_core::api::FormerInfo| (); }
+        { let _ = |mesh_core::api::HeldLimit { id, rate, share, leased, keys, .. }: &mesh_core::api::HeldLimit| (); }
+        { let _ = |mesh_core::api::HostSockets { listening, connected, .. }: &mesh_core::api::HostSockets| (); }
+        { let _ = |mesh_core::api::ImportRequest { cert_pem, .. }: &mesh_core::api::ImportRequest| (); }
+        { let _ = |mesh_core::api::InstanceHealth { instance, endpoint, .. }: &mesh_core::api::InstanceHealth| (); }
+        { let _ = |mesh_core::api::IssueRequest { service, csr_pem, .. }: &mesh_core::api::IssueRequest| (); }
+        { let _ = |mesh_core::api::JoinServerAnswer { id, chain_pem, roots_pem, trust_domain, datacenter, wrapped_kek, servers, revision, .. }: &mesh_core::api::JoinServerAnswer| (); }
+        { let _ = |mesh_core::api::JoinServerRequest { token, secret, name, api_address, raft_address, csr_pem, wrap_key, feature_level, .. }: &mesh_core::api::JoinServerRequest| (); }
+        { let _ = |mesh_core::api::LeafAnswer { id, chain_pem, roots_pem, expires_at, .. }: &mesh_core::api::LeafAnswer| (); }
+        { let _ = |mesh_core::api::LoginInfo { operator, role, token, serial, at, expires_at, .. }: &mesh_core::api::LoginInfo| (); }
+        { let _ = |mesh_core::api::LoginRequest { operator, ttl_seconds, csr_pem, .. }: &mesh_core::api::LoginRequest| (); }
+        { let _ = |mesh_core::api::NodeAnswer { node, instances, .. }: &mesh_core::api::NodeAnswer| (); }
+        { let _ = |mesh_core::api::NodeGap { node, gap, .. }: &mesh_core::api::NodeGap| (); }
+        { let _ = |mesh_core::api::NodesWritten { nodes, revision, .. }: &mesh_core::api::NodesWritten| (); }
+        { let _ = |mesh_core::api::OutOfService { node, instance, reason, .. }: &mesh_core::api::OutOfService| (); }
+        { let _ = |mesh_core::api::OwnedSocket { unit, local, remote, .. }: &mesh_core::api::OwnedSocket| (); }
+        { let _ = |mesh_core::api::Point { at, traffic, .. }: &mesh_core::api::Point| (); }
+        { let _ = |mesh_core::api::PolicyEntry { id, origin, version, summary, .. }: &mesh_core::api::PolicyEntry| (); }
+        { let _ = |mesh_core::api::PolicyHistory { version, confirm_until, versions, .. }: &mesh_core::api::PolicyHistory| (); }
+        { let _ = |mesh_core::api::PolicyList { version, objects, .. }: &mesh_core::api::PolicyList| (); }
+        { let _ = |mesh_core::api::PolicyText { id, text, version, .. }: &mesh_core::api::PolicyText| (); }
+        { let _ = |mesh_core::api::ProxyView { node, revision, workers, open, routes, endpoints, limits, retries, circuits, names, .. }: &mesh_core::api::ProxyView| (); }
+        { let _ = |mesh_core::api::PruneRequest { silent_seconds, dry_run, .. }: &mesh_core::api::PruneRequest| (); }
+        { let _ = |mesh_core::api::Ready { ready, reason, .. }: &mesh_core::api::Ready| (); }
+        { let _ = |mesh_core::api::RenewRequest { csr_pem, .. }: &mesh_core::api::RenewRequest| (); }
+        { let _ = |mesh_core::api::Report { files, .. }: &mesh_core::api::Report| (); }
+        { let _ = |mesh_core::api::RequestInfo { csr_pem, at, .. }: &mesh_core::api::RequestInfo| (); }
+        { let _ = |mesh_core::api::RetriesLeft { service, left, most, .. }: &mesh_core::api::RetriesLeft| (); }
+        { let _ = |mesh_core::api::RevokeRequest { what, reason, .. }: &mesh_core::api::RevokeRequest| (); }
+        { let _ = |mesh_core::api::RollbackRequest { version, expected, dry_run, message, confirm_seconds, .. }: &mesh_core::api::RollbackRequest| (); }
+        { let _ = |mesh_core::api::RotateRequest { scope, compromised, .. }: &mesh_core::api::RotateRequest| (); }
+        { let _ = |mesh_core::api::RotationInfo { number, scope, phase, by, staged_at, since, other, waiting, waiting_count, until, missing, .. }: &mesh_core::api::RotationInfo| (); }
+        { let _ = |mesh_core::api::RouteSpec { id, method, path, permission, watch, request, response, summary, .. }: &mesh_core::api::RouteSpec| (); }
+        { let _ = |mesh_core::api::ScrapeGroup { targets, labels, .. }: &mesh_core::api::ScrapeGroup| (); }
+        { let _ = |mesh_core::api::SeenCircuit { service, state, open_ms, under_way, most, .. }: &mesh_core::api::SeenCircuit| (); }
+        { let _ = |mesh_core::api::SeenEndpoint { service, endpoint, weight_now, in_flight, latency_us, ejected_ms, ejected_for, .. }: &mesh_core::api::SeenEndpoint| (); }
+        { let _ = |mesh_core::api::SeenName { service, address, ports, problem, .. }: &mesh_core::api::SeenName| (); }
+        { let _ = |mesh_core::api::ServerHealth { well, for_ms, silent_ms, behind, same_state, clock_off_ms, .. }: &mesh_core::api::ServerHealth| (); }
+        { let _ = |mesh_core::api::ServerInfo { name, id, api_address, raft_address, voter, leader, feature_level, health, .. }: &mesh_core::api::ServerInfo| (); }
+        { let _ = |mesh_core::api::ServerStatus { server, id, leader, term, role, revision, applied_index, state_hash, trust_domain, datacenter, access, policy_version, feature_level, version, nodes, services, instances, certificate_ends, autopilot, backups, warnings, .. }: &mesh_core::api::ServerStatus| (); }
+        { let _ = |mesh_core::api::ServiceAnswer { summary, id, endpoints, instances, policy, .. }: &mesh_core::api::ServiceAnswer| (); }
+        { let _ = |mesh_core::api::ServiceSummary { service, protocol, access, healthy, instances, rules, modified, out, .. }: &mesh_core::api::ServiceSummary| (); }
+        { let _ = |mesh_core::api::SetAccessAnswer { mode, without_allow, revision, .. }: &mesh_core::api::SetAccessAnswer| (); }
+        { let _ = |mesh_core::api::SetAccessRequest { mode, dry_run, .. }: &mesh_core::api::SetAccessRequest| (); }
+        { let _ = |mesh_core::api::SlowAnswer { calls, asked, missing, .. }: &mesh_core::api::SlowAnswer| (); }
+        { let _ = |mesh_core::api::SyncRequest { upsert, remove, .. }: &mesh_core::api::SyncRequest| (); }
+        { let _ = |mesh_core::api::TapLine { node, told, .. }: &mesh_core::api::TapLine| (); }
+        { let _ = |mesh_core::api::TapRequest { filter, nodes, seconds, .. }: &mesh_core::api::TapRequest| (); }
         { use mesh_core::api::TapTold::{Call, LeftOut, Begun, Missing}; }
-        { let _ = |mesh_core::api::TokenInfo { id, purpose, made_at, expires_at, used_at, note, .. }| (); }
+        { let _ = |mesh_core::api::TokenInfo { id, purpose, made_at, expires_at, used_at, note, .. }: &mesh_core::api::TokenInfo| (); }
         { use mesh_core::api::TokenPurpose::{Node, Server, Api}; }
-        { let _ = |mesh_core::api::TransferRequest { to, .. }| (); }
-        { let _ = |mesh_core::api::VersionInfo { version, since, at, revision, by, message, added, changed, removed, .. }| (); }
-        { let _ = |mesh_core::api::VersionTexts { version, files, .. }| (); }
-        { let _ = |mesh_core::api::WaitingNode { node, why, .. }| (); }
-        { let _ = |mesh_core::api::Window { from, to, known_since, gaps, .. }| (); let _ = mesh_core::api::Window::known_ms; }
-        { let _ = |mesh_core::api::Written { revision, .. }| (); }
+        { let _ = |mesh_core::api::TransferRequest { to, .. }: &mesh_core::api::TransferRequest| (); }
+        { let _ = |mesh_core::api::VersionInfo { version, since, at, revision, by, message, added, changed, removed, .. }: &mesh_core::api::VersionInfo| (); }
+        { let _ = |mesh_core::api::VersionTexts { version, files, .. }: &mesh_core::api::VersionTexts| (); }
+        { let _ = |mesh_core::api::WaitingNode { node, why, .. }: &mesh_core::api::WaitingNode| (); }
+        { let _ = |mesh_core::api::Window { from, to, known_since, gaps, .. }: &mesh_core::api::Window| (); let _ = mesh_core::api::Window::known_ms; }
+        { let _ = |mesh_core::api::Written { revision, .. }: &mesh_core::api::Written| (); }
     }
     {
         use mesh_core::ask::{Ask1, InvalidCodes, Part, Question, SeenCall, SlowCall, SlowFilter, Stages, TapCodes, TapFilter, TappedCall, TappedCalls, Told1, Unask1, slowest};
-        { let _ = |mesh_core::ask::Ask1 { id, question, time_ms, .. }| (); }
+        { let _ = |mesh_core::ask::Ask1 { id, question, time_ms, .. }: &mesh_core::ask::Ask1| (); }
         { use mesh_core::ask::Part::{Piece, Calls, End, Failed}; let _ = mesh_core::ask::Part::is_last; let _ = mesh_core::ask::Part::is_sound; }
         { use mesh_core::ask::Question::{Proxy, Sockets, Report, Tap, Slow}; }
-        { let _ = |mesh_core::ask::SlowCall { at, src, dst, method, template, code, instance, node, trace, took_us, stages, .. }| (); }
-        { let _ = |mesh_core::ask::SlowFilter { service, since, .. }| (); let _ = mesh_core::ask::SlowFilter::matches; }
-        { let _ = |mesh_core::ask::Stages { place_us, tries_us, connect_us, agents_us, app_us, body_us, .. }| (); let _ = mesh_core::ask::Stages::all; let _ = mesh_core::ask::Stages::longest; }
+        { let _ = |mesh_core::ask::SlowCall { at, src, dst, method, template, code, instance, node, trace, took_us, stages, .. }: &mesh_core::ask::SlowCall| (); }
+        { let _ = |mesh_core::ask::SlowFilter { service, since, .. }: &mesh_core::ask::SlowFilter| (); let _ = mesh_core::ask::SlowFilter::matches; }
+        { let _ = |mesh_core::ask::Stages { place_us, tries_us, connect_us, agents_us, app_us, body_us, .. }: &mesh_core::ask::Stages| (); let _ = mesh_core::ask::Stages::all; let _ = mesh_core::ask::Stages::longest; }
         { use mesh_core::ask::TapCodes::{One, Class}; }
-        { let _ = |mesh_core::ask::TapFilter { service, to, from, path, method, status, when, .. }| (); let _ = mesh_core::ask::TapFilter::of; let _ = mesh_core::ask::TapFilter::matches; }
-        { let _ = |mesh_core::ask::TappedCall { at, side, src, dst, method, path, template, route, code, grpc, upstream, rule, flags, why, trace, marks, sent, received, took_us, .. }| (); let _ = mesh_core::ask::TappedCall::tells; }
-        { let _ = |mesh_core::ask::TappedCalls { calls, left_out, .. }| (); let _ = mesh_core::ask::TappedCalls::is_sound; }
-        { let _ = |mesh_core::ask::Told1 { id, part, .. }| (); }
-        { let _ = |mesh_core::ask::Unask1 { id, .. }| (); }
+        { let _ = |mesh_core::ask::TapFilter { service, to, from, path, method, status, when, .. }: &mesh_core::ask::TapFilter| (); let _ = mesh_core::ask::TapFilter::of; let _ = mesh_core::ask::TapFilter::matches; }
+        { let _ = |mesh_core::ask::TappedCall { at, side, src, dst, method, path, template, route, code, grpc, upstream, rule, flags, why, trace, marks, sent, received, took_us, .. }: &mesh_core::ask::TappedCall| (); let _ = mesh_core::ask::TappedCall::tells; }
+        { let _ = |mesh_core::ask::TappedCalls { calls, left_out, .. }: &mesh_core::ask::TappedCalls| (); let _ = mesh_core::ask::TappedCalls::is_sound; }
+        { let _ = |mesh_core::ask::Told1 { id, part, .. }: &mesh_core::ask::Told1| (); }
+        { let _ = |mesh_core::ask::Unask1 { id, .. }: &mesh_core::ask::Unask1| (); }
     }
     {
         use mesh_core::attribute::{Attribute, Call, Kind, UnknownAttribute, Value, caller, class, instance};
@@ -514,57 +514,57 @@ fn released_api() {
     }
     {
         use mesh_core::audit::{Asker, AuditEntry, AuditLog, AuditOf, Broken, InvalidAuditOf, InvalidMark, Mark, Said, verify};
-        { let _ = |mesh_core::audit::Asker { at, revision, by, request, .. }| (); }
-        { let _ = |mesh_core::audit::AuditEntry { number, at, revision, by, request, what, target, before, after, previous, hash, .. }| (); let _ = mesh_core::audit::AuditEntry::mark; }
-        { let _ = |mesh_core::audit::AuditLog { dropped, head, entries, .. }| (); let _ = mesh_core::audit::AuditLog::push; let _ = mesh_core::audit::AuditLog::verify; }
+        { let _ = |mesh_core::audit::Asker { at, revision, by, request, .. }: &mesh_core::audit::Asker| (); }
+        { let _ = |mesh_core::audit::AuditEntry { number, at, revision, by, request, what, target, before, after, previous, hash, .. }: &mesh_core::audit::AuditEntry| (); let _ = mesh_core::audit::AuditEntry::mark; }
+        { let _ = |mesh_core::audit::AuditLog { dropped, head, entries, .. }: &mesh_core::audit::AuditLog| (); let _ = mesh_core::audit::AuditLog::push; let _ = mesh_core::audit::AuditLog::verify; }
         { use mesh_core::audit::AuditOf::{Admins, Operators, Nodes}; let _ = mesh_core::audit::AuditOf::as_str; }
         { use mesh_core::audit::Broken::{Order, Changed, Link, End, Other}; }
-        { let _ = |mesh_core::audit::Mark { number, hash, .. }| (); }
-        { let _ = |mesh_core::audit::Said { what, target, before, after, .. }| (); }
+        { let _ = |mesh_core::audit::Mark { number, hash, .. }: &mesh_core::audit::Mark| (); }
+        { let _ = |mesh_core::audit::Said { what, target, before, after, .. }: &mesh_core::audit::Said| (); }
     }
     {
         use mesh_core::catalog::{CheckStatus, DRAINED, Health, Instance, InstanceSpec, InvalidGlob, InvalidHash, InvalidInstance, KeyHash, Liveness, MAINTENANCE, Node, NodePolicy, Out, ServiceGlob};
-        { let _ = |mesh_core::catalog::CheckStatus { passing, output, .. }| (); }
+        { let _ = |mesh_core::catalog::CheckStatus { passing, output, .. }: &mesh_core::catalog::CheckStatus| (); }
         { use mesh_core::catalog::Health::{Passing, Critical, Draining}; let _ = mesh_core::catalog::Health::as_str; }
-        { let _ = |mesh_core::catalog::Instance { node, spec, modified, .. }| (); }
-        { let _ = |mesh_core::catalog::InstanceSpec { id, service, port, weight, meta, upstreams, health, checks, .. }| (); let _ = mesh_core::catalog::InstanceSpec::check; let _ = mesh_core::catalog::InstanceSpec::out; }
+        { let _ = |mesh_core::catalog::Instance { node, spec, modified, .. }: &mesh_core::catalog::Instance| (); }
+        { let _ = |mesh_core::catalog::InstanceSpec { id, service, port, weight, meta, upstreams, health, checks, .. }: &mesh_core::catalog::InstanceSpec| (); let _ = mesh_core::catalog::InstanceSpec::check; let _ = mesh_core::catalog::InstanceSpec::out; }
         { use mesh_core::catalog::InvalidInstance::{Port, Weight, TooLarge}; }
         { use mesh_core::catalog::Liveness::{Alive, Suspect, Gone}; }
-        { let _ = |mesh_core::catalog::Node { name, address, port, zone, policy, key, enrolled_at, liveness, last_seen, modified, drained, .. }| (); }
-        { let _ = |mesh_core::catalog::NodePolicy { services, .. }| (); let _ = mesh_core::catalog::NodePolicy::allows; }
-        { let _ = |mesh_core::catalog::Out { maintenance, drained, .. }| (); let _ = mesh_core::catalog::Out::is_none; let _ = mesh_core::catalog::Out::reason; let _ = mesh_core::catalog::Out::cover; }
+        { let _ = |mesh_core::catalog::Node { name, address, port, zone, policy, key, enrolled_at, liveness, last_seen, modified, drained, .. }: &mesh_core::catalog::Node| (); }
+        { let _ = |mesh_core::catalog::NodePolicy { services, .. }: &mesh_core::catalog::NodePolicy| (); let _ = mesh_core::catalog::NodePolicy::allows; }
+        { let _ = |mesh_core::catalog::Out { maintenance, drained, .. }: &mesh_core::catalog::Out| (); let _ = mesh_core::catalog::Out::is_none; let _ = mesh_core::catalog::Out::reason; let _ = mesh_core::catalog::Out::cover; }
         { let _ = mesh_core::catalog::ServiceGlob::matches; }
     }
     {
         use mesh_core::command::{AcceptLoss1, AnchorRequest1, ApplyPolicy1, Asked1, CaStep, Command, CommandKind, DrainNode1, EndTrial1, EnrolNode1, EnrolServer1, FEATURE_LEVEL, ForgetNodes1, HealthChange, InitMesh1, Outcome, Rejected, ReplaceServer1, Restore1, ServerRecord, SetHealth1, SetLiveness1, SetNodeAddress1, SetServerLevel1, StageCa1, StepCa1, SyncInstances1, Tap1, TapDenied1, may_propose};
-        { let _ = |mesh_core::command::AcceptLoss1 { nodes, .. }| (); }
-        { let _ = |mesh_core::command::AnchorRequest1 { key, csr_pem, .. }| (); }
-        { let _ = |mesh_core::command::ApplyPolicy1 { expected, files, remove, message, confirm_ms, .. }| (); }
-        { let _ = |mesh_core::command::Asked1 { request, kind, .. }| (); }
+        { let _ = |mesh_core::command::AcceptLoss1 { nodes, .. }: &mesh_core::command::AcceptLoss1| (); }
+        { let _ = |mesh_core::command::AnchorRequest1 { key, csr_pem, .. }: &mesh_core::command::AnchorRequest1| (); }
+        { let _ = |mesh_core::command::ApplyPolicy1 { expected, files, remove, message, confirm_ms, .. }: &mesh_core::command::ApplyPolicy1| (); }
+        { let _ = |mesh_core::command::Asked1 { request, kind, .. }: &mesh_core::command::Asked1| (); }
         { use mesh_core::command::CaStep::{Acknowledge, Activate, Retire, Abort, Forget}; }
-        { let _ = |mesh_core::command::Command { at, by, kind, .. }| (); }
+        { let _ = |mesh_core::command::Command { at, by, kind, .. }: &mesh_core::command::Command| (); }
         { use mesh_core::command::CommandKind::{InitMesh1, CreateToken1, DeleteToken1, EnrolNode1, EnrolServer1, RemoveServer1, SetNodeAddress1, SetNodePolicy1, RemoveNode1, DrainNode1, AcceptLoss1, ForgetNodes1, SyncInstances1, SetHealth1, SetLiveness1, ApplyPolicy1, Revoke1, Restore1, SetFeatureLevel1, SetServerLevel1, StageCa1, StepCa1, RequestAnchor1, ReplaceServer1, LogIn1, EndTrial1, Asked1, Tap1, TapDenied1, SetAccess1}; let _ = mesh_core::command::CommandKind::level; let _ = mesh_core::command::CommandKind::asked; }
-        { let _ = |mesh_core::command::DrainNode1 { node, reason, .. }| (); }
-        { let _ = |mesh_core::command::EndTrial1 { version, keep, .. }| (); }
-        { let _ = |mesh_core::command::EnrolNode1 { token, secret, node, key, address, port, .. }| (); }
-        { let _ = |mesh_core::command::EnrolServer1 { token, secret, name, api_address, raft_address, key, feature_level, .. }| (); }
-        { let _ = |mesh_core::command::ForgetNodes1 { nodes, seen_until, enrolment, .. }| (); }
-        { let _ = |mesh_core::command::HealthChange { health, checks, .. }| (); }
-        { let _ = |mesh_core::command::InitMesh1 { trust_domain, datacenter, access, ca, token, server, .. }| (); }
+        { let _ = |mesh_core::command::DrainNode1 { node, reason, .. }: &mesh_core::command::DrainNode1| (); }
+        { let _ = |mesh_core::command::EndTrial1 { version, keep, .. }: &mesh_core::command::EndTrial1| (); }
+        { let _ = |mesh_core::command::EnrolNode1 { token, secret, node, key, address, port, .. }: &mesh_core::command::EnrolNode1| (); }
+        { let _ = |mesh_core::command::EnrolServer1 { token, secret, name, api_address, raft_address, key, feature_level, .. }: &mesh_core::command::EnrolServer1| (); }
+        { let _ = |mesh_core::command::ForgetNodes1 { nodes, seen_until, enrolment, .. }: &mesh_core::command::ForgetNodes1| (); }
+        { let _ = |mesh_core::command::HealthChange { health, checks, .. }: &mesh_core::command::HealthChange| (); }
+        { let _ = |mesh_core::command::InitMesh1 { trust_domain, datacenter, access, ca, token, server, .. }: &mesh_core::command::InitMesh1| (); }
         { use mesh_core::command::Outcome::{Done, Server, Policy, Rejected}; let _ = mesh_core::command::Outcome::revision; }
         { use mesh_core::command::Rejected::{Initialised, NotInitialised, NotFound, Exists, TokenInvalid, TokenExpired, TokenUsed, TokenScope, NodePolicy, Instance, Conflict, OnTrial, Policy, TooMany, Restore, Rotation, Forbidden, FeatureLevel, ServerBehind}; }
-        { let _ = |mesh_core::command::ReplaceServer1 { enrol, replaces, .. }| (); }
-        { let _ = |mesh_core::command::Restore1 { epoch, state, .. }| (); }
-        { let _ = |mesh_core::command::ServerRecord { name, id, api_address, raft_address, key, feature_level, .. }| (); }
-        { let _ = |mesh_core::command::SetHealth1 { node, changes, .. }| (); }
-        { let _ = |mesh_core::command::SetLiveness1 { nodes, seen, .. }| (); }
-        { let _ = |mesh_core::command::SetNodeAddress1 { node, address, port, zone, .. }| (); }
-        { let _ = |mesh_core::command::SetServerLevel1 { server, level, .. }| (); }
-        { let _ = |mesh_core::command::StageCa1 { number, scope, next, crosses, compromised, .. }| (); }
-        { let _ = |mesh_core::command::StepCa1 { number, step, .. }| (); }
-        { let _ = |mesh_core::command::SyncInstances1 { node, upsert, remove, .. }| (); }
-        { let _ = |mesh_core::command::Tap1 { filter, nodes, seconds, .. }| (); }
-        { let _ = |mesh_core::command::TapDenied1 { why, .. }| (); }
+        { let _ = |mesh_core::command::ReplaceServer1 { enrol, replaces, .. }: &mesh_core::command::ReplaceServer1| (); }
+        { let _ = |mesh_core::command::Restore1 { epoch, state, .. }: &mesh_core::command::Restore1| (); }
+        { let _ = |mesh_core::command::ServerRecord { name, id, api_address, raft_address, key, feature_level, .. }: &mesh_core::command::ServerRecord| (); }
+        { let _ = |mesh_core::command::SetHealth1 { node, changes, .. }: &mesh_core::command::SetHealth1| (); }
+        { let _ = |mesh_core::command::SetLiveness1 { nodes, seen, .. }: &mesh_core::command::SetLiveness1| (); }
+        { let _ = |mesh_core::command::SetNodeAddress1 { node, address, port, zone, .. }: &mesh_core::command::SetNodeAddress1| (); }
+        { let _ = |mesh_core::command::SetServerLevel1 { server, level, .. }: &mesh_core::command::SetServerLevel1| (); }
+        { let _ = |mesh_core::command::StageCa1 { number, scope, next, crosses, compromised, .. }: &mesh_core::command::StageCa1| (); }
+        { let _ = |mesh_core::command::StepCa1 { number, step, .. }: &mesh_core::command::StepCa1| (); }
+        { let _ = |mesh_core::command::SyncInstances1 { node, upsert, remove, .. }: &mesh_core::command::SyncInstances1| (); }
+        { let _ = |mesh_core::command::Tap1 { filter, nodes, seconds, .. }: &mesh_core::command::Tap1| (); }
+        { let _ = |mesh_core::command::TapDenied1 { why, .. }: &mesh_core::command::TapDenied1| (); }
     }
     {
         use mesh_core::compile::{CONNECT_TIMEOUT_MS_DEFAULT, GRPC_TIMEOUT_MS_DEFAULT, TIMEOUT_MS_DEFAULT, Touched, access, endpoints, modified, resource, routes, touched};
@@ -573,51 +573,51 @@ fn released_api() {
     {
         use mesh_core::filter::{Filter, FilterError};
         { let _ = mesh_core::filter::Filter::unanswerable; let _ = mesh_core::filter::Filter::failed; }
-        { let _ = |mesh_core::filter::FilterError { column, message, .. }| (); }
+        { let _ = |mesh_core::filter::FilterError { column, message, .. }: &mesh_core::filter::FilterError| (); }
     }
     {
         use mesh_core::flow::{CALLER_GONE, FlowKey, FlowReport1, Flows, FlowsTaken1, Gap, Latency, OTHER, Outcome, Sums, Traffic, fold, template};
-        { let _ = |mesh_core::flow::FlowKey { src, dst, method, template, verdict, rule, class, flags, wire, .. }| (); let _ = mesh_core::flow::FlowKey::outcome; let _ = mesh_core::flow::FlowKey::is_sound; let _ = mesh_core::flow::FlowKey::edge; let _ = mesh_core::flow::FlowKey::has_path; let _ = mesh_core::flow::FlowKey::any_path; let _ = mesh_core::flow::FlowKey::anybody; }
-        { let _ = |mesh_core::flow::FlowReport1 { process, number, at, flows, gaps, .. }| (); let _ = mesh_core::flow::FlowReport1::is_sound; }
-        { let _ = |mesh_core::flow::FlowsTaken1 { process, number, .. }| (); }
-        { let _ = |mesh_core::flow::Gap { from, to, .. }| (); }
+        { let _ = |mesh_core::flow::FlowKey { src, dst, method, template, verdict, rule, class, flags, wire, .. }: &mesh_core::flow::FlowKey| (); let _ = mesh_core::flow::FlowKey::outcome; let _ = mesh_core::flow::FlowKey::is_sound; let _ = mesh_core::flow::FlowKey::edge; let _ = mesh_core::flow::FlowKey::has_path; let _ = mesh_core::flow::FlowKey::any_path; let _ = mesh_core::flow::FlowKey::anybody; }
+        { let _ = |mesh_core::flow::FlowReport1 { process, number, at, flows, gaps, .. }: &mesh_core::flow::FlowReport1| (); let _ = mesh_core::flow::FlowReport1::is_sound; }
+        { let _ = |mesh_core::flow::FlowsTaken1 { process, number, .. }: &mesh_core::flow::FlowsTaken1| (); }
+        { let _ = |mesh_core::flow::Gap { from, to, .. }: &mesh_core::flow::Gap| (); }
         { let _ = mesh_core::flow::Latency::bucket; let _ = mesh_core::flow::Latency::of; let _ = mesh_core::flow::Latency::add; let _ = mesh_core::flow::Latency::calls; let _ = mesh_core::flow::Latency::percentile; let _ = mesh_core::flow::Latency::is_sound; }
         { use mesh_core::flow::Outcome::{Done, Failed, Denied, Limited}; }
-        { let _ = |mesh_core::flow::Sums { calls, failed, sent, received, latency, .. }| (); let _ = mesh_core::flow::Sums::add; }
-        { let _ = |mesh_core::flow::Traffic { calls, failed, denied, limited, audited, sent, received, latency, wires, .. }| (); let _ = mesh_core::flow::Traffic::count; let _ = mesh_core::flow::Traffic::is_none; let _ = mesh_core::flow::Traffic::add; }
+        { let _ = |mesh_core::flow::Sums { calls, failed, sent, received, latency, .. }: &mesh_core::flow::Sums| (); let _ = mesh_core::flow::Sums::add; }
+        { let _ = |mesh_core::flow::Traffic { calls, failed, denied, limited, audited, sent, received, latency, wires, .. }: &mesh_core::flow::Traffic| (); let _ = mesh_core::flow::Traffic::count; let _ = mesh_core::flow::Traffic::is_none; let _ = mesh_core::flow::Traffic::add; }
     }
     {
         use mesh_core::hash::{fnv1a, sha256};
     }
     {
         use mesh_core::hostfile::{CheckFile, CheckKind, Diagnostic, InstanceFile, MetricsFile, UpstreamFile, parse, parse_bytes, print};
-        { let _ = |mesh_core::hostfile::CheckFile { kind, interval_ms, timeout_ms, rise, fall, .. }| (); }
+        { let _ = |mesh_core::hostfile::CheckFile { kind, interval_ms, timeout_ms, rise, fall, .. }: &mesh_core::hostfile::CheckFile| (); }
         { use mesh_core::hostfile::CheckKind::{Http, Tcp, Exec, Grpc, Ttl, Unit, Alias}; let _ = mesh_core::hostfile::CheckKind::is_tried; }
-        { let _ = |mesh_core::hostfile::Diagnostic { file, line, column, excerpt, indent, width, message, hint, .. }| (); let _ = mesh_core::hostfile::Diagnostic::at; }
-        { let _ = |mesh_core::hostfile::InstanceFile { id, service, port, weight, address, unit, user, meta, upstreams, checks, origin, plaintext, metrics, .. }| (); }
-        { let _ = |mesh_core::hostfile::MetricsFile { port, path, .. }| (); }
-        { let _ = |mesh_core::hostfile::UpstreamFile { service, listen, at, .. }| (); }
+        { let _ = |mesh_core::hostfile::Diagnostic { file, line, column, excerpt, indent, width, message, hint, .. }: &mesh_core::hostfile::Diagnostic| (); let _ = mesh_core::hostfile::Diagnostic::at; }
+        { let _ = |mesh_core::hostfile::InstanceFile { id, service, port, weight, address, unit, user, meta, upstreams, checks, origin, plaintext, metrics, .. }: &mesh_core::hostfile::InstanceFile| (); }
+        { let _ = |mesh_core::hostfile::MetricsFile { port, path, .. }: &mesh_core::hostfile::MetricsFile| (); }
+        { let _ = |mesh_core::hostfile::UpstreamFile { service, listen, at, .. }: &mesh_core::hostfile::UpstreamFile| (); }
     }
     {
         use mesh_core::identity::{CaRole, InvalidSpiffeId, InvalidTrustDomain, MESH_NAME, NAMESPACE, SERVER_NAMES, SpiffeId, Subject, TrustDomain, parse_server_name, server_name};
         { use mesh_core::identity::CaRole::{Server, Node, Service, Operator}; let _ = mesh_core::identity::CaRole::as_str; }
         { use mesh_core::identity::InvalidSpiffeId::{Length, Scheme, TrustDomain, Path, Name}; }
         { use mesh_core::identity::InvalidTrustDomain::{Length, Char}; }
-        { let _ = |mesh_core::identity::SpiffeId { trust_domain, subject, .. }| (); let _ = mesh_core::identity::SpiffeId::service; let _ = mesh_core::identity::SpiffeId::node; let _ = mesh_core::identity::SpiffeId::server; let _ = mesh_core::identity::SpiffeId::operator; let _ = mesh_core::identity::SpiffeId::ca; let _ = mesh_core::identity::SpiffeId::issuer_role; let _ = mesh_core::identity::SpiffeId::as_service; let _ = mesh_core::identity::SpiffeId::as_node; let _ = mesh_core::identity::SpiffeId::as_server; }
+        { let _ = |mesh_core::identity::SpiffeId { trust_domain, subject, .. }: &mesh_core::identity::SpiffeId| (); let _ = mesh_core::identity::SpiffeId::service; let _ = mesh_core::identity::SpiffeId::node; let _ = mesh_core::identity::SpiffeId::server; let _ = mesh_core::identity::SpiffeId::operator; let _ = mesh_core::identity::SpiffeId::ca; let _ = mesh_core::identity::SpiffeId::issuer_role; let _ = mesh_core::identity::SpiffeId::as_service; let _ = mesh_core::identity::SpiffeId::as_node; let _ = mesh_core::identity::SpiffeId::as_server; }
         { use mesh_core::identity::Subject::{Service, Node, Server, Operator, Ca}; }
         { let _ = mesh_core::identity::TrustDomain::as_str; }
     }
     {
         use mesh_core::intercept::{AGENT_USER, Caller, Door, InvalidNet, InvalidPorts, Net, PORT, PORTS, Plaintext, Ports, Reach, SSH_PORT, Settings, TABLE, Table, Verdict, join, parse, ports_from, unit_set, units_of};
-        { let _ = |mesh_core::intercept::Door { service, mode, .. }| (); }
+        { let _ = |mesh_core::intercept::Door { service, mode, .. }: &mesh_core::intercept::Door| (); }
         { use mesh_core::intercept::InvalidNet::{Text, Bits}; }
         { let _ = mesh_core::intercept::Net::contains; let _ = mesh_core::intercept::Net::is_ipv4; }
         { use mesh_core::intercept::Plaintext::{Permissive, Audit, Strict}; let _ = mesh_core::intercept::Plaintext::as_str; }
         { let _ = mesh_core::intercept::Ports::one; let _ = mesh_core::intercept::Ports::first; let _ = mesh_core::intercept::Ports::iter; let _ = mesh_core::intercept::Ports::contains; }
-        { let _ = |mesh_core::intercept::Reach { to, ports, except, except_ports, .. }| (); }
-        { let _ = |mesh_core::intercept::Settings { users, units, reach, names, except_from, agent, .. }| (); }
-        { let _ = |mesh_core::intercept::Table { agent, agent_ports, own, open, users, units, reach, names, doors, except_from, .. }| (); let _ = mesh_core::intercept::Table::is_empty; let _ = mesh_core::intercept::Table::takes; let _ = mesh_core::intercept::Table::spares; let _ = mesh_core::intercept::Table::door; let _ = mesh_core::intercept::Table::taken; let _ = mesh_core::intercept::Table::script; let _ = mesh_core::intercept::Table::removal; }
-        { let _ = |mesh_core::intercept::Verdict { taken, why, .. }| (); }
+        { let _ = |mesh_core::intercept::Reach { to, ports, except, except_ports, .. }: &mesh_core::intercept::Reach| (); }
+        { let _ = |mesh_core::intercept::Settings { users, units, reach, names, except_from, agent, .. }: &mesh_core::intercept::Settings| (); }
+        { let _ = |mesh_core::intercept::Table { agent, agent_ports, own, open, users, units, reach, names, doors, except_from, .. }: &mesh_core::intercept::Table| (); let _ = mesh_core::intercept::Table::is_empty; let _ = mesh_core::intercept::Table::takes; let _ = mesh_core::intercept::Table::spares; let _ = mesh_core::intercept::Table::door; let _ = mesh_core::intercept::Table::taken; let _ = mesh_core::intercept::Table::script; let _ = mesh_core::intercept::Table::removal; }
+        { let _ = |mesh_core::intercept::Verdict { taken, why, .. }: &mesh_core::intercept::Verdict| (); }
     }
     {
         use mesh_core::limits::{ADDRESSES_MAX, ADDRESSES_SKIPPED, ANSWER_BYTES_MAX, ANSWER_PIECE_BYTES_MAX, API_BODY_BYTES_MAX, AUDIT_ENTRIES_MAX, AUDIT_PAGE_MAX, AUDIT_TEXT_BYTES_MAX, CA_BYTES_MAX, CA_DENIED_MAX, CA_FORMER_MAX, CA_MISSING_MAX, CHECKS_PER_INSTANCE_MAX, CHECK_OUTPUT_BYTES_MAX, CLOCK_OFF_MS_MAX, CONFIRM_MS_MAX, DIAGNOSTICS_MAX, EDGES_MS_MAX, EXEC_WORDS_MAX, FAULT_DELAY_MS_MAX, FILTER_BYTES_MAX, FILTER_DEPTH_MAX, FLOWS_MS_MAX, FLOWS_PER_ANSWER_MAX, FLOWS_PER_REPORT_MAX, FLOW_GAPS_MAX, FLOW_NAME_BYTES_MAX, FLOW_PATH_BYTES_MAX, FORGET_LEAST_MS, HEDGES_MAX, HTTP_MATCHES_PER_RULE_MAX, INSTANCES_PER_NODE_MAX, INSTANCE_WEIGHT_MAX, INTERCEPT_ITEMS_MAX, INTERCEPT_UNIT_BYTES_MAX, LEAF_LATE_PART, LIMITS_PER_REPORT_MAX, LIMITS_PER_SERVICE_MAX, LIMIT_KEYS_MAX, LOGINS_MAX, LOGINS_PER_TOKEN_MAX, LOGIN_MS_MAX, MATCH_PARTS_MAX, META_BYTES_MAX, META_KEYS_MAX, NODES_MAX, OUTSIDE_HOSTS_MAX, OUT_REASON_BYTES_MAX, PATTERNS_PER_SERVICE_MAX, PATTERN_BYTES_MAX, PATTERN_CACHE_BYTES_MAX, PATTERN_SIZE_MAX, POLICY_APPLY_BYTES_MAX, POLICY_FILES_MAX, POLICY_FILE_BYTES_MAX, POLICY_HISTORY_BYTES_MAX, POLICY_VERSIONS_MAX, POLICY_VERSIONS_PAGE_MAX, QUESTIONS_PER_NODE_MAX, RATE_COUNT_MAX, RECONNECT_MS_MAX, REPLAY_KIB_MAX, RESPOND_BODY_BYTES_MAX, RESTORE_BYTES_MAX, RETRIES_MAX, REVOCATIONS_MAX, ROUTES_PER_SERVICE_MAX, RULES_PER_SERVICE_MAX, SERVER_IDS_SKIPPED, SERVICES_MAX, SHARE_LEASE_MS, SLOW_CALLS_MAX, SLOW_NODES_MAX, SOURCES_PER_RULE_MAX, STREAM_MESSAGE_BYTES_MAX, SUBSCRIPTIONS_MAX, SUBSETS_PER_SERVICE_MAX, TAPPED_CALLS_MAX, TAPPED_PATH_BYTES_MAX, TAP_NODES_MAX, TAP_SECONDS_MAX, TAP_TEXT_BYTES_MAX, TARGETS_PER_ROUTE_MAX, TOKENS_MAX, TOKEN_SECONDS_MAX, UNIT_NAME_LEN_MAX, UNIT_PATH_LEN_MAX, UPSTREAMS_MAX, WAIT_SECONDS_MAX};
@@ -630,202 +630,202 @@ fn released_api() {
         use mesh_core::path::{HOST_LEN_MAX, HostError, PATH_LEN_MAX, PathError, Spellings, canonical, canonical_as, canonical_host, host_and_port};
         { use mesh_core::path::HostError::{Length, UserInfo, Port, Name, Address}; }
         { use mesh_core::path::PathError::{Length, Relative, Byte, Escape, Escaped, NotText, Twice, Hidden, AboveRoot}; }
-        { let _ = |mesh_core::path::Spellings { slash, semicolon, .. }| (); let _ = mesh_core::path::Spellings::of; let _ = mesh_core::path::Spellings::is_none; let _ = mesh_core::path::Spellings::cover; let _ = mesh_core::path::Spellings::and; }
+        { let _ = |mesh_core::path::Spellings { slash, semicolon, .. }: &mesh_core::path::Spellings| (); let _ = mesh_core::path::Spellings::of; let _ = mesh_core::path::Spellings::is_none; let _ = mesh_core::path::Spellings::cover; let _ = mesh_core::path::Spellings::and; }
     }
     {
         use mesh_core::policy::{Abort, AccessMode, Balance, Balancer, Bandwidth, Circuit, Cors, Delay, External, Fallback, Fault, Field, FieldChanges, FieldName, HashKey, HeaderChanges, HeaderMatch, Hedge, HttpMatch, InvalidField, InvalidLimit, InvalidMatch, InvalidOrigin, InvalidOutsideHost, InvalidShare, Limit, LimitId, LimitKey, LimitScope, Locality, Meta, Method, Mirror, Mode, OnLoss, Origin, Outlier, OutsideHost, OutsideTls, OwnAnswer, PathMatch, Pattern, Percent, PolicyFile, PolicyObject, Protocol, QueryMatch, Rate, Redirect, Resilience, Respond, Retry, RetryOn, Rewrite, Route, RouteMatch, Rule, RuleId, RuleKind, Scheme, ServicePolicy, Source, Steering, Subset, Target, Throttle, ValueMatch, preflight, unseen, unused};
-        { let _ = |mesh_core::policy::Abort { status, grpc, percent, .. }| (); let _ = mesh_core::policy::Abort::status; let _ = mesh_core::policy::Abort::grpc; }
+        { let _ = |mesh_core::policy::Abort { status, grpc, percent, .. }: &mesh_core::policy::Abort| (); let _ = mesh_core::policy::Abort::status; let _ = mesh_core::policy::Abort::grpc; }
         { use mesh_core::policy::AccessMode::{Enforce, Audit}; let _ = mesh_core::policy::AccessMode::as_str; }
-        { let _ = |mesh_core::policy::Balance { by, slow_start_ms, panic_percent, locality, .. }| (); }
+        { let _ = |mesh_core::policy::Balance { by, slow_start_ms, panic_percent, locality, .. }: &mesh_core::policy::Balance| (); }
         { use mesh_core::policy::Balancer::{Ewma, RoundRobin, LeastRequest, Random, RingHash, Maglev}; let _ = mesh_core::policy::Balancer::key; }
         { let _ = mesh_core::policy::Bandwidth::bytes_per_second; }
-        { let _ = |mesh_core::policy::Circuit { max_requests, max_pending, max_connections, open_percent, open_calls, open_ms, probes, fallback, .. }| (); }
-        { let _ = |mesh_core::policy::Cors { origins, methods, headers, expose, credentials, max_age_s, .. }| (); let _ = mesh_core::policy::Cors::fields; }
-        { let _ = |mesh_core::policy::Delay { time_ms, percent, .. }| (); }
-        { let _ = |mesh_core::policy::External { service, hosts, tls, origin, .. }| (); }
+        { let _ = |mesh_core::policy::Circuit { max_requests, max_pending, max_connections, open_percent, open_calls, open_ms, probes, fallback, .. }: &mesh_core::policy::Circuit| (); }
+        { let _ = |mesh_core::policy::Cors { origins, methods, headers, expose, credentials, max_age_s, .. }: &mesh_core::policy::Cors| (); let _ = mesh_core::policy::Cors::fields; }
+        { let _ = |mesh_core::policy::Delay { time_ms, percent, .. }: &mesh_core::policy::Delay| (); }
+        { let _ = |mesh_core::policy::External { service, hosts, tls, origin, .. }: &mesh_core::policy::External| (); }
         { use mesh_core::policy::Fallback::{Answer, Service}; }
-        { let _ = |mesh_core::policy::Fault { abort, delay, bandwidth, from, .. }| (); }
+        { let _ = |mesh_core::policy::Fault { abort, delay, bandwidth, from, .. }: &mesh_core::policy::Fault| (); }
         { let _ = mesh_core::policy::Field::new; let _ = mesh_core::policy::Field::name; let _ = mesh_core::policy::Field::value; }
-        { let _ = |mesh_core::policy::FieldChanges { set, add, remove, .. }| (); let _ = mesh_core::policy::FieldChanges::is_empty; let _ = mesh_core::policy::FieldChanges::drops; let _ = mesh_core::policy::FieldChanges::fields; }
+        { let _ = |mesh_core::policy::FieldChanges { set, add, remove, .. }: &mesh_core::policy::FieldChanges| (); let _ = mesh_core::policy::FieldChanges::is_empty; let _ = mesh_core::policy::FieldChanges::drops; let _ = mesh_core::policy::FieldChanges::fields; }
         { let _ = mesh_core::policy::FieldName::as_str; }
         { use mesh_core::policy::HashKey::{Caller, Header, Cookie}; let _ = mesh_core::policy::HashKey::needs_http; }
-        { let _ = |mesh_core::policy::HeaderChanges { request, response, .. }| (); }
-        { let _ = |mesh_core::policy::HeaderMatch { name, value, .. }| (); let _ = mesh_core::policy::HeaderMatch::new; let _ = mesh_core::policy::HeaderMatch::of; }
-        { let _ = |mesh_core::policy::Hedge { after_ms, max, .. }| (); }
-        { let _ = |mesh_core::policy::HttpMatch { methods, path, headers, .. }| (); }
+        { let _ = |mesh_core::policy::HeaderChanges { request, response, .. }: &mesh_core::policy::HeaderChanges| (); }
+        { let _ = |mesh_core::policy::HeaderMatch { name, value, .. }: &mesh_core::policy::HeaderMatch| (); let _ = mesh_core::policy::HeaderMatch::new; let _ = mesh_core::policy::HeaderMatch::of; }
+        { let _ = |mesh_core::policy::Hedge { after_ms, max, .. }: &mesh_core::policy::Hedge| (); }
+        { let _ = |mesh_core::policy::HttpMatch { methods, path, headers, .. }: &mesh_core::policy::HttpMatch| (); }
         { use mesh_core::policy::InvalidField::{Name, Reserved, Value}; }
         { use mesh_core::policy::InvalidLimit::{Id, Rate, Key}; }
         { use mesh_core::policy::InvalidMatch::{Method, Path, HeaderName, HeaderValue, Parameter, Pattern}; }
         { use mesh_core::policy::InvalidShare::{Percent, Bandwidth}; }
-        { let _ = |mesh_core::policy::Limit { id, named, rate, burst, scope, key, http, origin, .. }| (); let _ = mesh_core::policy::Limit::needs_http; }
-        { let _ = |mesh_core::policy::LimitId { service, name, .. }| (); }
+        { let _ = |mesh_core::policy::Limit { id, named, rate, burst, scope, key, http, origin, .. }: &mesh_core::policy::Limit| (); let _ = mesh_core::policy::Limit::needs_http; }
+        { let _ = |mesh_core::policy::LimitId { service, name, .. }: &mesh_core::policy::LimitId| (); }
         { use mesh_core::policy::LimitKey::{Identity, Route, Header}; }
         { use mesh_core::policy::LimitScope::{Host, Mesh}; }
-        { let _ = |mesh_core::policy::Locality { spill_percent, .. }| (); }
+        { let _ = |mesh_core::policy::Locality { spill_percent, .. }: &mesh_core::policy::Locality| (); }
         { let _ = mesh_core::policy::Method::as_str; }
-        { let _ = |mesh_core::policy::Mirror { service, subset, percent, .. }| (); }
+        { let _ = |mesh_core::policy::Mirror { service, subset, percent, .. }: &mesh_core::policy::Mirror| (); }
         { use mesh_core::policy::Mode::{Enforce, Audit}; }
         { use mesh_core::policy::OnLoss::{Share, Open, Closed}; let _ = mesh_core::policy::OnLoss::as_str; }
-        { let _ = |mesh_core::policy::Origin { file, line, .. }| (); }
-        { let _ = |mesh_core::policy::Outlier { consecutive_5xx, consecutive_gateway, consecutive_local, success_percent, success_calls, interval_ms, eject_ms, max_eject_ms, max_ejected_percent, .. }| (); }
+        { let _ = |mesh_core::policy::Origin { file, line, .. }: &mesh_core::policy::Origin| (); }
+        { let _ = |mesh_core::policy::Outlier { consecutive_5xx, consecutive_gateway, consecutive_local, success_percent, success_calls, interval_ms, eject_ms, max_eject_ms, max_ejected_percent, .. }: &mesh_core::policy::Outlier| (); }
         { let _ = mesh_core::policy::OutsideHost::name; let _ = mesh_core::policy::OutsideHost::port; }
-        { let _ = |mesh_core::policy::OutsideTls { name, ca, .. }| (); }
+        { let _ = |mesh_core::policy::OutsideTls { name, ca, .. }: &mesh_core::policy::OutsideTls| (); }
         { use mesh_core::policy::OwnAnswer::{Redirect, Respond}; }
         { use mesh_core::policy::PathMatch::{Any, Exact, Prefix, Regex}; let _ = mesh_core::policy::PathMatch::exact; let _ = mesh_core::policy::PathMatch::prefix; let _ = mesh_core::policy::PathMatch::matches; let _ = mesh_core::policy::PathMatch::decides; }
         { let _ = mesh_core::policy::Pattern::new; let _ = mesh_core::policy::Pattern::as_str; let _ = mesh_core::policy::Pattern::decides; }
         { let _ = mesh_core::policy::Percent::takes; }
-        { let _ = |mesh_core::policy::PolicyFile { name, text, objects, .. }| (); }
+        { let _ = |mesh_core::policy::PolicyFile { name, text, objects, .. }: &mesh_core::policy::PolicyFile| (); }
         { use mesh_core::policy::PolicyObject::{Service, Rule, Limit, External}; let _ = mesh_core::policy::PolicyObject::service; let _ = mesh_core::policy::PolicyObject::origin; let _ = mesh_core::policy::PolicyObject::id; }
         { use mesh_core::policy::Protocol::{Tcp, Http, Http2, Grpc}; let _ = mesh_core::policy::Protocol::as_str; let _ = mesh_core::policy::Protocol::is_http; }
-        { let _ = |mesh_core::policy::QueryMatch { name, value, .. }| (); let _ = mesh_core::policy::QueryMatch::of; let _ = mesh_core::policy::QueryMatch::matches; }
+        { let _ = |mesh_core::policy::QueryMatch { name, value, .. }: &mesh_core::policy::QueryMatch| (); let _ = mesh_core::policy::QueryMatch::of; let _ = mesh_core::policy::QueryMatch::matches; }
         { let _ = mesh_core::policy::Rate::count; let _ = mesh_core::policy::Rate::seconds; let _ = mesh_core::policy::Rate::per_second; }
-        { let _ = |mesh_core::policy::Redirect { scheme, host, path, status, .. }| (); let _ = mesh_core::policy::Redirect::location; }
-        { let _ = |mesh_core::policy::Resilience { per_try_timeout_ms, idle_timeout_ms, stream_timeout_ms, retry, hedge, outlier, circuit, adaptive, .. }| (); let _ = mesh_core::policy::Resilience::is_bounded; let _ = mesh_core::policy::Resilience::over; }
-        { let _ = |mesh_core::policy::Respond { status, body, headers, .. }| (); let _ = mesh_core::policy::Respond::grpc; let _ = mesh_core::policy::Respond::as_grpc; }
-        { let _ = |mesh_core::policy::Retry { attempts, on, backoff_ms, max_backoff_ms, budget_percent, unsafe_methods, replay_kib, .. }| (); }
+        { let _ = |mesh_core::policy::Redirect { scheme, host, path, status, .. }: &mesh_core::policy::Redirect| (); let _ = mesh_core::policy::Redirect::location; }
+        { let _ = |mesh_core::policy::Resilience { per_try_timeout_ms, idle_timeout_ms, stream_timeout_ms, retry, hedge, outlier, circuit, adaptive, .. }: &mesh_core::policy::Resilience| (); let _ = mesh_core::policy::Resilience::is_bounded; let _ = mesh_core::policy::Resilience::over; }
+        { let _ = |mesh_core::policy::Respond { status, body, headers, .. }: &mesh_core::policy::Respond| (); let _ = mesh_core::policy::Respond::grpc; let _ = mesh_core::policy::Respond::as_grpc; }
+        { let _ = |mesh_core::policy::Retry { attempts, on, backoff_ms, max_backoff_ms, budget_percent, unsafe_methods, replay_kib, .. }: &mesh_core::policy::Retry| (); }
         { use mesh_core::policy::RetryOn::{Connect, Reset, Timeout, ServerError, Status, Grpc}; }
-        { let _ = |mesh_core::policy::Rewrite { path_prefix, host, .. }| (); let _ = mesh_core::policy::Rewrite::path; }
-        { let _ = |mesh_core::policy::Route { matches, to, timeout_ms, resilience, steering, origin, .. }| (); }
-        { let _ = |mesh_core::policy::RouteMatch { path, methods, headers, query, from, .. }| (); }
-        { let _ = |mesh_core::policy::Rule { id, named, from, http, mode, origin, .. }| (); }
-        { let _ = |mesh_core::policy::RuleId { kind, service, name, .. }| (); let _ = mesh_core::policy::RuleId::parts; }
+        { let _ = |mesh_core::policy::Rewrite { path_prefix, host, .. }: &mesh_core::policy::Rewrite| (); let _ = mesh_core::policy::Rewrite::path; }
+        { let _ = |mesh_core::policy::Route { matches, to, timeout_ms, resilience, steering, origin, .. }: &mesh_core::policy::Route| (); }
+        { let _ = |mesh_core::policy::RouteMatch { path, methods, headers, query, from, .. }: &mesh_core::policy::RouteMatch| (); }
+        { let _ = |mesh_core::policy::Rule { id, named, from, http, mode, origin, .. }: &mesh_core::policy::Rule| (); }
+        { let _ = |mesh_core::policy::RuleId { kind, service, name, .. }: &mesh_core::policy::RuleId| (); let _ = mesh_core::policy::RuleId::parts; }
         { use mesh_core::policy::RuleKind::{Allow, Deny}; let _ = mesh_core::policy::RuleKind::as_str; }
         { use mesh_core::policy::Scheme::{Http, Https}; let _ = mesh_core::policy::Scheme::as_str; }
-        { let _ = |mesh_core::policy::ServicePolicy { service, protocol, timeout_ms, connect_timeout_ms, access, balance, resilience, fault, trace, path_allows, subsets, routes, origin, .. }| (); }
+        { let _ = |mesh_core::policy::ServicePolicy { service, protocol, timeout_ms, connect_timeout_ms, access, balance, resilience, fault, trace, path_allows, subsets, routes, origin, .. }: &mesh_core::policy::ServicePolicy| (); }
         { use mesh_core::policy::Source::{Any, Service, Node, Spiffe}; }
-        { let _ = |mesh_core::policy::Steering { answer, rewrite, headers, cors, mirror, fault, .. }| (); let _ = mesh_core::policy::Steering::is_empty; }
-        { let _ = |mesh_core::policy::Subset { meta, .. }| (); }
-        { let _ = |mesh_core::policy::Target { service, subset, weight, .. }| (); }
-        { let _ = |mesh_core::policy::Throttle { rate, percent, .. }| (); }
+        { let _ = |mesh_core::policy::Steering { answer, rewrite, headers, cors, mirror, fault, .. }: &mesh_core::policy::Steering| (); let _ = mesh_core::policy::Steering::is_empty; }
+        { let _ = |mesh_core::policy::Subset { meta, .. }: &mesh_core::policy::Subset| (); }
+        { let _ = |mesh_core::policy::Target { service, subset, weight, .. }: &mesh_core::policy::Target| (); }
+        { let _ = |mesh_core::policy::Throttle { rate, percent, .. }: &mesh_core::policy::Throttle| (); }
         { use mesh_core::policy::ValueMatch::{Present, Exact, Prefix, Regex}; let _ = mesh_core::policy::ValueMatch::exact; let _ = mesh_core::policy::ValueMatch::decides; }
     }
     {
         use mesh_core::policy::text::{Diagnostic, check, check_proposed, content_name, parse, parse_bytes, print, print_route_match, resilience_lines};
-        { let _ = |mesh_core::policy::text::Diagnostic { file, line, column, excerpt, indent, width, message, hint, .. }| (); let _ = mesh_core::policy::text::Diagnostic::at; }
+        { let _ = |mesh_core::policy::text::Diagnostic { file, line, column, excerpt, indent, width, message, hint, .. }: &mesh_core::policy::text::Diagnostic| (); let _ = mesh_core::policy::text::Diagnostic::at; }
     }
     {
         use mesh_core::redact::{REDACTED, is_secret, redact, redact_keys};
     }
     {
         use mesh_core::resource::{Backend, Balance, Balancer, Bandwidth, Circuit, CompiledLimit, CompiledRoute, CompiledRule, Cors, Endpoint, EndpointState, EndpointsDelta, Fallback, Fault, FieldChanges, HashKey, Hedge, LimitId, LimitKey, LimitScope, Locality, Mirror, OnLoss, Outlier, Outside, OutsideHost, OutsideTls, OwnAnswer, Percent, Protocol, Redirect, Resilience, Resource, ResourceKey, Respond, Retry, RetryOn, Rewrite, RuleKind, ServiceAccess, ServiceEndpoints, ServiceRoutes, Steering, preflight};
-        { let _ = |mesh_core::resource::Backend { service, id, subset, weight, .. }| (); }
-        { let _ = |mesh_core::resource::Balance { by, slow_start_ms, panic_percent, locality, .. }| (); }
+        { let _ = |mesh_core::resource::Backend { service, id, subset, weight, .. }: &mesh_core::resource::Backend| (); }
+        { let _ = |mesh_core::resource::Balance { by, slow_start_ms, panic_percent, locality, .. }: &mesh_core::resource::Balance| (); }
         { use mesh_core::resource::Balancer::{Ewma, RoundRobin, LeastRequest, Random, RingHash, Maglev}; let _ = mesh_core::resource::Balancer::key; }
         { let _ = mesh_core::resource::Bandwidth::bytes_per_second; }
-        { let _ = |mesh_core::resource::Circuit { max_requests, max_pending, max_connections, open_percent, open_calls, open_ms, probes, fallback, .. }| (); }
-        { let _ = |mesh_core::resource::CompiledLimit { id, rate, burst, scope, key, http, origin, version, .. }| (); }
-        { let _ = |mesh_core::resource::CompiledRoute { index, matches, backends, timeout_ms, resilience, steering, origin, .. }| (); let _ = mesh_core::resource::CompiledRoute::leads_to; }
-        { let _ = |mesh_core::resource::CompiledRule { id, from, http, mode, origin, version, .. }| (); }
-        { let _ = |mesh_core::resource::Cors { origins, methods, headers, expose, credentials, max_age_s, .. }| (); let _ = mesh_core::resource::Cors::fields; }
-        { let _ = |mesh_core::resource::Endpoint { instance, node, address, weight, zone, subsets, state, port, .. }| (); }
+        { let _ = |mesh_core::resource::Circuit { max_requests, max_pending, max_connections, open_percent, open_calls, open_ms, probes, fallback, .. }: &mesh_core::resource::Circuit| (); }
+        { let _ = |mesh_core::resource::CompiledLimit { id, rate, burst, scope, key, http, origin, version, .. }: &mesh_core::resource::CompiledLimit| (); }
+        { let _ = |mesh_core::resource::CompiledRoute { index, matches, backends, timeout_ms, resilience, steering, origin, .. }: &mesh_core::resource::CompiledRoute| (); let _ = mesh_core::resource::CompiledRoute::leads_to; }
+        { let _ = |mesh_core::resource::CompiledRule { id, from, http, mode, origin, version, .. }: &mesh_core::resource::CompiledRule| (); }
+        { let _ = |mesh_core::resource::Cors { origins, methods, headers, expose, credentials, max_age_s, .. }: &mesh_core::resource::Cors| (); let _ = mesh_core::resource::Cors::fields; }
+        { let _ = |mesh_core::resource::Endpoint { instance, node, address, weight, zone, subsets, state, port, .. }: &mesh_core::resource::Endpoint| (); }
         { use mesh_core::resource::EndpointState::{Healthy, Suspect, Critical, Draining, Gone}; let _ = mesh_core::resource::EndpointState::usable; let _ = mesh_core::resource::EndpointState::reason; }
-        { let _ = |mesh_core::resource::EndpointsDelta { service, base, revision, changed, removed, address, .. }| (); let _ = mesh_core::resource::EndpointsDelta::between; let _ = mesh_core::resource::EndpointsDelta::apply; }
+        { let _ = |mesh_core::resource::EndpointsDelta { service, base, revision, changed, removed, address, .. }: &mesh_core::resource::EndpointsDelta| (); let _ = mesh_core::resource::EndpointsDelta::between; let _ = mesh_core::resource::EndpointsDelta::apply; }
         { use mesh_core::resource::Fallback::{Answer, Service}; }
-        { let _ = |mesh_core::resource::Fault { abort, delay, bandwidth, from, .. }| (); }
-        { let _ = |mesh_core::resource::FieldChanges { set, add, remove, .. }| (); let _ = mesh_core::resource::FieldChanges::is_empty; let _ = mesh_core::resource::FieldChanges::drops; let _ = mesh_core::resource::FieldChanges::fields; }
+        { let _ = |mesh_core::resource::Fault { abort, delay, bandwidth, from, .. }: &mesh_core::resource::Fault| (); }
+        { let _ = |mesh_core::resource::FieldChanges { set, add, remove, .. }: &mesh_core::resource::FieldChanges| (); let _ = mesh_core::resource::FieldChanges::is_empty; let _ = mesh_core::resource::FieldChanges::drops; let _ = mesh_core::resource::FieldChanges::fields; }
         { use mesh_core::resource::HashKey::{Caller, Header, Cookie}; let _ = mesh_core::resource::HashKey::needs_http; }
-        { let _ = |mesh_core::resource::Hedge { after_ms, max, .. }| (); }
-        { let _ = |mesh_core::resource::LimitId { service, name, .. }| (); }
+        { let _ = |mesh_core::resource::Hedge { after_ms, max, .. }: &mesh_core::resource::Hedge| (); }
+        { let _ = |mesh_core::resource::LimitId { service, name, .. }: &mesh_core::resource::LimitId| (); }
         { use mesh_core::resource::LimitKey::{Identity, Route, Header}; }
         { use mesh_core::resource::LimitScope::{Host, Mesh}; }
-        { let _ = |mesh_core::resource::Locality { spill_percent, .. }| (); }
-        { let _ = |mesh_core::resource::Mirror { service, subset, percent, .. }| (); }
+        { let _ = |mesh_core::resource::Locality { spill_percent, .. }: &mesh_core::resource::Locality| (); }
+        { let _ = |mesh_core::resource::Mirror { service, subset, percent, .. }: &mesh_core::resource::Mirror| (); }
         { use mesh_core::resource::OnLoss::{Share, Open, Closed}; let _ = mesh_core::resource::OnLoss::as_str; }
-        { let _ = |mesh_core::resource::Outlier { consecutive_5xx, consecutive_gateway, consecutive_local, success_percent, success_calls, interval_ms, eject_ms, max_eject_ms, max_ejected_percent, .. }| (); }
-        { let _ = |mesh_core::resource::Outside { hosts, tls, connect_timeout_ms, access, .. }| (); }
+        { let _ = |mesh_core::resource::Outlier { consecutive_5xx, consecutive_gateway, consecutive_local, success_percent, success_calls, interval_ms, eject_ms, max_eject_ms, max_ejected_percent, .. }: &mesh_core::resource::Outlier| (); }
+        { let _ = |mesh_core::resource::Outside { hosts, tls, connect_timeout_ms, access, .. }: &mesh_core::resource::Outside| (); }
         { let _ = mesh_core::resource::OutsideHost::name; let _ = mesh_core::resource::OutsideHost::port; }
-        { let _ = |mesh_core::resource::OutsideTls { name, ca, .. }| (); }
+        { let _ = |mesh_core::resource::OutsideTls { name, ca, .. }: &mesh_core::resource::OutsideTls| (); }
         { use mesh_core::resource::OwnAnswer::{Redirect, Respond}; }
         { let _ = mesh_core::resource::Percent::takes; }
         { use mesh_core::resource::Protocol::{Tcp, Http, Http2, Grpc}; let _ = mesh_core::resource::Protocol::as_str; let _ = mesh_core::resource::Protocol::is_http; }
-        { let _ = |mesh_core::resource::Redirect { scheme, host, path, status, .. }| (); let _ = mesh_core::resource::Redirect::location; }
-        { let _ = |mesh_core::resource::Resilience { per_try_timeout_ms, idle_timeout_ms, stream_timeout_ms, retry, hedge, outlier, circuit, adaptive, .. }| (); let _ = mesh_core::resource::Resilience::is_bounded; let _ = mesh_core::resource::Resilience::over; }
+        { let _ = |mesh_core::resource::Redirect { scheme, host, path, status, .. }: &mesh_core::resource::Redirect| (); let _ = mesh_core::resource::Redirect::location; }
+        { let _ = |mesh_core::resource::Resilience { per_try_timeout_ms, idle_timeout_ms, stream_timeout_ms, retry, hedge, outlier, circuit, adaptive, .. }: &mesh_core::resource::Resilience| (); let _ = mesh_core::resource::Resilience::is_bounded; let _ = mesh_core::resource::Resilience::over; }
         { use mesh_core::resource::Resource::{Bundle, Routes, Endpoints, Access}; let _ = mesh_core::resource::Resource::key; }
         { use mesh_core::resource::ResourceKey::{Bundle, Routes, Endpoints, Access}; }
-        { let _ = |mesh_core::resource::Respond { status, body, headers, .. }| (); let _ = mesh_core::resource::Respond::grpc; let _ = mesh_core::resource::Respond::as_grpc; }
-        { let _ = |mesh_core::resource::Retry { attempts, on, backoff_ms, max_backoff_ms, budget_percent, unsafe_methods, replay_kib, .. }| (); }
+        { let _ = |mesh_core::resource::Respond { status, body, headers, .. }: &mesh_core::resource::Respond| (); let _ = mesh_core::resource::Respond::grpc; let _ = mesh_core::resource::Respond::as_grpc; }
+        { let _ = |mesh_core::resource::Retry { attempts, on, backoff_ms, max_backoff_ms, budget_percent, unsafe_methods, replay_kib, .. }: &mesh_core::resource::Retry| (); }
         { use mesh_core::resource::RetryOn::{Connect, Reset, Timeout, ServerError, Status, Grpc}; }
-        { let _ = |mesh_core::resource::Rewrite { path_prefix, host, .. }| (); let _ = mesh_core::resource::Rewrite::path; }
+        { let _ = |mesh_core::resource::Rewrite { path_prefix, host, .. }: &mesh_core::resource::Rewrite| (); let _ = mesh_core::resource::Rewrite::path; }
         { use mesh_core::resource::RuleKind::{Allow, Deny}; let _ = mesh_core::resource::RuleKind::as_str; }
-        { let _ = |mesh_core::resource::ServiceAccess { service, id, revision, protocol, mode, version, rules, limits, path_allows, .. }| (); }
-        { let _ = |mesh_core::resource::ServiceEndpoints { service, revision, endpoints, address, .. }| (); }
-        { let _ = |mesh_core::resource::ServiceRoutes { service, id, revision, protocol, timeout_ms, connect_timeout_ms, balance, resilience, fault, trace, path_allows, origin, version, routes, outside, .. }| (); }
-        { let _ = |mesh_core::resource::Steering { answer, rewrite, headers, cors, mirror, fault, .. }| (); let _ = mesh_core::resource::Steering::is_empty; }
+        { let _ = |mesh_core::resource::ServiceAccess { service, id, revision, protocol, mode, version, rules, limits, path_allows, .. }: &mesh_core::resource::ServiceAccess| (); }
+        { let _ = |mesh_core::resource::ServiceEndpoints { service, revision, endpoints, address, .. }: &mesh_core::resource::ServiceEndpoints| (); }
+        { let _ = |mesh_core::resource::ServiceRoutes { service, id, revision, protocol, timeout_ms, connect_timeout_ms, balance, resilience, fault, trace, path_allows, origin, version, routes, outside, .. }: &mesh_core::resource::ServiceRoutes| (); }
+        { let _ = |mesh_core::resource::Steering { answer, rewrite, headers, cors, mirror, fault, .. }: &mesh_core::resource::Steering| (); let _ = mesh_core::resource::Steering::is_empty; }
     }
     {
         use mesh_core::revision::{InvalidRevision, Revision};
-        { let _ = |mesh_core::revision::Revision { epoch, index, .. }| (); let _ = mesh_core::revision::Revision::new; }
+        { let _ = |mesh_core::revision::Revision { epoch, index, .. }: &mesh_core::revision::Revision| (); let _ = mesh_core::revision::Revision::new; }
     }
     {
         use mesh_core::rotation::{AnchorRequest, CaLife, Cross, Former, Lives, Missing, Next, Phase, Rotation, Rules, Scope, Waiting, Why, due, next, waiting};
-        { let _ = |mesh_core::rotation::AnchorRequest { key, csr_pem, at, .. }| (); }
-        { let _ = |mesh_core::rotation::CaLife { rotations, rotation, former, request, .. }| (); }
-        { let _ = |mesh_core::rotation::Cross { issuer, cert, .. }| (); }
-        { let _ = |mesh_core::rotation::Former { root, root_key, cross, number, retired_at, .. }| (); }
-        { let _ = |mesh_core::rotation::Lives { not_before, not_after, .. }| (); }
-        { let _ = |mesh_core::rotation::Missing { nodes, count, .. }| (); let _ = mesh_core::rotation::Missing::of; }
+        { let _ = |mesh_core::rotation::AnchorRequest { key, csr_pem, at, .. }: &mesh_core::rotation::AnchorRequest| (); }
+        { let _ = |mesh_core::rotation::CaLife { rotations, rotation, former, request, .. }: &mesh_core::rotation::CaLife| (); }
+        { let _ = |mesh_core::rotation::Cross { issuer, cert, .. }: &mesh_core::rotation::Cross| (); }
+        { let _ = |mesh_core::rotation::Former { root, root_key, cross, number, retired_at, .. }: &mesh_core::rotation::Former| (); }
+        { let _ = |mesh_core::rotation::Lives { not_before, not_after, .. }: &mesh_core::rotation::Lives| (); }
+        { let _ = |mesh_core::rotation::Missing { nodes, count, .. }: &mesh_core::rotation::Missing| (); let _ = mesh_core::rotation::Missing::of; }
         { use mesh_core::rotation::Next::{Propose, RenewIntermediates}; }
         { use mesh_core::rotation::Phase::{Staged, Acknowledged, Active}; let _ = mesh_core::rotation::Phase::as_str; }
-        { let _ = |mesh_core::rotation::Rotation { number, scope, by, staged_at, staged_in, crosses, phase, .. }| (); let _ = mesh_core::rotation::Rotation::other; let _ = mesh_core::rotation::Rotation::is_active; let _ = mesh_core::rotation::Rotation::cross_by; }
-        { let _ = |mesh_core::rotation::Rules { leaf, skew, grace, .. }| (); }
+        { let _ = |mesh_core::rotation::Rotation { number, scope, by, staged_at, staged_in, crosses, phase, .. }: &mesh_core::rotation::Rotation| (); let _ = mesh_core::rotation::Rotation::other; let _ = mesh_core::rotation::Rotation::is_active; let _ = mesh_core::rotation::Rotation::cross_by; }
+        { let _ = |mesh_core::rotation::Rules { leaf, skew, grace, .. }: &mesh_core::rotation::Rules| (); }
         { use mesh_core::rotation::Scope::{Root, Intermediates}; }
-        { let _ = |mesh_core::rotation::Waiting { on, away, until, .. }| (); }
+        { let _ = |mesh_core::rotation::Waiting { on, away, until, .. }: &mesh_core::rotation::Waiting| (); }
         { use mesh_core::rotation::Why::{NotHeard, Behind, OldLeaf}; }
     }
     {
         use mesh_core::route::{Found, RouteRef, RouteRequest, find};
         { use mesh_core::route::Found::{Route, Default}; }
-        { let _ = |mesh_core::route::RouteRef { id, origin, version, .. }| (); }
+        { let _ = |mesh_core::route::RouteRef { id, origin, version, .. }: &mesh_core::route::RouteRef| (); }
     }
     {
         use mesh_core::share::{Demand, Division, WHOLE};
-        { let _ = |mesh_core::share::Demand { share, calls, .. }| (); }
+        { let _ = |mesh_core::share::Demand { share, calls, .. }: &mesh_core::share::Demand| (); }
         { let _ = mesh_core::share::Division::answer; }
     }
     {
         use mesh_core::snapshot::{DialledUpstream, Health, HostIdentity, HostedInstance, ProxySnapshot, UpstreamListener};
-        { let _ = |mesh_core::snapshot::DialledUpstream { service, at, .. }| (); }
+        { let _ = |mesh_core::snapshot::DialledUpstream { service, at, .. }: &mesh_core::snapshot::DialledUpstream| (); }
         { use mesh_core::snapshot::Health::{Passing, Critical, Draining}; let _ = mesh_core::snapshot::Health::as_str; }
-        { let _ = |mesh_core::snapshot::HostIdentity { trust_domain, datacenter, node, .. }| (); let _ = mesh_core::snapshot::HostIdentity::service_id; let _ = mesh_core::snapshot::HostIdentity::node_id; }
-        { let _ = |mesh_core::snapshot::HostedInstance { id, service, address, health, exclusive, upstreams, dials, .. }| (); }
-        { let _ = |mesh_core::snapshot::ProxySnapshot { host, revision, bundle, routes, endpoints, access, hosted, .. }| (); let _ = mesh_core::snapshot::ProxySnapshot::empty; let _ = mesh_core::snapshot::ProxySnapshot::with_batch; let _ = mesh_core::snapshot::ProxySnapshot::held; let _ = mesh_core::snapshot::ProxySnapshot::outside; let _ = mesh_core::snapshot::ProxySnapshot::rules; let _ = mesh_core::snapshot::ProxySnapshot::all_rules; let _ = mesh_core::snapshot::ProxySnapshot::instances_of; }
-        { let _ = |mesh_core::snapshot::UpstreamListener { service, listen, .. }| (); }
+        { let _ = |mesh_core::snapshot::HostIdentity { trust_domain, datacenter, node, .. }: &mesh_core::snapshot::HostIdentity| (); let _ = mesh_core::snapshot::HostIdentity::service_id; let _ = mesh_core::snapshot::HostIdentity::node_id; }
+        { let _ = |mesh_core::snapshot::HostedInstance { id, service, address, health, exclusive, upstreams, dials, .. }: &mesh_core::snapshot::HostedInstance| (); }
+        { let _ = |mesh_core::snapshot::ProxySnapshot { host, revision, bundle, routes, endpoints, access, hosted, .. }: &mesh_core::snapshot::ProxySnapshot| (); let _ = mesh_core::snapshot::ProxySnapshot::empty; let _ = mesh_core::snapshot::ProxySnapshot::with_batch; let _ = mesh_core::snapshot::ProxySnapshot::held; let _ = mesh_core::snapshot::ProxySnapshot::outside; let _ = mesh_core::snapshot::ProxySnapshot::rules; let _ = mesh_core::snapshot::ProxySnapshot::all_rules; let _ = mesh_core::snapshot::ProxySnapshot::instances_of; }
+        { let _ = |mesh_core::snapshot::UpstreamListener { service, listen, .. }: &mesh_core::snapshot::UpstreamListener| (); }
     }
     {
         use mesh_core::state::{Addresses, Changes, FileInForce, Happened, Mesh, MeshState, Policy, PolicyOfService, PolicyVersion, Replaced, ServiceInstances, Texts, Trial, undo};
-        { let _ = |mesh_core::state::Addresses { last, by_service, .. }| (); }
-        { let _ = |mesh_core::state::FileInForce { file, version, .. }| (); }
+        { let _ = |mesh_core::state::Addresses { last, by_service, .. }: &mesh_core::state::Addresses| (); }
+        { let _ = |mesh_core::state::FileInForce { file, version, .. }: &mesh_core::state::FileInForce| (); }
         { use mesh_core::state::Happened::{Audited, Seen}; let _ = mesh_core::state::Happened::event; }
-        { let _ = |mesh_core::state::Mesh { trust_domain, datacenter, access, ca, created_at, .. }| (); }
-        { let _ = |mesh_core::state::MeshState { revision, clock, feature_level, mesh, servers, server_id_last, nodes, services, policy, tokens, revoked, trust_modified, ca, audit, audit_nodes, audit_operators, logins, addresses, services_forgotten, access_modified, .. }| (); let _ = mesh_core::state::MeshState::instances; let _ = mesh_core::state::MeshState::bundle; let _ = mesh_core::state::MeshState::service_id; let _ = mesh_core::state::MeshState::node_id; let _ = mesh_core::state::MeshState::has_service; let _ = mesh_core::state::MeshState::service_names; let _ = mesh_core::state::MeshState::services_without_allow; let _ = mesh_core::state::MeshState::address_of; let _ = mesh_core::state::MeshState::apply; let _ = mesh_core::state::MeshState::audit_log; let _ = mesh_core::state::MeshState::log_mut; let _ = mesh_core::state::MeshState::strip_history; let _ = mesh_core::state::MeshState::verify_audit; let _ = mesh_core::state::MeshState::level; let _ = mesh_core::state::MeshState::rotation; let _ = mesh_core::state::MeshState::former_anchors; let _ = mesh_core::state::MeshState::crosses; let _ = mesh_core::state::MeshState::crosses_of_servers; let _ = mesh_core::state::MeshState::husk; let _ = mesh_core::state::MeshState::events_since; let _ = mesh_core::state::MeshState::texts; let _ = mesh_core::state::MeshState::texts_at; let _ = mesh_core::state::MeshState::with_newcomer; let _ = mesh_core::state::MeshState::recovered; let _ = mesh_core::state::MeshState::overdue; }
-        { let _ = |mesh_core::state::Policy { version, files, services, versions, trial, .. }| (); }
-        { let _ = |mesh_core::state::PolicyOfService { service, service_version, rules, limits, external, modified, .. }| (); }
-        { let _ = |mesh_core::state::PolicyVersion { at, revision, by, message, since, operators, replaced, .. }| (); }
-        { let _ = |mesh_core::state::ServiceInstances { instances, modified, .. }| (); }
-        { let _ = |mesh_core::state::Trial { version, until, replaced, .. }| (); }
+        { let _ = |mesh_core::state::Mesh { trust_domain, datacenter, access, ca, created_at, .. }: &mesh_core::state::Mesh| (); }
+        { let _ = |mesh_core::state::MeshState { revision, clock, feature_level, mesh, servers, server_id_last, nodes, services, policy, tokens, revoked, trust_modified, ca, audit, audit_nodes, audit_operators, logins, addresses, services_forgotten, access_modified, .. }: &mesh_core::state::MeshState| (); let _ = mesh_core::state::MeshState::instances; let _ = mesh_core::state::MeshState::bundle; let _ = mesh_core::state::MeshState::service_id; let _ = mesh_core::state::MeshState::node_id; let _ = mesh_core::state::MeshState::has_service; let _ = mesh_core::state::MeshState::service_names; let _ = mesh_core::state::MeshState::services_without_allow; let _ = mesh_core::state::MeshState::address_of; let _ = mesh_core::state::MeshState::apply; let _ = mesh_core::state::MeshState::audit_log; let _ = mesh_core::state::MeshState::log_mut; let _ = mesh_core::state::MeshState::strip_history; let _ = mesh_core::state::MeshState::verify_audit; let _ = mesh_core::state::MeshState::level; let _ = mesh_core::state::MeshState::rotation; let _ = mesh_core::state::MeshState::former_anchors; let _ = mesh_core::state::MeshState::crosses; let _ = mesh_core::state::MeshState::crosses_of_servers; let _ = mesh_core::state::MeshState::husk; let _ = mesh_core::state::MeshState::events_since; let _ = mesh_core::state::MeshState::texts; let _ = mesh_core::state::MeshState::texts_at; let _ = mesh_core::state::MeshState::with_newcomer; let _ = mesh_core::state::MeshState::recovered; let _ = mesh_core::state::MeshState::overdue; }
+        { let _ = |mesh_core::state::Policy { version, files, services, versions, trial, .. }: &mesh_core::state::Policy| (); }
+        { let _ = |mesh_core::state::PolicyOfService { service, service_version, rules, limits, external, modified, .. }: &mesh_core::state::PolicyOfService| (); }
+        { let _ = |mesh_core::state::PolicyVersion { at, revision, by, message, since, operators, replaced, .. }: &mesh_core::state::PolicyVersion| (); }
+        { let _ = |mesh_core::state::ServiceInstances { instances, modified, .. }: &mesh_core::state::ServiceInstances| (); }
+        { let _ = |mesh_core::state::Trial { version, until, replaced, .. }: &mesh_core::state::Trial| (); }
     }
     {
         use mesh_core::stream::{Ack1, AgentHello1, Batch1, Decode, Demands1, Drain1, Drained1, Encode, ExposedPort, FrameError, Goodbye1, HEADER_BYTES, HealthReport1, Heartbeat1, Kind, Leave1, Left1, Nack1, Redirect1, ServerHello1, Servers1, Shares1, Subscribe1, header, parse_header};
-        { let _ = |mesh_core::stream::Ack1 { revision, .. }| (); }
-        { let _ = |mesh_core::stream::AgentHello1 { node, generation, version, applied, subscriptions, .. }| (); }
-        { let _ = |mesh_core::stream::Batch1 { revision, full, resources, .. }| (); }
-        { let _ = |mesh_core::stream::Demands1 { number, limits, .. }| (); }
-        { let _ = |mesh_core::stream::Drain1 { number, instances, .. }| (); }
-        { let _ = |mesh_core::stream::Drained1 { number, known, .. }| (); }
-        { let _ = |mesh_core::stream::ExposedPort { instance, address, .. }| (); }
+        { let _ = |mesh_core::stream::Ack1 { revision, .. }: &mesh_core::stream::Ack1| (); }
+        { let _ = |mesh_core::stream::AgentHello1 { node, generation, version, applied, subscriptions, .. }: &mesh_core::stream::AgentHello1| (); }
+        { let _ = |mesh_core::stream::Batch1 { revision, full, resources, .. }: &mesh_core::stream::Batch1| (); }
+        { let _ = |mesh_core::stream::Demands1 { number, limits, .. }: &mesh_core::stream::Demands1| (); }
+        { let _ = |mesh_core::stream::Drain1 { number, instances, .. }: &mesh_core::stream::Drain1| (); }
+        { let _ = |mesh_core::stream::Drained1 { number, known, .. }: &mesh_core::stream::Drained1| (); }
+        { let _ = |mesh_core::stream::ExposedPort { instance, address, .. }: &mesh_core::stream::ExposedPort| (); }
         { use mesh_core::stream::FrameError::{Length, Unknown, Body}; }
-        { let _ = |mesh_core::stream::Goodbye1 { reason, .. }| (); }
-        { let _ = |mesh_core::stream::HealthReport1 { changes, .. }| (); }
-        { let _ = |mesh_core::stream::Heartbeat1 { applied, leaves, exposed, warnings, .. }| (); }
-        { let _ = |mesh_core::stream::Kind { kind, version, .. }| (); }
-        { let _ = |mesh_core::stream::Leave1 { returns, .. }| (); }
-        { let _ = |mesh_core::stream::Left1 { known, .. }| (); }
-        { let _ = |mesh_core::stream::Nack1 { revision, error, .. }| (); }
-        { let _ = |mesh_core::stream::Redirect1 { reason, server, pause_ms, .. }| (); }
-        { let _ = |mesh_core::stream::ServerHello1 { server, revision, heartbeat_ms, lease_ms, servers, .. }| (); }
-        { let _ = |mesh_core::stream::Servers1 { servers, .. }| (); }
-        { let _ = |mesh_core::stream::Shares1 { number, lease_ms, shares, .. }| (); }
-        { let _ = |mesh_core::stream::Subscribe1 { add, remove, .. }| (); }
+        { let _ = |mesh_core::stream::Goodbye1 { reason, .. }: &mesh_core::stream::Goodbye1| (); }
+        { let _ = |mesh_core::stream::HealthReport1 { changes, .. }: &mesh_core::stream::HealthReport1| (); }
+        { let _ = |mesh_core::stream::Heartbeat1 { applied, leaves, exposed, warnings, .. }: &mesh_core::stream::Heartbeat1| (); }
+        { let _ = |mesh_core::stream::Kind { kind, version, .. }: &mesh_core::stream::Kind| (); }
+        { let _ = |mesh_core::stream::Leave1 { returns, .. }: &mesh_core::stream::Leave1| (); }
+        { let _ = |mesh_core::stream::Left1 { known, .. }: &mesh_core::stream::Left1| (); }
+        { let _ = |mesh_core::stream::Nack1 { revision, error, .. }: &mesh_core::stream::Nack1| (); }
+        { let _ = |mesh_core::stream::Redirect1 { reason, server, pause_ms, .. }: &mesh_core::stream::Redirect1| (); }
+        { let _ = |mesh_core::stream::ServerHello1 { server, revision, heartbeat_ms, lease_ms, servers, .. }: &mesh_core::stream::ServerHello1| (); }
+        { let _ = |mesh_core::stream::Servers1 { servers, .. }: &mesh_core::stream::Servers1| (); }
+        { let _ = |mesh_core::stream::Shares1 { number, lease_ms, shares, .. }: &mesh_core::stream::Shares1| (); }
+        { let _ = |mesh_core::stream::Subscribe1 { add, remove, .. }: &mesh_core::stream::Subscribe1| (); }
     }
     {
         use mesh_core::time::{Clock, UnixMillis};
@@ -834,18 +834,18 @@ fn released_api() {
     }
     {
         use mesh_core::trust::{Bundle, CertAuthority, CertDer, Intermediate, Login, Permission, Principal, Revocation, Revoked, Role, SCRAPER, SERIAL_TAG_LEN, SealedKey, Token, TokenGrant, TokenUse, may_write, permits, serial_prefix, serial_tag, serials_of};
-        { let _ = |mesh_core::trust::Bundle { trust_domain, roots, revoked, .. }| (); }
-        { let _ = |mesh_core::trust::CertAuthority { root, root_key, intermediates, .. }| (); }
-        { let _ = |mesh_core::trust::Intermediate { cert, key, .. }| (); }
-        { let _ = |mesh_core::trust::Login { operator, token, role, key, serial, at, expires_at, .. }| (); }
+        { let _ = |mesh_core::trust::Bundle { trust_domain, roots, revoked, .. }: &mesh_core::trust::Bundle| (); }
+        { let _ = |mesh_core::trust::CertAuthority { root, root_key, intermediates, .. }: &mesh_core::trust::CertAuthority| (); }
+        { let _ = |mesh_core::trust::Intermediate { cert, key, .. }: &mesh_core::trust::Intermediate| (); }
+        { let _ = |mesh_core::trust::Login { operator, token, role, key, serial, at, expires_at, .. }: &mesh_core::trust::Login| (); }
         { use mesh_core::trust::Permission::{Public, Read, Metrics, WritePolicy, Tokens, Admin, Node, Renew, Login, Tap}; }
         { use mesh_core::trust::Principal::{Anonymous, Server, Node, ExpiredNode, Service, Token, Operator}; let _ = mesh_core::trust::Principal::role; }
-        { let _ = |mesh_core::trust::Revocation { what, at, reason, .. }| (); }
+        { let _ = |mesh_core::trust::Revocation { what, at, reason, .. }: &mesh_core::trust::Revocation| (); }
         { use mesh_core::trust::Revoked::{Identity, Key, Serial}; }
         { use mesh_core::trust::Role::{Admin, Operator, Viewer, Metrics}; }
-        { let _ = |mesh_core::trust::Token { id, secret, grant, made_at, expires_at, used, note, .. }| (); }
+        { let _ = |mesh_core::trust::Token { id, secret, grant, made_at, expires_at, used, note, .. }: &mesh_core::trust::Token| (); }
         { use mesh_core::trust::TokenGrant::{JoinNode, JoinServer, Api}; }
-        { let _ = |mesh_core::trust::TokenUse { at, key, .. }| (); }
+        { let _ = |mesh_core::trust::TokenUse { at, key, .. }: &mesh_core::trust::TokenUse| (); }
     }
     {
         use mesh_core::unit::{InvalidUnit, UnitPath};
@@ -854,23 +854,23 @@ fn released_api() {
     }
     {
         use mesh_core::why::{Loser, WhyAnswer, WhyBackend, WhyCaller, WhyEndpoint, WhyError, WhyHttp, WhyLimit, WhyQuery, WhyResilience, why};
-        { let _ = |mesh_core::why::Loser { rule, why, .. }| (); }
-        { let _ = |mesh_core::why::WhyAnswer { revision, version, caller, allowed, protocol, path_before, path_after, route, steps, resilience, backends, notes, .. }| (); }
-        { let _ = |mesh_core::why::WhyBackend { service, subset, weight, balance, guards, decision, losers, limits, endpoints, outside, tls, .. }| (); let _ = mesh_core::why::WhyBackend::is_there; }
+        { let _ = |mesh_core::why::Loser { rule, why, .. }: &mesh_core::why::Loser| (); }
+        { let _ = |mesh_core::why::WhyAnswer { revision, version, caller, allowed, protocol, path_before, path_after, route, steps, resilience, backends, notes, .. }: &mesh_core::why::WhyAnswer| (); }
+        { let _ = |mesh_core::why::WhyBackend { service, subset, weight, balance, guards, decision, losers, limits, endpoints, outside, tls, .. }: &mesh_core::why::WhyBackend| (); let _ = mesh_core::why::WhyBackend::is_there; }
         { use mesh_core::why::WhyCaller::{Service, Node, Spiffe}; }
-        { let _ = |mesh_core::why::WhyEndpoint { endpoint, usable, why, .. }| (); }
+        { let _ = |mesh_core::why::WhyEndpoint { endpoint, usable, why, .. }: &mesh_core::why::WhyEndpoint| (); }
         { use mesh_core::why::WhyError::{NotInitialised, Path}; }
-        { let _ = |mesh_core::why::WhyHttp { method, path, headers, .. }| (); }
-        { let _ = |mesh_core::why::WhyLimit { id, rate, burst, scope, key, origin, version, .. }| (); }
-        { let _ = |mesh_core::why::WhyQuery { from, to, http, .. }| (); }
-        { let _ = |mesh_core::why::WhyResilience { timeout_ms, connect_timeout_ms, policy, .. }| (); }
+        { let _ = |mesh_core::why::WhyHttp { method, path, headers, .. }: &mesh_core::why::WhyHttp| (); }
+        { let _ = |mesh_core::why::WhyLimit { id, rate, burst, scope, key, origin, version, .. }: &mesh_core::why::WhyLimit| (); }
+        { let _ = |mesh_core::why::WhyQuery { from, to, http, .. }: &mesh_core::why::WhyQuery| (); }
+        { let _ = |mesh_core::why::WhyResilience { timeout_ms, connect_timeout_ms, policy, .. }: &mesh_core::why::WhyResilience| (); }
     }
     {
         use mesh_net::{provider};
     }
     {
         use mesh_net::body::{BrokeOff, whole};
-        { let _ = |mesh_net::body::BrokeOff { found, announced, .. }| (); }
+        { let _ = |mesh_net::body::BrokeOff { found, announced, .. }: &mesh_net::body::BrokeOff| (); }
     }
     {
         use mesh_net::client::{ADDRESSES_MAX, ANSWER_BYTES_MAX, Answer, CALL_TIMEOUT, CONNECT_TIMEOUT, Client, ClientBuilder, ClientError, Consistency, ErrorKind, ReadOptions, SNAPSHOT_BYTES_MAX, StreamReceiver, StreamSender, Tapped, Trust, Wait, Watch};
@@ -879,12 +879,12 @@ fn released_api() {
         { use mesh_net::client::ClientError::{Api, Unreachable, Rejected, Timeout, Lost, Unknown, TooLarge, Malformed, Address, Addresses, NoTrust, Token, Tls, Setup, Encode, Sink, File}; let _ = mesh_net::client::ClientError::kind; let _ = mesh_net::client::ClientError::api; let _ = mesh_net::client::ClientError::has_code; }
         { use mesh_net::client::Consistency::{Stale, Default, Consistent}; }
         { use mesh_net::client::ErrorKind::{Invalid, Forbidden, NotFound, Conflict, Unavailable, Unknown}; }
-        { let _ = |mesh_net::client::ReadOptions { consistency, wait, .. }| (); let _ = mesh_net::client::ReadOptions::consistent; let _ = mesh_net::client::ReadOptions::stale; }
+        { let _ = |mesh_net::client::ReadOptions { consistency, wait, .. }: &mesh_net::client::ReadOptions| (); let _ = mesh_net::client::ReadOptions::consistent; let _ = mesh_net::client::ReadOptions::stale; }
         { let _ = mesh_net::client::StreamReceiver::server; let _ = mesh_net::client::StreamReceiver::recv; }
         { let _ = mesh_net::client::StreamSender::send; }
         { let _ = mesh_net::client::Tapped::next; }
         { use mesh_net::client::Trust::{Store, Pem, Pin}; }
-        { let _ = |mesh_net::client::Wait { index, wait, .. }| (); }
+        { let _ = |mesh_net::client::Wait { index, wait, .. }: &mesh_net::client::Wait| (); }
     }
     {
         use mesh_net::clock::{now, now_ns, of};
@@ -906,7 +906,7 @@ fn released_api() {
     }
     {
         use mesh_net::metrics::{Page, PageError, native, page, register};
-        { let _ = |mesh_net::metrics::Page { kind, body, .. }| (); let _ = mesh_net::metrics::Page::text; }
+        { let _ = |mesh_net::metrics::Page { kind, body, .. }: &mesh_net::metrics::Page| (); let _ = mesh_net::metrics::Page::text; }
         { use mesh_net::metrics::PageError::{Text, Protobuf}; }
     }
     {
@@ -917,7 +917,7 @@ fn released_api() {
     }
     {
         use mesh_net::otlp::{Collector, Exporter, LOGS, OtlpError, TRACES};
-        { let _ = |mesh_net::otlp::Collector { url, headers, ca_bundle, timeout, .. }| (); let _ = mesh_net::otlp::Collector::is_url; }
+        { let _ = |mesh_net::otlp::Collector { url, headers, ca_bundle, timeout, .. }: &mesh_net::otlp::Collector| (); let _ = mesh_net::otlp::Collector::is_url; }
         { let _ = mesh_net::otlp::Exporter::new; let _ = mesh_net::otlp::Exporter::deliver; }
         { use mesh_net::otlp::OtlpError::{File, Header, Authorities, Tls, Unanswered, Refused}; let _ = mesh_net::otlp::OtlpError::may_pass; }
     }
@@ -937,11 +937,11 @@ fn released_api() {
     }
     {
         use mesh_net::settings::{Key, Kind, Named, Reader, Settings, SettingsError, Table, Wrong, duration, host_label, is_host_port, within};
-        { let _ = |mesh_net::settings::Key { name, kind, example, help, .. }| (); let _ = mesh_net::settings::Key::new; let _ = mesh_net::settings::Key::flag; }
+        { let _ = |mesh_net::settings::Key { name, kind, example, help, .. }: &mesh_net::settings::Key| (); let _ = mesh_net::settings::Key::new; let _ = mesh_net::settings::Key::flag; }
         { use mesh_net::settings::Kind::{Text, List, Number, TextOrTables}; }
         { let _ = mesh_net::settings::Named::name; let _ = mesh_net::settings::Named::text; }
         { let _ = mesh_net::settings::Settings::parse; let _ = mesh_net::settings::Settings::set; let _ = mesh_net::settings::Settings::text; }
-        { let _ = |mesh_net::settings::Table { env, keys, .. }| (); let _ = mesh_net::settings::Table::env; let _ = mesh_net::settings::Table::sample; }
+        { let _ = |mesh_net::settings::Table { env, keys, .. }: &mesh_net::settings::Table| (); let _ = mesh_net::settings::Table::env; let _ = mesh_net::settings::Table::sample; }
         { use mesh_net::settings::Wrong::{InFile, InFlag, Missing}; }
     }
     {
@@ -961,9 +961,9 @@ fn released_api() {
         use mesh_net::tls::{CERT_BYTES_MAX, CHAIN_CERTS_MAX, ClientAuth, Expected, OFFLINE_GRACE_MS, PeerIdentity, ROOTS_MAX, Resolver, Svid, SvidBySni, SvidSource, TlsError, TrustStore, client_config, describe, peer_identity, pinned_client_config, provider, roots_from_pem, server_config};
         { use mesh_net::tls::ClientAuth::{Required, Optional}; }
         { use mesh_net::tls::Expected::{Id, AnyServer, Pin, Roots}; }
-        { let _ = |mesh_net::tls::PeerIdentity { id, key, serial, not_after, expired, beside, .. }| (); }
+        { let _ = |mesh_net::tls::PeerIdentity { id, key, serial, not_after, expired, beside, .. }: &mesh_net::tls::PeerIdentity| (); }
         { use mesh_net::tls::Resolver::{One, BySni}; }
-        { let _ = |mesh_net::tls::Svid { id, chain, key_hash, not_before, not_after, serial, .. }| (); let _ = mesh_net::tls::Svid::from_pem; let _ = mesh_net::tls::Svid::from_der; let _ = mesh_net::tls::Svid::from_kept; let _ = mesh_net::tls::Svid::half_life; }
+        { let _ = |mesh_net::tls::Svid { id, chain, key_hash, not_before, not_after, serial, .. }: &mesh_net::tls::Svid| (); let _ = mesh_net::tls::Svid::from_pem; let _ = mesh_net::tls::Svid::from_der; let _ = mesh_net::tls::Svid::from_kept; let _ = mesh_net::tls::Svid::half_life; }
         { let _ = mesh_net::tls::SvidSource::new; let _ = mesh_net::tls::SvidSource::swap; let _ = mesh_net::tls::SvidSource::current; }
         { use mesh_net::tls::TlsError::{ChainLength, CertLength, Malformed, UriNames, Identity, NotALeaf, TrustDomain, IsCa, KeyUsage, ExtendedKeyUsage, Expired, NotYetValid, Chain, IssuerRole, Revoked, Unexpected, Role, Pin, Roots, Root, BundleDomain, Pem, Key, Config}; let _ = mesh_net::tls::TlsError::cause; }
         { let _ = mesh_net::tls::TrustStore::new; let _ = mesh_net::tls::TrustStore::empty; let _ = mesh_net::tls::TrustStore::update; let _ = mesh_net::tls::TrustStore::update_with; let _ = mesh_net::tls::TrustStore::bundle; let _ = mesh_net::tls::TrustStore::is_revoked; let _ = mesh_net::tls::TrustStore::is_named; let _ = mesh_net::tls::TrustStore::peer; let _ = mesh_net::tls::TrustStore::verify; }
@@ -971,7 +971,7 @@ fn released_api() {
     {
         use mesh_net::token::{InvalidToken, JOIN_TOKEN_FILE, JoinToken, Secret, TOKEN_BYTES_MAX, TokenKind};
         { use mesh_net::token::InvalidToken::{Parts, Version, Kind, Id, Hex}; }
-        { let _ = |mesh_net::token::JoinToken { kind, id, secret, ca, .. }| (); let _ = mesh_net::token::JoinToken::to_text; let _ = mesh_net::token::JoinToken::secret_hex; let _ = mesh_net::token::JoinToken::secret_hash; }
+        { let _ = |mesh_net::token::JoinToken { kind, id, secret, ca, .. }: &mesh_net::token::JoinToken| (); let _ = mesh_net::token::JoinToken::to_text; let _ = mesh_net::token::JoinToken::secret_hex; let _ = mesh_net::token::JoinToken::secret_hash; }
         { let _ = mesh_net::token::Secret::new; let _ = mesh_net::token::Secret::from_file; let _ = mesh_net::token::Secret::reveal; }
         { use mesh_net::token::TokenKind::{JoinNode, JoinServer, Api}; }
     }
@@ -980,7 +980,7 @@ fn released_api() {
     }
     {
         use mesh_sys::fd_pass::{FDS_MAX, Received, recv_fds, send_fds};
-        { let _ = |mesh_sys::fd_pass::Received { len, fds, .. }| (); }
+        { let _ = |mesh_sys::fd_pass::Received { len, fds, .. }: &mesh_sys::fd_pass::Received| (); }
     }
     {
         use mesh_sys::inherited::{take};
@@ -995,13 +995,13 @@ fn released_api() {
         use mesh_sys::sock_diag::{ANSWER_TIMEOUT, Diag, DiagError, SOCKETS_MAX, Socket, SocketInfo, TcpState};
         { let _ = mesh_sys::sock_diag::Diag::open; let _ = mesh_sys::sock_diag::Diag::lookup; let _ = mesh_sys::sock_diag::Diag::list; }
         { use mesh_sys::sock_diag::DiagError::{Send, Receive, Refused, Malformed, NoAnswer, Families}; }
-        { let _ = |mesh_sys::sock_diag::Socket { local, remote, info, .. }| (); }
-        { let _ = |mesh_sys::sock_diag::SocketInfo { state, uid, inode, cookie, cgroup_id, .. }| (); }
+        { let _ = |mesh_sys::sock_diag::Socket { local, remote, info, .. }: &mesh_sys::sock_diag::Socket| (); }
+        { let _ = |mesh_sys::sock_diag::SocketInfo { state, uid, inode, cookie, cgroup_id, .. }: &mesh_sys::sock_diag::SocketInfo| (); }
     }
     {
         use meshd::{Config, Deps, RunError, Running, run, start};
-        { let _ = |meshd::Config { name, data_dir, api, api_address, raft, raft_address, kek, kek_passphrase, profile, feature_level, checkpoint_every, checkpoint_bytes, heartbeat, lease, leaf_ttl, forget_after, backups, autopilot, limits, log, log_format, .. }| (); let _ = meshd::Config::new; let _ = meshd::Config::resolve; let _ = meshd::Config::settings; let _ = meshd::Config::sample; }
-        { let _ = |meshd::Deps { registry, shutdown, clock, notify, listeners, level, .. }| (); }
+        { let _ = |meshd::Config { name, data_dir, api, api_address, raft, raft_address, kek, kek_passphrase, profile, feature_level, checkpoint_every, checkpoint_bytes, heartbeat, lease, leaf_ttl, forget_after, backups, autopilot, limits, log, log_format, .. }: &meshd::Config| (); let _ = meshd::Config::new; let _ = meshd::Config::resolve; let _ = meshd::Config::settings; let _ = meshd::Config::sample; }
+        { let _ = |meshd::Deps { registry, shutdown, clock, notify, listeners, level, .. }: &meshd::Deps| (); }
         { use meshd::RunError::{Disk, Kek, Listen, Open, NeverTakenIn, Node, Task, NoState, Thread, Close}; let _ = meshd::RunError::exit_code; let _ = meshd::RunError::remedy; }
         { let _ = meshd::Running::api; let _ = meshd::Running::wait; }
     }
@@ -1020,7 +1020,7 @@ fn released_api() {
         { let _ = meshd::ca::Issuer::open; let _ = meshd::ca::Issuer::of_mesh; let _ = meshd::ca::Issuer::issue; let _ = meshd::ca::Issuer::issue_on; let _ = meshd::ca::Issuer::root; let _ = meshd::ca::Issuer::pem_with_root; }
         { let _ = meshd::ca::Kek::generate; let _ = meshd::ca::Kek::load; let _ = meshd::ca::Kek::load_by; let _ = meshd::ca::Kek::load_credential; let _ = meshd::ca::Kek::store; let _ = meshd::ca::Kek::set_aside; let _ = meshd::ca::Kek::wrap; }
         { use meshd::ca::KekError::{Io, Access, InDataDirectory, Form, Sealed, NotSealed, WrongPassphrase, Passphrase, NoCredentials, Random}; }
-        { let _ = |meshd::ca::Leaf { id, chain, key, serial, not_before, not_after, .. }| (); let _ = meshd::ca::Leaf::pem; }
+        { let _ = |meshd::ca::Leaf { id, chain, key, serial, not_before, not_after, .. }: &meshd::ca::Leaf| (); let _ = meshd::ca::Leaf::pem; }
         { let _ = meshd::ca::Passphrase::load; let _ = meshd::ca::Passphrase::load_credential; }
         { use meshd::ca::StageError::{NotInitialised, Ca, Import, NoRequest, Issue, Trial}; }
         { let _ = meshd::ca::WrapKey::generate; let _ = meshd::ca::WrapKey::public_hex; let _ = meshd::ca::WrapKey::unwrap; }
@@ -1036,10 +1036,10 @@ fn released_api() {
     }
     {
         use meshd::ca::issue::{Chains, IssueError, Issuer, LEAF_LIFETIME, Leaf};
-        { let _ = |meshd::ca::issue::Chains { leaves, servers, .. }| (); }
+        { let _ = |meshd::ca::issue::Chains { leaves, servers, .. }: &meshd::ca::issue::Chains| (); }
         { use meshd::ca::issue::IssueError::{TrustDomain, NotALeaf, IssuerValidity, Lifetime, Ca}; }
         { let _ = meshd::ca::issue::Issuer::open; let _ = meshd::ca::issue::Issuer::of_mesh; let _ = meshd::ca::issue::Issuer::issue; let _ = meshd::ca::issue::Issuer::issue_on; let _ = meshd::ca::issue::Issuer::root; let _ = meshd::ca::issue::Issuer::pem_with_root; }
-        { let _ = |meshd::ca::issue::Leaf { id, chain, key, serial, not_before, not_after, .. }| (); let _ = meshd::ca::issue::Leaf::pem; }
+        { let _ = |meshd::ca::issue::Leaf { id, chain, key, serial, not_before, not_after, .. }: &meshd::ca::issue::Leaf| (); let _ = meshd::ca::issue::Leaf::pem; }
     }
     {
         use meshd::ca::kek::{Kek, KekError, Passphrase, WrapError, WrapKey};
@@ -1051,7 +1051,7 @@ fn released_api() {
     }
     {
         use meshd::ca::seal::{KeyName, SealError, open, seal};
-        { let _ = |meshd::ca::seal::KeyName { trust_domain, role, .. }| (); }
+        { let _ = |meshd::ca::seal::KeyName { trust_domain, role, .. }: &meshd::ca::seal::KeyName| (); }
         { use meshd::ca::seal::SealError::{Kek, Version, Length, Crypto}; }
     }
     {
@@ -1060,11 +1060,11 @@ fn released_api() {
     }
     {
         use meshd::config::{Autopilot, Backups, Config, ConfigError, KekSource, Limits, Settings, Wrong};
-        { let _ = |meshd::config::Autopilot { dead_after, stable_after, voters_min, .. }| (); }
-        { let _ = |meshd::config::Backups { folder, every, keep, .. }| (); }
-        { let _ = |meshd::config::Config { name, data_dir, api, api_address, raft, raft_address, kek, kek_passphrase, profile, feature_level, checkpoint_every, checkpoint_bytes, heartbeat, lease, leaf_ttl, forget_after, backups, autopilot, limits, log, log_format, .. }| (); let _ = meshd::config::Config::new; let _ = meshd::config::Config::resolve; let _ = meshd::config::Config::settings; let _ = meshd::config::Config::sample; }
+        { let _ = |meshd::config::Autopilot { dead_after, stable_after, voters_min, .. }: &meshd::config::Autopilot| (); }
+        { let _ = |meshd::config::Backups { folder, every, keep, .. }: &meshd::config::Backups| (); }
+        { let _ = |meshd::config::Config { name, data_dir, api, api_address, raft, raft_address, kek, kek_passphrase, profile, feature_level, checkpoint_every, checkpoint_bytes, heartbeat, lease, leaf_ttl, forget_after, backups, autopilot, limits, log, log_format, .. }: &meshd::config::Config| (); let _ = meshd::config::Config::new; let _ = meshd::config::Config::resolve; let _ = meshd::config::Config::settings; let _ = meshd::config::Config::sample; }
         { use meshd::config::KekSource::{File, Credential}; }
-        { let _ = |meshd::config::Limits { connections, watches, .. }| (); }
+        { let _ = |meshd::config::Limits { connections, watches, .. }: &meshd::config::Limits| (); }
     }
     {
         use meshd::error::{DiskError, ListenError, RunError};
@@ -1074,40 +1074,40 @@ fn released_api() {
     }
     {
         use meshd::init::{InitAnswer, InitError, InitOptions, TOKEN_LIFE, init};
-        { let _ = |meshd::init::InitAnswer { trust_domain, ca_sha256, token_file, token_ends, ca_file, .. }| (); }
+        { let _ = |meshd::init::InitAnswer { trust_domain, ca_sha256, token_file, token_ends, ca_file, .. }: &meshd::init::InitAnswer| (); }
         { use meshd::init::InitError::{Disk, Exists, Kek, Ca, Leaf, TrustDomain, Random, Listen, Open, Propose, Close, File, Thread}; }
-        { let _ = |meshd::init::InitOptions { config, trust_domain, datacenter, access, token_out, token_life, level, .. }| (); }
+        { let _ = |meshd::init::InitOptions { config, trust_domain, datacenter, access, token_out, token_life, level, .. }: &meshd::init::InitOptions| (); }
     }
     {
         use meshd::join::{JoinAnswer, JoinError, JoinOptions, join};
-        { let _ = |meshd::join::JoinAnswer { trust_domain, id, servers, .. }| (); }
+        { let _ = |meshd::join::JoinAnswer { trust_domain, id, servers, .. }: &meshd::join::JoinAnswer| (); }
         { use meshd::join::JoinError::{Disk, TokenFile, Token, TokenKind, Csr, Call, OtherCa, Tls, Wrap, Kek, Thread}; }
-        { let _ = |meshd::join::JoinOptions { config, token_file, server, level, .. }| (); }
+        { let _ = |meshd::join::JoinOptions { config, token_file, server, level, .. }: &meshd::join::JoinOptions| (); }
     }
     {
         use meshd::raft::{AppHandler, BackupError, CallError, CheckpointError, Clock, CodecError, Header, IdentityError, InForce, Inspection, LevelUnknown, Member, Metrics, Node, NodeFailed, OpenError, Options, Parts, ProposeError, ReadError, RecoverError, Recovery, Request, Role, ServerIdentity, ServerNode, Start, Timing, TypeConfig, decode_backup, encode_backup, inspect};
         { use meshd::raft::BackupError::{Magic, Version, TooLarge, Length, Damaged, Content, Inconsistent}; }
         { use meshd::raft::CallError::{Unreachable, Refused, Lost}; let _ = meshd::raft::CallError::was_not_done; }
         { use meshd::raft::CheckpointError::{Io, Corrupt, Version, Content, Parted, NotCovered}; }
-        { let _ = |meshd::raft::Header { made_at, release, trust_domain, revision, state_hash, .. }| (); }
+        { let _ = |meshd::raft::Header { made_at, release, trust_domain, revision, state_hash, .. }: &meshd::raft::Header| (); }
         { use meshd::raft::IdentityError::{Io, Content, DiskLost, Missing, Other}; }
-        { let _ = |meshd::raft::InForce { state, index, hash, .. }| (); }
-        { let _ = |meshd::raft::Inspection { header, state_hash, bytes, servers, nodes, services, policy_version, .. }| (); }
-        { let _ = |meshd::raft::LevelUnknown { what, found, spoken, .. }| (); }
-        { let _ = |meshd::raft::Member { id, node, voter, leader, matched, heard, .. }| (); }
-        { let _ = |meshd::raft::Metrics { term, role, last_log, applied, checkpoint, checkpoint_bytes, purged, log_bytes, joint, .. }| (); }
+        { let _ = |meshd::raft::InForce { state, index, hash, .. }: &meshd::raft::InForce| (); }
+        { let _ = |meshd::raft::Inspection { header, state_hash, bytes, servers, nodes, services, policy_version, .. }: &meshd::raft::Inspection| (); }
+        { let _ = |meshd::raft::LevelUnknown { what, found, spoken, .. }: &meshd::raft::LevelUnknown| (); }
+        { let _ = |meshd::raft::Member { id, node, voter, leader, matched, heard, .. }: &meshd::raft::Member| (); }
+        { let _ = |meshd::raft::Metrics { term, role, last_log, applied, checkpoint, checkpoint_bytes, purged, log_bytes, joint, .. }: &meshd::raft::Metrics| (); }
         { let _ = meshd::raft::Node::open; let _ = meshd::raft::Node::set_app; let _ = meshd::raft::Node::id; let _ = meshd::raft::Node::name; let _ = meshd::raft::Node::trust; let _ = meshd::raft::Node::state; let _ = meshd::raft::Node::in_force; let _ = meshd::raft::Node::hash_at; let _ = meshd::raft::Node::committed_at; let _ = meshd::raft::Node::changed; let _ = meshd::raft::Node::propose; let _ = meshd::raft::Node::propose_within; let _ = meshd::raft::Node::propose_as_leader; let _ = meshd::raft::Node::linearizable; let _ = meshd::raft::Node::leader; let _ = meshd::raft::Node::is_leader; let _ = meshd::raft::Node::members; let _ = meshd::raft::Node::transfer; let _ = meshd::raft::Node::admit; let _ = meshd::raft::Node::promote; let _ = meshd::raft::Node::expel; let _ = meshd::raft::Node::remove_server; let _ = meshd::raft::Node::settle; let _ = meshd::raft::Node::now; let _ = meshd::raft::Node::call; let _ = meshd::raft::Node::checkpoint_bytes; let _ = meshd::raft::Node::checkpoint; let _ = meshd::raft::Node::metrics; let _ = meshd::raft::Node::failed; let _ = meshd::raft::Node::shutdown; }
         { use meshd::raft::NodeFailed::{Raft, Halted}; }
         { use meshd::raft::OpenError::{Identity, Empty, Wal, Checkpoint, Level, Tls, Raft}; }
-        { let _ = |meshd::raft::Options { timing, checkpoint_every, checkpoint_bytes, level, wal, .. }| (); }
-        { let _ = |meshd::raft::Parts { dir, identity, raft_address, api_address, listener, svid, trust, clock, options, disk, .. }| (); }
+        { let _ = |meshd::raft::Options { timing, checkpoint_every, checkpoint_bytes, level, wal, .. }: &meshd::raft::Options| (); }
+        { let _ = |meshd::raft::Parts { dir, identity, raft_address, api_address, listener, svid, trust, clock, options, disk, .. }: &meshd::raft::Parts| (); }
         { use meshd::raft::ProposeError::{NoLeader, Unavailable, Unknown, TooLarge, Rejected}; }
         { use meshd::raft::ReadError::{NoLeader, Behind}; }
         { use meshd::raft::RecoverError::{Identity, Wal, Checkpoint, Level, Entry, Empty, State, Encode, Membership, Io}; }
         { let _ = meshd::raft::Recovery::open; let _ = meshd::raft::Recovery::anew; let _ = meshd::raft::Recovery::state; let _ = meshd::raft::Recovery::last; let _ = meshd::raft::Recovery::uncertain; let _ = meshd::raft::Recovery::term; let _ = meshd::raft::Recovery::others; let _ = meshd::raft::Recovery::voters; let _ = meshd::raft::Recovery::carry_out; }
         { use meshd::raft::Role::{Leader, Follower, Candidate, Learner, Stopped}; }
-        { let _ = |meshd::raft::ServerIdentity { id, name, trust_domain, datacenter, .. }| (); let _ = meshd::raft::ServerIdentity::read; }
-        { let _ = |meshd::raft::ServerNode { name, raft_address, api_address, .. }| (); }
+        { let _ = |meshd::raft::ServerIdentity { id, name, trust_domain, datacenter, .. }: &meshd::raft::ServerIdentity| (); let _ = meshd::raft::ServerIdentity::read; }
+        { let _ = |meshd::raft::ServerNode { name, raft_address, api_address, .. }: &meshd::raft::ServerNode| (); }
         { use meshd::raft::Start::{Init, Join, Resume}; }
         { use meshd::raft::Timing::{Lan, Wan}; }
     }
@@ -1117,15 +1117,15 @@ fn released_api() {
     }
     {
         use meshd::raft::wal::{Done, Mark, Options, RealVfs, Vfs, VfsFile, Wal, WalError, WalState};
-        { let _ = |meshd::raft::wal::Mark { index, body, .. }| (); }
-        { let _ = |meshd::raft::wal::Options { segment_bytes, zeroed_bytes, batch_bytes, queue_bytes, commit_delay, stall_max, .. }| (); }
+        { let _ = |meshd::raft::wal::Mark { index, body, .. }: &meshd::raft::wal::Mark| (); }
+        { let _ = |meshd::raft::wal::Options { segment_bytes, zeroed_bytes, batch_bytes, queue_bytes, commit_delay, stall_max, .. }: &meshd::raft::wal::Options| (); }
         { let _ = meshd::raft::wal::Wal::is_at; let _ = meshd::raft::wal::Wal::open; let _ = meshd::raft::wal::Wal::open_on; let _ = meshd::raft::wal::Wal::save_vote; let _ = meshd::raft::wal::Wal::append; let _ = meshd::raft::wal::Wal::is_busy; let _ = meshd::raft::wal::Wal::truncate_after; let _ = meshd::raft::wal::Wal::purge; let _ = meshd::raft::wal::Wal::save_committed; let _ = meshd::raft::wal::Wal::bytes_after; let _ = meshd::raft::wal::Wal::state; let _ = meshd::raft::wal::Wal::failed; let _ = meshd::raft::wal::Wal::room; let _ = meshd::raft::wal::Wal::save_vote_blocking; let _ = meshd::raft::wal::Wal::append_blocking; let _ = meshd::raft::wal::Wal::close; let _ = meshd::raft::wal::Wal::stall_max; }
         { use meshd::raft::wal::WalError::{Io, Corrupt, Missing, Gap, Version, Locked, Hole, TooLarge, Stalled, Closed}; let _ = meshd::raft::wal::WalError::kind; }
-        { let _ = |meshd::raft::wal::WalState { vote, committed, purged, first, last, live_bytes, .. }| (); }
+        { let _ = |meshd::raft::wal::WalState { vote, committed, purged, first, last, live_bytes, .. }: &meshd::raft::wal::WalState| (); }
     }
     {
         use meshd::recover::{Plan, PlanError, plan};
-        { let _ = |meshd::recover::Plan { server, others, .. }| (); let _ = meshd::recover::Plan::text; let _ = meshd::recover::Plan::carry_out; }
+        { let _ = |meshd::recover::Plan { server, others, .. }: &meshd::recover::Plan| (); let _ = meshd::recover::Plan::text; let _ = meshd::recover::Plan::carry_out; }
         { use meshd::recover::PlanError::{Disk, Recover, Majority, Thread}; }
     }
     {
@@ -1139,11 +1139,11 @@ fn released_api() {
     }
     {
         use meshd::run::{Deps, Running, run, start};
-        { let _ = |meshd::run::Deps { registry, shutdown, clock, notify, listeners, level, .. }| (); }
+        { let _ = |meshd::run::Deps { registry, shutdown, clock, notify, listeners, level, .. }: &meshd::run::Deps| (); }
         { let _ = meshd::run::Running::api; let _ = meshd::run::Running::wait; }
     }
     {
         use meshd::tokens::{NewToken, NoRandomness, create, is_secret_of, is_valid, secret_hash};
-        { let _ = |meshd::tokens::NewToken { record, bearer, .. }| (); }
+        { let _ = |meshd::tokens::NewToken { record, bearer, .. }: &meshd::tokens::NewToken| (); }
     }
 }

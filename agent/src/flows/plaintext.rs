@@ -2,6 +2,7 @@
 //! sees them, and the agent may not query it, so `mesh net count` does and reports the result to
 //! the agent.
 
+use std::net::IpAddr;
 use std::cmp::Reverse;
 use std::sync::{Arc, Mutex, PoisonError};
 

@@ -1,4 +1,5 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
+use crate::admin::socket::{Service, bind, serve};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

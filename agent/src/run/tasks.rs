@@ -90,7 +90,7 @@ pub(super) struct Doors {
 impl Doors {
     pub(super) fn open(config: &Config, listeners: &Listeners) -> Result<Self, RunError> {
         let socket =
-            config.socket.as_deref().map(|path| registry::bind(path, listeners)).transpose()?;
+            config.socket.as_deref().map(|path| crate::admin::socket::bind(path, listeners)).transpose()?;
         let admin =
             |address| listeners.tcp(address).map_err(|source| RunError::Admin { address, source });
         Ok(Self { socket, admin: config.admin.map(admin).transpose()? })
@@ -301,7 +301,7 @@ impl Parts {
                 identity: Box::new(move |service| identity::show(&store, &identities, service)),
             };
             group.spawn("socket", |stop| async move {
-                registry::serve(listener, service, stop).await;
+                crate::admin::socket::serve(listener, service, stop).await;
                 drop(held);
             });
         }

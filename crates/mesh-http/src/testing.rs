@@ -43,7 +43,7 @@ impl Parts {
     }
 
     /// Makes the body stay open after its parts.
-    pub(crate) fn unended(self) -> Self {
+    pub fn unended(self) -> Self {
         Self { open: true, ..self }
     }
 
@@ -79,10 +79,10 @@ impl Body for Parts {
 }
 
 /// A body with one part, which becomes available when it is sent on a channel.
-pub(crate) struct Late(Option<oneshot::Receiver<Bytes>>);
+pub struct Late(Option<oneshot::Receiver<Bytes>>);
 
 impl Late {
-    pub(crate) fn new(given: oneshot::Receiver<Bytes>) -> Self {
+    pub fn new(given: oneshot::Receiver<Bytes>) -> Self {
         Self(Some(given))
     }
 }
@@ -107,7 +107,7 @@ impl Body for Late {
 }
 
 /// A test application's response body: either the echoed request body or its own.
-pub(crate) enum AppBody {
+pub enum AppBody {
     Came(RecvBody),
     Made(Parts),
 }
@@ -170,7 +170,7 @@ pub async fn collect<B: Body>(mut body: B) -> Result<Whole, B::Error> {
 }
 
 /// The allocation budget for connections in tests.
-pub(crate) static PLACES: crate::http1::Places = crate::http1::Places::new();
+pub static PLACES: crate::http1::Places = crate::http1::Places::new();
 
 impl<'a> FromIterator<(&'a str, &'a str)> for crate::message::Fields {
     fn from_iter<I: IntoIterator<Item = (&'a str, &'a str)>>(fields: I) -> Self {

@@ -164,6 +164,7 @@ impl Refusal {
                 Self::Broken(format!("the request to {who} was cut short: {why}"))
             }
             SendError::Answer(why) => Self::rejected_response(who, why),
+            other => Self::Broken(format!("the request to {who} failed: {other}")),
         }
     }
 

@@ -6,8 +6,8 @@
 //! so they pass the same stages.
 
 mod exchange;
-mod metrics_endpoint;
-mod native_client;
+pub(crate) mod metrics_endpoint;
+pub(crate) mod native_client;
 mod proxy_protocol;
 mod rate_limit;
 mod recorder;
@@ -133,10 +133,10 @@ impl Worker {
     ) -> Result<Answer, Refusal> {
         let began = Instant::now();
         let Arrival { peer, service, target, .. } = *arrival;
-        let trusts_proxy = || self.live.in_force().inspector(service).trusts_proxy(peer.id());
+        let trusts_proxy = || self.shared.config.in_force().inspector(service).trusts_proxy(peer.id());
         let said = headers::to_app(&mut request.fields, &peer.uri, trusts_proxy);
         if !arrival.upgrade.is_empty() {
-            upgrade::offer(&mut request.fields, arrival.upgrade, service, &self.live.in_force());
+            upgrade::offer(&mut request.fields, arrival.upgrade, service, &self.shared.config.in_force());
         }
         let traced = Traced::enter(self, service, &mut request.fields, said.trace);
         let asked = Arc::new(self.as_policy_sees(arrival, &request, canonical));
@@ -236,7 +236,7 @@ impl Worker {
         if let Some(offered) =
             request.fields.get(name::UPGRADE).and_then(|all| str::from_utf8(all).ok())
         {
-            self.live
+            self.shared.config
                 .read_options(|all| show_to_policy(&mut fields, offered, all.of(arrival.service)));
         }
         Asked {
@@ -291,7 +291,7 @@ impl Worker {
                     .await
                     .map(Sent::Answered)
             } else {
-                let apps = if sending.owner.is_some() { &self.bound_apps } else { &self.apps };
+                let apps = if sending.owner.is_some() { &self.shared.bound_apps } else { &self.apps };
                 apps.send_to(sending.to(address), request, async move || {
                     http1::connect(address).await
                 })
@@ -316,14 +316,14 @@ impl Worker {
             None if declared.is_http() => return Err(mismatch(service, declared, "tcp")),
             None => {}
         }
-        if self.identities.trust().is_revoked(&peer.identity) {
+        if self.shared.identities.trust().is_revoked(&peer.identity) {
             let (rule, caller) = ("revoked".to_owned(), peer.uri.to_string());
             return Err(Refusal::Denied { rule, caller, service: service.to_string() });
         }
         let headers = asked.filter(|_| access.looks_at_headers()).map(Asked::headers);
         let http = asked.map(|asked| asked.request(headers.as_deref().unwrap_or_default()));
         let decision = decide(access, &AccessRequest { caller: peer.id(), http });
-        self.metrics.decided(&peer.name, service.as_str(), &decision);
+        self.recorder.metrics.decided(&peer.name, service.as_str(), &decision);
         if decision.allowed {
             return Ok(decision);
         }
@@ -438,6 +438,6 @@ pub(crate) fn screen(
 /// Returns how long a connection from `peer` to `service` may last, which is until either
 /// certificate expires.
 pub(crate) fn life(proxy: &Worker, peer: &PeerIdentity, service: &ServiceName) -> Duration {
-    let own_end = proxy.identities.service(service).map(|source| source.current().not_after);
+    let own_end = proxy.shared.identities.service(service).map(|source| source.current().not_after);
     pool::remaining(own_end.map_or(peer.not_after, |end| end.min(peer.not_after)))
 }

@@ -41,13 +41,13 @@ impl Viewer {
 
     /// Returns the proxy's taps.
     pub fn taps(&self) -> &Arc<Taps> {
-        &self.0[0].taps
+        &self.0[0].recorder.taps
     }
 
     /// Returns the proxy's current state.
     pub fn view(&self) -> ProxyView {
         let snapshot = self.0[0].load();
-        let outside = self.0[0].names.all();
+        let outside = self.0[0].shared.resolver.all();
         let endpoints = snapshot.endpoints.values().chain(&outside);
         let endpoints = endpoints
             .flat_map(|of| {
@@ -56,7 +56,7 @@ impl Viewer {
             })
             .collect();
         let limits = snapshot.all_rules().flat_map(|access| &access.limits);
-        let limiter = &self.0[0].limiter;
+        let limiter = &self.0[0].shared.limiter;
         let names = self.1.borrow().clone();
         let names = names.iter().map(|(service, state)| SeenName {
             service: service.clone(),
@@ -77,7 +77,7 @@ impl Viewer {
             circuits: snapshot
                 .routes
                 .values()
-                .filter_map(|routes| self.0[0].guards.circuit(routes))
+                .filter_map(|routes| self.0[0].shared.resilience.circuit(routes))
                 .collect(),
         }
     }
@@ -90,13 +90,13 @@ impl Viewer {
             return None;
         }
         let service = routes.service.clone();
-        let left = self.0[0].guards.retries_left(&service).unwrap_or(SAVED_RETRIES_MAX);
+        let left = self.0[0].shared.resilience.retries_left(&service).unwrap_or(SAVED_RETRIES_MAX);
         Some(RetriesLeft { service, left, most: SAVED_RETRIES_MAX })
     }
 
     /// Returns the flows that each worker has counted since the last call.
     pub fn take_flows(&self) -> Vec<Flows> {
-        self.0.iter().map(|worker| worker.known.take_flows()).collect()
+        self.0.iter().map(|worker| worker.recorder.known.take_flows()).collect()
     }
 
     /// Returns the slowest recent requests that match `filter`, slowest first.
@@ -104,9 +104,9 @@ impl Viewer {
         let wanted = |call: &SlowCall| filter.matches(call);
         // Read the current window first. In the other order, a request that moves to the past
         // window in between would be missed; this way it is at worst found twice.
-        let now = self.0.iter().flat_map(|worker| worker.slow.seen(wanted));
+        let now = self.0.iter().flat_map(|worker| worker.recorder.slow.seen(wanted));
         let mut calls: Vec<SlowCall> = now.collect();
-        calls.extend(self.0[0].slow.past().seen(wanted));
+        calls.extend(self.0[0].recorder.slow.past().seen(wanted));
         slowest(calls, SLOW_CALLS_MAX)
     }
 
@@ -122,7 +122,7 @@ impl Viewer {
             in_flight += u64::from(outstanding);
             latency_us = latency_us.max(Some((latency_ns / 1000.0) as u64));
         }
-        let (mut ejected_ms, fault) = self.0[0].guards.out(service, endpoint).unzip();
+        let (mut ejected_ms, fault) = self.0[0].shared.resilience.out(service, endpoint).unzip();
         let mut ejected_for = fault.flatten().map(|fault| fault.to_string());
         if ejected_ms.is_none() {
             let later = |worker: &Arc<Worker>| worker.endpoints.later_ms(service, endpoint);

@@ -7,19 +7,19 @@
 
 pub mod attest;
 mod body;
-mod config;
+pub mod config;
 mod connection;
-mod error;
+pub mod error;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
 mod http;
 mod inbound;
 mod inspect;
-mod listener;
+pub mod listener;
 mod log_throttle;
 mod outbound;
-mod runtime;
+pub mod runtime;
 pub mod state;
 mod tcp;
 mod telemetry;

@@ -4,6 +4,6 @@ pub(crate) mod accept;
 pub(crate) mod explicit;
 pub(crate) mod mtls;
 pub(crate) mod transparent;
-pub(crate) mod virtual_ip;
+pub mod virtual_ip;
 
 pub(crate) mod by_host;

@@ -14,7 +14,7 @@ mod recorder;
 mod release;
 mod request_info;
 mod retry;
-mod route_actions;
+pub(crate) mod route_actions;
 mod send;
 mod sticky;
 mod stream;
@@ -31,7 +31,7 @@ use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::resource::{ProxyOptions, Resilience, ServiceRoutes};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::message::{Request, Response};
-use mesh_http::{Interim, NoInterim, RecvBody, Reject, Service, Spoken, detect, http1, http2};
+use mesh_http::{Interim, NoInterim, RecvBody, Reject, Service, Spoken, sniff, http1, http2};
 use mesh_net::tls::SvidSource;
 pub(crate) use stream::{Carried, Switched};
 use tokio::net::TcpStream;
@@ -73,15 +73,15 @@ pub(crate) enum Targets {
 }
 
 /// The future that serves a connection once it has been set up.
-struct Serving(Pin<Box<dyn Future<Output = ()> + Send>>);
+pub(crate) struct Serving(pub(crate) Pin<Box<dyn Future<Output = ()> + Send>>);
 
 /// Runs the setup future and then the future that it returns, so that a long-lived connection does
 /// not keep the setup state in memory.
-async fn opened(opening: Pin<Box<impl Future<Output = Serving>>>) {
+pub(crate) async fn opened(opening: Pin<Box<impl Future<Output = Serving>>>) {
     opening.await.0.await;
 }
 
-fn serve_by_host(
+pub(crate) fn serve_by_host(
     proxy: Arc<Worker>, stream: TcpStream, registered: Registered,
 ) -> impl Future<Output = ()> + Send {
     opened(Box::pin(async move {
@@ -111,7 +111,7 @@ pub(crate) fn serve_named(
 }
 
 /// Serves one connection for `target`, using that service's protocol.
-async fn serve_target(
+pub(crate) async fn serve_target(
     proxy: Arc<Worker>, stream: TcpStream, source: Result<Source, Refusal>, target: ServiceName,
     registered: Registered,
 ) -> Serving {
@@ -151,7 +151,8 @@ pub(crate) fn serve_http(
     let service = Local { proxy, source, targets, binding: Binding::default() };
     async move {
         let serving = async {
-            let Worker { parting, places, limits, .. } = &*service.proxy;
+            let Worker { shared, future_cache: places, .. } = &*service.proxy;
+let (parting, limits) = (&shared.close_idle, &shared.limits);
             let config = http1::Config { rest: limits.rest, head: limits.head, places };
             // Boxed, so that an idle connection does not keep this state.
             let (spoken, stream) = Box::pin(sniff(stream, &config, parting)).await?;
@@ -163,7 +164,7 @@ pub(crate) fn serve_http(
                 // Boxed, so that HTTP/1.1 connections do not carry this future's state.
                 Spoken::Http2 => {
                     let served =
-                        Box::pin(http2::serve(stream, &service, &config, &service.proxy.closing));
+                        Box::pin(http2::serve(stream, &service, &config, &service.proxy.shared.closing));
                     http1::Outcome::Ended(served.await)
                 }
             })
@@ -171,7 +172,7 @@ pub(crate) fn serve_http(
         let outcome = tokio::select! {
             outcome = serving => outcome,
             () = registered.close.closed() => None,
-            () = moved.stalled(service.proxy.limits.idle) => None,
+            () = moved.stalled(service.proxy.shared.limits.idle) => None,
         };
         match outcome {
             Some(http1::Outcome::Switched(caller, body)) => match body.into_switched() {
@@ -222,7 +223,7 @@ struct Local {
 impl Local {
     /// Returns the highest value of `limit` among the services that this connection may call.
     fn highest(&self, limit: fn(&ProxyOptions) -> usize) -> usize {
-        self.proxy.live.read_options(|options| match &self.targets {
+        self.proxy.shared.config.read_options(|options| match &self.targets {
             Targets::One(service) => limit(options.of(service)),
             Targets::ByHost => {
                 options.all().map(limit).fold(limit(&ProxyOptions::DEFAULT), usize::max)
@@ -262,7 +263,7 @@ impl Service for Local {
 
     fn preserves_header_case(&self) -> bool {
         // A route may lead to any service. The agent of one that does not preserve case ignores it.
-        self.proxy.live.read_options(|options| options.all().any(|one| one.preserve_header_case))
+        self.proxy.shared.config.read_options(|options| options.all().any(|one| one.preserve_header_case))
     }
 
     fn refuse(&self, reject: &Reject) -> Response<ProxyBody> {
@@ -283,7 +284,7 @@ impl Worker {
             // nor a user.
             Some(upstream) if !upstream.exclusive => self.source(&upstream.source),
             _ => {
-                let caller = self.callers.identify_inline(stream);
+                let caller = self.shared.callers.identify_inline(stream);
                 self.source_of(caller, upstream.map(|upstream| &upstream.source))
             }
         };
@@ -292,19 +293,19 @@ impl Worker {
 
     /// Counts `identified` if it is an error, and returns it. The caller's requests are logged
     /// individually as they are rejected.
-    fn told(&self, identified: Result<Source, Refusal>) -> Result<Source, Refusal> {
+    pub(crate) fn told(&self, identified: Result<Source, Refusal>) -> Result<Source, Refusal> {
         if let Err(refusal) = &identified {
-            self.metrics.caller_refused(refusal.code());
+            self.recorder.metrics.caller_refused(refusal.code());
         }
         identified
     }
 
     /// Returns the identity that `caller` acts as. `owner` is the service that owns the port, if
     /// any.
-    fn source_of(&self, caller: Caller, owner: Option<&ServiceName>) -> Result<Source, Refusal> {
+    pub(crate) fn source_of(&self, caller: Caller, owner: Option<&ServiceName>) -> Result<Source, Refusal> {
         let service = match caller {
             Caller::Service(service) => Some(service),
-            Caller::Other { uid } => match (owner, self.local_callers) {
+            Caller::Other { uid } => match (owner, self.shared.local_callers) {
                 (None, LocalCallers::Node) => None,
                 (None, LocalCallers::Deny) => return Err(Refusal::CallerNoService(uid)),
                 (Some(owner), _) => return Err(Refusal::PortOfOther(owner.to_string())),
@@ -318,13 +319,13 @@ impl Worker {
             (Some(service), _) => self.source(&service),
             (None, _) => {
                 let host = &self.load().host;
-                Ok(Source::new(host.node_id(), self.identities.node()))
+                Ok(Source::new(host.node_id(), self.shared.identities.node()))
             }
         }
     }
 
     fn source(&self, service: &ServiceName) -> Result<Source, Refusal> {
-        let svid = self.identities.service(service);
+        let svid = self.shared.identities.service(service);
         let svid = svid.ok_or_else(|| Refusal::NoIdentity(service.to_string()))?;
         Ok(Source::new(self.load().host.service_id(service), svid))
     }
@@ -345,8 +346,8 @@ impl Worker {
             return Ok(both);
         }
         // Subscribe to changes before requesting the service and before checking again.
-        let mut changed = self.live.changed();
-        if !self.live.want(service) {
+        let mut changed = self.shared.config.changed();
+        if !self.shared.config.want(service) {
             return Err(unknown());
         }
         let arrives = async {
@@ -357,7 +358,7 @@ impl Worker {
                 changed.changed().await.ok()?;
             }
         };
-        let arrived = tokio::time::timeout(self.limits.first_use, arrives).await;
+        let arrived = tokio::time::timeout(self.shared.limits.first_use, arrives).await;
         arrived.ok().flatten().ok_or_else(unknown)
     }
 }

@@ -1,6 +1,6 @@
 //! Starts and stops the proxy, and runs its background tasks.
 
-mod drain;
+pub mod drain;
 mod overload;
 mod reconcile;
 
@@ -89,7 +89,7 @@ pub struct ProxyDeps {
 #[derive(Debug)]
 pub struct ProxyHandle {
     pub workers: Arc<[Arc<Worker>]>,
-    threads: Vec<crate::Thread>,
+    threads: Vec<Thread>,
     pub states: tokio::sync::watch::Receiver<Vec<ListenerState>>,
     /// The listeners whose addresses come from the settings.
     pub fixed: Vec<Listening<TcpListener>>,
@@ -111,7 +111,7 @@ pub async fn start(deps: ProxyDeps) -> Result<ProxyHandle, ProxyError> {
     };
     let inbound = open(deps.inbound, "connections from other agents", "inbound")?;
     let http = deps.http.map(|address| open(address, "local HTTP calls", "http")).transpose()?;
-    let door = |redirected| crate::transparent::Door::open(redirected, &deps.listeners);
+    let door = |redirected| transparent::Door::open(redirected, &deps.listeners);
     let redirected = deps.redirected.map(door).transpose()?;
     let acceptor = mtls::acceptor(&deps.identities).map_err(ProxyError::Tls)?;
     let inbound_address = inbound.local_addr().unwrap_or(deps.inbound);
@@ -127,21 +127,22 @@ pub async fn start(deps: ProxyDeps) -> Result<ProxyHandle, ProxyError> {
     }
     let (sender, states) = tokio::sync::watch::channel(Vec::new());
     let first = &workers[0];
-    let ports = crate::explicit::follow(Arc::clone(&workers), deps.listeners.clone(), sender);
+    let ports = explicit::follow(Arc::clone(&workers), deps.listeners.clone(), sender);
     first.spawn_accepting(ports);
     let (sender, names) = tokio::sync::watch::channel(NameStates::default());
     if let Some(named) = deps.named {
-        first.spawn_accepting(crate::virtual_ip::follow(
+        first.spawn_accepting(virtual_ip::follow(
             Arc::clone(&workers),
             deps.listeners,
             named,
             sender,
         ));
     }
-    first.spawn(crate::reconcile::recheck(Arc::clone(&workers), first.live.changed()));
-    first.spawn(crate::prewarm::follow(pools, Arc::clone(&deps.live)));
-    first.spawn(crate::resilience::keep(Arc::clone(&first.shared.resilience), deps.live));
-    first.spawn(crate::overload::watch(Arc::clone(&workers)));
+    first.spawn(reconcile::recheck(Arc::clone(&workers), first.shared.config.changed()));
+    let pools = workers.iter().map(|worker| Arc::clone(&worker.links)).collect();
+    first.spawn(prewarm::follow(pools, Arc::clone(&deps.live)));
+    first.spawn(resilience::keep(Arc::clone(&first.shared.resilience), deps.live));
+    first.spawn(overload::watch(Arc::clone(&workers)));
     let (inbound, http) = (inbound_address, http_address);
     Ok(ProxyHandle { workers, threads, states, names, fixed, inbound, http })
 }

@@ -37,10 +37,11 @@ pub(crate) struct Copied {
     pub(crate) received: u64,
 }
 
-impl From<Option<Copied>> for Sizes {
-    fn from(copied: Option<Copied>) -> Self {
+impl Copied {
+    /// Returns the byte counts for the access log. They are unknown if `copied` is `None`.
+    pub(crate) fn sizes(copied: Option<Self>) -> Sizes {
         let (sent, received) = copied.map(|Copied { sent, received }| (sent, received)).unzip();
-        Self { sent, received }
+        Sizes { sent, received }
     }
 }
 

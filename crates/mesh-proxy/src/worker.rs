@@ -63,7 +63,7 @@ pub(crate) struct Shared {
 
 /// The state of one worker thread, shared by the tasks that run on it.
 #[derive(Debug)]
-pub(crate) struct Worker {
+pub struct Worker {
     pub(crate) shared: Arc<Shared>,
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) links: Arc<Links>,
@@ -83,7 +83,7 @@ pub(crate) struct Worker {
 
 impl Worker {
     pub(crate) fn load(&self) -> Arc<ProxySnapshot> {
-        self.live.load()
+        self.shared.config.load()
     }
 
     /// Spawns `work` on this worker. The task does not outlive the worker.
@@ -93,14 +93,14 @@ impl Worker {
 
     /// Like `spawn`, for an accept loop that runs until `closing` is cancelled.
     pub(crate) fn spawn_accepting(&self, work: impl Future<Output = ()> + Send + 'static) {
-        self.spawn(self.accepting.track_future(work));
+        self.spawn(self.shared.accepting.track_future(work));
     }
 
     /// Registers a request and only then loads the config that it is authorized against. Any change
     /// is therefore either in that config or caught by the next check.
     pub(crate) fn enter(&self, check: Check) -> (Registered, Arc<InForce>) {
         let registered = self.connections.register(check);
-        (registered, self.live.in_force())
+        (registered, self.shared.config.in_force())
     }
 
     /// Picks an endpoint that is not in `tried`, avoiding ejected ones if possible.
@@ -108,15 +108,15 @@ impl Worker {
         &self, choice: &Choice<'a>, tried: &[&Endpoint],
     ) -> Option<&'a Endpoint> {
         let ejected =
-            |endpoint: &Endpoint| self.guards.ejected(&choice.endpoints.service, endpoint);
+            |endpoint: &Endpoint| self.shared.resilience.ejected(&choice.endpoints.service, endpoint);
         let ejected: Ejected<'_> = &ejected;
         // Skip the ejection lookups while no endpoint is ejected.
-        self.endpoints.pick(choice, tried, self.guards.ejects().then_some(ejected))
+        self.endpoints.pick(choice, tried, self.shared.resilience.ejects().then_some(ejected))
     }
 
     /// Returns whether no endpoint in `choice` can be expected to accept a request.
     pub(crate) fn all_refuse(&self, choice: &Choice<'_>) -> bool {
         let service = &choice.endpoints.service;
-        self.endpoints.all_refuse(choice, &|endpoint| self.guards.ejected(service, endpoint))
+        self.endpoints.all_refuse(choice, &|endpoint| self.shared.resilience.ejected(service, endpoint))
     }
 }

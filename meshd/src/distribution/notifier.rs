@@ -54,5 +54,5 @@ fn announce(distributor: &Distributor, known: &MeshState) -> Arc<MeshState> {
 
 /// Returns the resources that changed. A change to the server list affects every agent.
 fn concerned(before: &MeshState, after: &MeshState) -> Touched {
-    if before.servers == after.servers { compile::affected(before, after) } else { Touched::All }
+    if before.servers == after.servers { compile::touched(before, after) } else { Touched::All }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::stripped_headers::unseen_except;
-use super::{HttpMatch, PathMatch, PolicyObject, RuleKind, is_forwarding_header, unused_settings};
+use super::{HttpMatch, PathMatch, PolicyObject, RuleKind, is_forwarding_header, unused};
 
 /// Returns warnings about `objects`, each starting with its location. `context` is all known
 /// policy.

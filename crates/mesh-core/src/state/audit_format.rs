@@ -36,7 +36,7 @@ pub(super) fn token(token: &Token) -> String {
         TokenGrant::JoinServer { server } => {
             format!("join server {}", any(server.as_ref().map(ToString::to_string)))
         }
-        TokenGrant::Api { role } => role(role),
+        TokenGrant::Api { role } => self::role(role),
     };
     let note = if token.note.is_empty() { String::new() } else { format!(", note {}", token.note) };
     format!("{grant}, ends {}{note}", token.expires_at)
@@ -54,7 +54,7 @@ fn role(role: &Role) -> String {
 /// Describes an operator certificate.
 pub(super) fn login(login: &Login) -> String {
     let Login { role, serial, key, expires_at, .. } = login;
-    format!("{}, ends {expires_at}, serial {serial}, key {key}", role(role))
+    format!("{}, ends {expires_at}, serial {serial}, key {key}", self::role(role))
 }
 
 /// Describes a node's key and node policy. Returns an empty string for an unknown node.

@@ -208,7 +208,7 @@ impl Connections {
     /// Most changes only affect endpoints, so a connection is skipped if its rules and the trust
     /// bundle are unchanged. This also holds for connections registered since the last check,
     /// because they were authorized against that check's inputs or newer ones.
-    fn recheck(&self, in_force: &Arc<InForce>, trust: &TrustStore) -> usize {
+    pub(crate) fn recheck(&self, in_force: &Arc<InForce>, trust: &TrustStore) -> usize {
         let now = Grounds { in_force: Arc::clone(in_force), trust: trust.bundle() };
         let mut checked = self.checked.lock().unwrap_or_else(PoisonError::into_inner);
         let before = checked.take();

@@ -119,7 +119,7 @@ pub(crate) fn status_in(fields: &Fields) -> Option<u16> {
 
 /// Returns whether `answer` is a gRPC response. Any HTTP status other than 200 comes from an
 /// intermediary.
-fn is_answer<B>(answer: &Response<B>) -> bool {
+pub(crate) fn is_answer<B>(answer: &Response<B>) -> bool {
     answer.status == StatusCode::OK && is_call(&answer.fields)
 }
 
@@ -176,7 +176,7 @@ pub(crate) fn name_of(status: u16) -> &'static str {
 }
 
 /// Percent-encodes `%` and every byte that is not printable ASCII.
-fn percent(text: &str) -> String {
+pub(crate) fn percent(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {
@@ -194,14 +194,14 @@ fn percent(text: &str) -> String {
 const CALL: &[u8] = b"application/grpc";
 const TIMEOUT: &str = "grpc-timeout";
 const PREVIOUS_ATTEMPTS: &str = "grpc-previous-rpc-attempts";
-const CANCELLED: u16 = 1;
-const UNKNOWN: u16 = 2;
+pub(crate) const CANCELLED: u16 = 1;
+pub(crate) const UNKNOWN: u16 = 2;
 const DEADLINE_EXCEEDED: u16 = 4;
 const PERMISSION_DENIED: u16 = 7;
 const RESOURCE_EXHAUSTED: u16 = 8;
 const UNIMPLEMENTED: u16 = 12;
 const INTERNAL: u16 = 13;
-const UNAVAILABLE: u16 = 14;
+pub(crate) const UNAVAILABLE: u16 = 14;
 const DATA_LOSS: u16 = 15;
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use crate::worker::task_pool::{Hand, Job};
 impl Worker {
     /// Hands a stream to an idle task, or spawns a new one.
     pub(crate) fn hand_out(self: &Arc<Self>, job: Job) {
-        match self.hands.take() {
+        match self.task_pool.take() {
             Some(hand) => hand.order(|orders| orders.job = Some(job)),
             None => self.spawn(work(Arc::clone(self), job)),
         }
@@ -18,7 +18,7 @@ impl Worker {
 async fn work(proxy: Arc<Worker>, first: Job) {
     proxy.serve_stream(first).await;
     let hand = Arc::new(Hand::default());
-    while proxy.hands.put(&hand) {
+    while proxy.task_pool.put(&hand) {
         match hand.next().await {
             Some(job) => proxy.serve_stream(job).await,
             None => return,

@@ -22,13 +22,16 @@ use crate::http::headers;
 use crate::http::normalize::{Canonical, check_request_line};
 use crate::worker::Worker;
 
-impl Interim for Responder {
+/// Forwards interim responses over a link.
+struct LinkInterim<'a>(&'a Responder);
+
+impl Interim for LinkInterim<'_> {
     fn send(&self, status: StatusCode, mut fields: Fields) {
         // An older agent has already responded to `Expect` itself, and accepts only a few interim
         // responses.
-        if self.is_extended() {
+        if self.0.is_extended() {
             headers::from_app(&mut fields);
-            if let Err(error) = self.inform(&ResponseHead { status, fields }) {
+            if let Err(error) = self.0.inform(&ResponseHead { status, fields }) {
                 tracing::debug!(%error, "interim response was not forwarded");
             }
         }
@@ -52,7 +55,7 @@ impl Worker {
         let (body, switched) = if head.upgrade.is_empty() {
             (ProxyBody::requested(body, &head.fields), None)
         } else {
-            let read = Box::pin(timeout(self.limits.head, upgrade_body(&head, &mut body))).await;
+            let read = Box::pin(timeout(self.shared.limits.head, upgrade_body(&head, &mut body))).await;
             let Ok(Some(whole)) = read else {
                 let why =
                     "an upgrade has a body that is not allowed, or not of its declared length";
@@ -72,7 +75,7 @@ impl Worker {
                     service,
                     target: &target,
                     upgrade: &upgrade,
-                    interim: &responder,
+                    interim: &LinkInterim(&responder),
                     link: Some(&responder),
                 };
                 // Pin first, because `select!` would otherwise copy the future's whole state.

@@ -32,7 +32,7 @@ impl Worker {
     pub(crate) async fn found_outside(
         self: &Arc<Self>, snapshot: &ProxySnapshot, service: &ServiceName, outside: &Outside,
     ) -> Result<Arc<ServiceEndpoints>, Refusal> {
-        match self.names.known(service, &outside.hosts) {
+        match self.shared.resolver.known(service, &outside.hosts) {
             Known::Now(endpoints) => Ok(endpoints),
             Known::Lately(endpoints) => {
                 let (proxy, service, hosts) =
@@ -40,12 +40,12 @@ impl Worker {
                 let node = snapshot.host.node.clone();
                 self.spawn(async move {
                     // `look_up` logs its own errors.
-                    drop(proxy.names.look_up(&service, &hosts, &node).await);
+                    drop(proxy.shared.resolver.look_up(&service, &hosts, &node).await);
                 });
                 Ok(endpoints)
             }
             Known::Not => {
-                let found = self.names.look_up(service, &outside.hosts, &snapshot.host.node).await;
+                let found = self.shared.resolver.look_up(service, &outside.hosts, &snapshot.host.node).await;
                 found.map_err(|why| unreachable(service, &why))
             }
         }
@@ -57,7 +57,7 @@ impl Worker {
         mut request: Request<ProxyBody>,
     ) -> Result<Sent<Wire>, Refusal> {
         let (address, host) = self.address_outside(service, instance)?;
-        let clients = self.outsides.clients(service, outside, &self.runtime);
+        let clients = self.external_clients.clients(service, outside, &self.runtime);
         // The external host must not learn the caller's identity, and expects its own name as Host.
         request.fields.remove(CALLER);
         set_host(&mut request.fields, outside, &host);
@@ -96,7 +96,7 @@ impl Worker {
         &self, service: &ServiceName, instance: &str,
     ) -> Result<(SocketAddr, OutsideHost), Refusal> {
         // DNS may have changed since the address was chosen.
-        let found = self.names.address(service, instance);
+        let found = self.shared.resolver.address(service, instance);
         found.ok_or_else(|| Refusal::Connect(format!("{instance}, an address that {service} left")))
     }
 
@@ -110,7 +110,7 @@ impl Worker {
             match &outside.tls {
                 None => Ok(Wire::Plain(stream)),
                 Some(tls) => {
-                    self.authorities.shake(tls, host, protocol, stream).await.map(Wire::Tls)
+                    self.shared.external_roots.shake(tls, host, protocol, stream).await.map(Wire::Tls)
                 }
             }
         };

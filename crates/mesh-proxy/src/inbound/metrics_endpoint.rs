@@ -27,15 +27,15 @@ use crate::worker::Worker;
 
 /// Serves one connection until it closes, its peer is revoked, or either side's certificate
 /// expires.
-pub(super) async fn serve(
+pub(crate) async fn serve(
     proxy: Arc<Worker>, tls: TlsStream<ReadAhead<TcpStream>>, peer: Peer, registered: Registered,
 ) {
     registered.becomes(Check::Link(Arc::clone(&peer)));
     // Check after registering, so that any later revocation closes the connection.
-    if proxy.identities.trust().is_revoked(&peer.identity) {
+    if proxy.shared.identities.trust().is_revoked(&peer.identity) {
         return;
     }
-    let own_end = proxy.identities.node().current().not_after;
+    let own_end = proxy.shared.identities.node().current().not_after;
     let life = pool::remaining(own_end.min(peer.identity.not_after));
     let own = Own { proxy: &proxy, reads: reads_metrics(&proxy.load().host, peer.id()), peer };
     let leaving = native_client::Leaving::with(&proxy);
@@ -76,7 +76,7 @@ impl Service for Own<'_> {
         }
         let accept = request.fields.get(name::ACCEPT).unwrap_or_default();
         let accept = String::from_utf8_lossy(accept).into_owned();
-        let MakePage { make, turns } = self.proxy.page.clone();
+        let MakePage { make, turns } = self.proxy.shared.metrics_renderer.clone();
         // The permit moves to the blocking thread, which keeps running if the client disconnects.
         let turn = turns.acquire_owned().await;
         let making = move || {

@@ -10,7 +10,7 @@ use mesh_core::resource::EndpointState;
 use mesh_core::snapshot::{Health, HostedInstance, ProxySnapshot};
 use mesh_http::message::{Body, Request, Response, Target, name};
 use mesh_http::{
-    Interim, NoInterim, RecvBody, Reject, Service, Spoken, Transport, detect, http1, http2,
+    Interim, NoInterim, RecvBody, Reject, Service, Spoken, Transport, sniff, http1, http2,
 };
 use mesh_link::ReadAhead;
 use tokio::net::TcpStream;
@@ -43,13 +43,13 @@ pub(super) struct Leaving {
 impl Leaving {
     /// Creates signals that fire when the agent shuts down.
     pub(super) fn with(proxy: &Worker) -> Self {
-        Self { told: proxy.closing.child_token(), parting: proxy.parting.child_token() }
+        Self { told: proxy.shared.closing.child_token(), parting: proxy.shared.close_idle.child_token() }
     }
 
     /// Also fires the signals once `service` is drained on this host. Agents learn of a drain by
     /// other means. Never returns.
     async fn or_drained(&self, proxy: &Worker, service: &ServiceName) {
-        let mut changed = proxy.live.changed();
+        let mut changed = proxy.shared.config.changed();
         if is_drained(&proxy.load(), service) {
             // A client that connects despite the drain is served first.
             sleep(PARTING).await;
@@ -81,13 +81,13 @@ fn is_drained(snapshot: &ProxySnapshot, service: &ServiceName) -> bool {
 
 /// Serves one connection until it closes, its peer is revoked, or either side's certificate
 /// expires.
-pub(super) async fn serve(
+pub(crate) async fn serve(
     proxy: Arc<Worker>, tls: TlsStream<ReadAhead<TcpStream>>, peer: Peer, service: ServiceName,
     registered: Registered,
 ) {
     registered.becomes(Check::Link(Arc::clone(&peer)));
     // Check after registering, so that any later revocation closes the connection.
-    if proxy.identities.trust().is_revoked(&peer.identity) {
+    if proxy.shared.identities.trust().is_revoked(&peer.identity) {
         return;
     }
     let life = life(&proxy, &peer.identity, &service);
@@ -116,10 +116,10 @@ pub(super) async fn serve(
 pub(super) async fn converse<S: Service>(
     proxy: &Arc<Worker>, tls: TlsStream<ReadAhead<TcpStream>>, service: &S, leaving: &Leaving,
 ) -> Option<impl tcp::End + Transport + use<S>> {
-    let limits = &proxy.limits;
+    let limits = &proxy.shared.limits;
     let (tls, moved) = tcp::counted(tls);
     let conversing = async {
-        let config = http1::Config { rest: limits.rest, head: limits.head, places: &proxy.places };
+        let config = http1::Config { rest: limits.rest, head: limits.head, places: &proxy.future_cache };
         let sniffing = Box::pin(sniff(tls, &config, &leaving.parting));
         let (spoken, tls) = sniffing.await?;
         match spoken {
@@ -174,7 +174,7 @@ impl Service for Plain<'_> {
         &self, request: Request<RecvBody>, interim: &dyn Interim,
     ) -> Response<ProxyBody> {
         let is_grpc = grpc::asks(&request);
-        let is_shed = !self.proxy.gate.takes_calls();
+        let is_shed = !self.proxy.shared.overload.takes_calls();
         let request = if is_shed { Err(Refusal::Shed) } else { self.admitted(request, interim) };
         let answered = match request {
             Ok((request, canonical, upgrade)) => {
@@ -205,7 +205,7 @@ impl Service for Plain<'_> {
             }
             Err(refusal) => refusal.response_to(is_grpc),
         };
-        if is_shed || self.proxy.gate.closes() || self.leaving.told.is_cancelled() {
+        if is_shed || self.proxy.shared.overload.closes() || self.leaving.told.is_cancelled() {
             // Closing connections reduces load, and lets the client reconnect to whichever instance
             // is available then.
             response.fields.set(name::CONNECTION, b"close");
@@ -214,15 +214,15 @@ impl Service for Plain<'_> {
     }
 
     fn max_header_bytes(&self) -> usize {
-        self.proxy.live.read_options(|all| all.of(&self.service).max_header_bytes())
+        self.proxy.shared.config.read_options(|all| all.of(&self.service).max_header_bytes())
     }
 
     fn max_streams(&self) -> usize {
-        self.proxy.live.read_options(|all| all.of(&self.service).max_streams())
+        self.proxy.shared.config.read_options(|all| all.of(&self.service).max_streams())
     }
 
     fn preserves_header_case(&self) -> bool {
-        self.proxy.live.read_options(|all| all.of(&self.service).preserve_header_case)
+        self.proxy.shared.config.read_options(|all| all.of(&self.service).preserve_header_case)
     }
 
     fn refuse(&self, reject: &Reject) -> Response<ProxyBody> {
@@ -240,7 +240,7 @@ impl Service for Plain<'_> {
 impl Plain<'_> {
     /// Counts and logs a request that was rejected before authorization.
     fn refused(&self, refusal: &Refusal) {
-        self.proxy.observe(&Record {
+        self.proxy.recorder.observe(&Record {
             refusal: Some(refusal),
             ..Record::new(
                 Side::Inbound,

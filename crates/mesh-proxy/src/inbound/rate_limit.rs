@@ -72,7 +72,7 @@ struct Call<'a> {
 
 impl Call<'_> {
     fn count(&self, access: &ServiceAccess) -> Result<Option<Standing>, Refusal> {
-        let limiter = &self.proxy.limiter;
+        let limiter = &self.proxy.shared.limiter;
         let headers = self.asked.map(Asked::headers).unwrap_or_default();
         let http = self.asked.map(|asked| asked.request(&headers));
         let mut taken: Vec<(&CompiledLimit, Counts)> = Vec::with_capacity(access.limits.len());
@@ -97,13 +97,13 @@ impl Call<'_> {
         let headers = self.asked.map(Asked::headers).unwrap_or_default();
         let http = self.asked.map(|asked| asked.request(&headers));
         for limit in access.limits.iter().filter(|limit| counts(limit, http.as_ref())) {
-            self.proxy.limiter.give_back(limit, self.key(limit, http.as_ref()));
+            self.proxy.shared.limiter.give_back(limit, self.key(limit, http.as_ref()));
         }
     }
 
     fn over(&self, limit: &CompiledLimit, empty: Empty) -> Refusal {
         let (src, id) = (&self.peer.name, limit.id.to_string());
-        self.proxy.metrics.limited(src, limit.id.service.as_str(), &id);
+        self.proxy.recorder.metrics.limited(src, limit.id.service.as_str(), &id);
         let standing = Standing::new(limit, 0.0, empty.wait);
         let seconds = (empty.wait.ceil() as u64).max(1);
         Refusal::Over(Box::new(Over { limit: id, rate: limit.rate.to_string(), seconds, standing }))
@@ -115,7 +115,7 @@ impl Call<'_> {
             [] => 0,
             keys => {
                 let parts = keys.iter().map(|key| self.part(&limit.id.service, key, http));
-                self.proxy.limiter.key(parts.collect::<Vec<_>>())
+                self.proxy.shared.limiter.key(parts.collect::<Vec<_>>())
             }
         }
     }

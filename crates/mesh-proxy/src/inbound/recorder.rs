@@ -78,7 +78,7 @@ impl Traced {
         // The sampling rate for callers without an agent. Any snapshot will do, because it decides
         // nothing else.
         let share = || proxy.load().routes.get(service).and_then(|routes| routes.trace);
-        let span = proxy.tracer.begin(context, &proxy.ids, share);
+        let span = proxy.recorder.tracer.begin(context, &proxy.ids, share);
         if let Some(span) = span {
             context.within(span).put(fields);
         }
@@ -117,7 +117,7 @@ impl Told<'_> {
         let answer = outcome.as_ref().ok().and_then(Sent::answer);
         let received = answer.and_then(|a| a.body.length().or_else(|| declared_length(&a.fields)));
         let between = (peer.name.as_str(), service.as_str());
-        let ending = answer.and_then(|a| proxy.metrics.grpc().watch(Side::Inbound, between, a));
+        let ending = answer.and_then(|a| proxy.recorder.metrics.grpc().watch(Side::Inbound, between, a));
         let record = Record {
             request,
             upstream: outcome.is_ok().then_some(self.instance as &dyn Tell),
@@ -133,9 +133,9 @@ impl Told<'_> {
             ..Record::new(Side::Inbound, between, status.as_str())
         };
         let marks = if self.is_copy { Marks::COPY } else { Marks::default() };
-        let weight = proxy.observe_marked(&record, marks);
+        let weight = proxy.recorder.observe_marked(&record, marks);
         let Traced(context, span) = self.traced;
-        proxy.exemplify(&record, span.map_or(context, |span| context.within(span)));
+        proxy.recorder.exemplify(&record, span.map_or(context, |span| context.within(span)));
         (weight, ending.map(|ending| ending.telling(Held::new(&proxy.recorder, &record, marks))))
     }
 
@@ -147,7 +147,7 @@ impl Told<'_> {
         let Self { proxy, peer, service, asked, .. } = *self;
         let Traced(context, span) = self.traced;
         let is_told = peer.way == Way::Plain;
-        let is_slow = || proxy.is_slow((peer.name.as_str(), service.as_str()), (self.began, head));
+        let is_slow = || proxy.recorder.is_slow((peer.name.as_str(), service.as_str()), (self.began, head));
         if span.is_none() && !(is_told && is_slow()) {
             return None;
         }

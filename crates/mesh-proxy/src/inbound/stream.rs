@@ -94,7 +94,7 @@ impl Worker {
                 let reason = Some(&reason);
                 let answered = Answered { status: None, refusal: None, reason, is_outside };
                 let flow = Flow::inbound(peer, service.as_str(), None, &answered, snapshot);
-                let weight = self.known.flow(&flow, began.elapsed());
+                let weight = self.recorder.known.flow(&flow, began.elapsed());
                 let by = (reason.map(Reason::id).unwrap_or_default(), Some(weight));
                 let mut taken = self.taken((Raw::new(app), began), registered, (peer, service), by);
                 taken.passage = Some(flow.passage());
@@ -106,7 +106,7 @@ impl Worker {
                     Answered { status: None, refusal: refused, reason: None, is_outside: false };
                 let flow = || Flow::inbound(peer, service.as_str(), None, &answered, snapshot);
                 let flow = (!refusal.is_unseen()).then(flow);
-                self.observe(&Record {
+                self.recorder.observe(&Record {
                     refusal: Some(&refusal),
                     took: began.elapsed(),
                     flow,
@@ -124,7 +124,7 @@ impl Worker {
         (peer, service): (&Peer, &ServiceName), (rule, weight): (String, Option<Arc<Weight>>),
     ) -> Taken {
         let (peer, dst) = (Arc::clone(peer), service.clone());
-        let open = self.open(Side::Inbound, &peer.name, service.as_str());
+        let open = self.recorder.open(Side::Inbound, &peer.name, service.as_str());
         Taken { app, registered, began, rule, peer, dst, weight, passage: None, _open: open }
     }
 
@@ -177,11 +177,11 @@ impl Worker {
             if ended != tcp::Ended::Done {
                 taken.app.abort();
             }
-            self.observe(&Record {
+            self.recorder.observe(&Record {
                 rule: Some(&taken.rule),
                 passage: taken.passage,
                 took: taken.began.elapsed(),
-                bytes: Some(copied).into(),
+                bytes: crate::tcp::Copied::sizes(Some(copied)),
                 ..Record::new(Side::Inbound, (&taken.peer.name, taken.dst.as_str()), ended.as_str())
             });
             ended

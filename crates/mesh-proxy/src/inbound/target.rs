@@ -66,12 +66,12 @@ impl Worker {
         };
         match place(&self.load(), service, target) {
             Ok(Place::Here(instance)) => {
-                self.bound_apps.close(&key(instance.address));
+                self.shared.bound_apps.close(&key(instance.address));
                 self.h2_apps.close(&key(instance.address));
             }
             Ok(Place::Outside(_, instance)) => {
-                if let Some((address, _)) = self.names.address(service, instance) {
-                    self.outsides.close(service, &key(address));
+                if let Some((address, _)) = self.shared.resolver.address(service, instance) {
+                    self.external_clients.close(service, &key(address));
                 }
             }
             // The instance is gone or failing. Its idle connections time out.

@@ -67,7 +67,7 @@ where
     F: Future<Output = ()> + Send + 'static,
 {
     let Some(first) = workers.first() else { return Ok(()) };
-    let max = first.limits.connections_max;
+    let max = first.shared.limits.connections_max;
     let (places, said) = (Arc::new(Semaphore::new(max)), Arc::new(Mutex::new(None)));
     let open: Arc<[AtomicUsize]> = workers.iter().map(|_| AtomicUsize::new(0)).collect();
     // Duplicate all descriptors first, so that no loop is left running if a later one fails.
@@ -119,7 +119,7 @@ impl Accepting {
     {
         loop {
             let accepted = async {
-                self.workers[self.here].gate.opened().await;
+                self.workers[self.here].shared.overload.opened().await;
                 let place = self.place(listener).await;
                 (listener.accept().await, place)
             };

@@ -22,5 +22,5 @@ pub(crate) fn serve_http_listener(
         let registered = proxy.connections.register(Check::Opening);
         serve_by_host(proxy, stream, registered)
     };
-    accept::accept(workers, listener, Share::Near, &workers[0].closing, serve)
+    accept::accept(workers, listener, Share::Near, &workers[0].shared.closing, serve)
 }

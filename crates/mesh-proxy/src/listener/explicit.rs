@@ -48,7 +48,7 @@ pub(crate) async fn follow(
     workers: Arc<[Arc<Worker>]>, listeners: Listeners, states: watch::Sender<Vec<ListenerState>>,
 ) {
     let proxy = &workers[0];
-    let mut changed = proxy.live.changed();
+    let mut changed = proxy.shared.config.changed();
     let mut running: BTreeMap<SocketAddr, Running> = BTreeMap::new();
     loop {
         let failed = reconcile(&workers, &listeners, &mut running, &states);
@@ -62,7 +62,7 @@ pub(crate) async fn follow(
         tokio::select! {
             changed = changed.changed() => if changed.is_err() { return },
             () = retry => {}
-            () = proxy.closing.cancelled() => break,
+            () = proxy.shared.closing.cancelled() => break,
         }
     }
     for (_, listener) in running {
@@ -135,7 +135,7 @@ fn wanted(snapshot: &ProxySnapshot) -> BTreeMap<SocketAddr, Upstream> {
 fn start(
     workers: &[Arc<Worker>], socket: Listening<TcpListener>, upstream: Upstream,
 ) -> io::Result<Running> {
-    let stop = workers[0].closing.child_token();
+    let stop = workers[0].shared.closing.child_token();
     let shared = Arc::new(upstream.clone());
     let serve = move |proxy: Arc<Worker>, stream: TcpStream, _| {
         let registered = proxy.connections.register(Check::Opening);

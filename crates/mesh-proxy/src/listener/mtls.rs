@@ -62,7 +62,7 @@ pub(crate) fn serve(
         let registered = proxy.connections.register(Check::Opening);
         serve_connection(proxy, stream, from, Arc::clone(&door), registered)
     };
-    accept::accept(workers, listener, Share::Even, &workers[0].closing, serve)
+    accept::accept(workers, listener, Share::Even, &workers[0].shared.closing, serve)
 }
 
 async fn serve_connection(
@@ -120,7 +120,7 @@ async fn serve_link(
 ) {
     registered.becomes(Check::Link(Arc::clone(&peer)));
     // Check after registering, so that any later revocation closes the link.
-    if proxy.identities.trust().is_revoked(&peer.identity) {
+    if proxy.shared.identities.trust().is_revoked(&peer.identity) {
         return;
     }
     let life = life(&proxy, &peer.identity, &service);
@@ -128,7 +128,7 @@ async fn serve_link(
     let draining = server.clone();
     let streams = accept_streams(Arc::clone(&proxy), server, peer, service);
     proxy.spawn(streams);
-    let closing = proxy.closing.clone();
+    let closing = proxy.shared.closing.clone();
     let outlived = proxy.links.outlive(&draining, life);
     tokio::pin!(driver, outlived);
     let ended = tokio::select! {
@@ -151,7 +151,7 @@ async fn serve_link(
 
 async fn accept_streams(proxy: Arc<Worker>, server: LinkServer, peer: Peer, service: ServiceName) {
     while let Some(mut incoming) = server.accept().await {
-        if !proxy.gate.takes_calls() {
+        if !proxy.shared.overload.takes_calls() {
             // The caller may retry on another host.
             incoming.responder.reset(Refusal::Shed.link_code());
             continue;

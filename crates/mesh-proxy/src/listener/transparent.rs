@@ -125,7 +125,7 @@ impl Door {
                 true => 0..workers.len(),
                 false => number % workers.len()..number % workers.len() + 1,
             };
-            let stop = &workers[0].closing;
+            let stop = &workers[0].shared.closing;
             accept::accept_at(workers, at, listener, Share::Near, stop, serve)?;
         }
         Ok(self.listeners)
@@ -184,7 +184,7 @@ impl Hall {
             return Serving(Box::pin(std::future::ready(())));
         }
         // Identify the caller before reading or waiting for anything.
-        let caller = proxy.callers.identify_redirected_inline(&stream, dialled);
+        let caller = proxy.shared.callers.identify_redirected_inline(&stream, dialled);
         if matches!(caller, Caller::Other { uid } if uid == self.own) {
             return refuse(&proxy, &stream, Some(dialled), Stray::Own);
         }
@@ -220,10 +220,10 @@ fn dialled(stream: &TcpStream) -> Option<SocketAddr> {
 }
 
 fn refuse(proxy: &Worker, stream: &TcpStream, to: Option<SocketAddr>, why: Stray) -> Serving {
-    proxy.metrics.caller_refused(why.as_str());
+    proxy.recorder.metrics.caller_refused(why.as_str());
     let upstream = to.as_ref().map(|to| -> &dyn Tell { to });
-    proxy.access_log.see(&Ended {
-        node: proxy.access_log.node(),
+    proxy.recorder.access_log.see(&Ended {
+        node: proxy.recorder.access_log.node(),
         side: Side::Outbound.as_str(),
         src: "unknown",
         dst: OUTSIDE,
@@ -259,7 +259,7 @@ async fn pass(
     let began = Instant::now();
     let (code, bytes, refusal) = match connect(&caller, dialled).await {
         Ok(mut callee) => {
-            let _open = proxy.open(Side::Outbound, &src, OUTSIDE);
+            let _open = proxy.recorder.open(Side::Outbound, &src, OUTSIDE);
             let (copied, ended) =
                 tcp::copy(&mut caller, &mut callee, (PASSED_IDLE.into(), None), &registered.close)
                     .await;
@@ -274,11 +274,11 @@ async fn pass(
             ("refused", None, Some(Refusal::Connect(format!("{dialled}: {why}"))))
         }
     };
-    proxy.observe(&Record {
+    proxy.recorder.observe(&Record {
         upstream: Some(&dialled),
         refusal: refusal.as_ref(),
         took: began.elapsed(),
-        bytes: bytes.into(),
+        bytes: crate::tcp::Copied::sizes(bytes),
         ..Record::new(Side::Outbound, (&src, OUTSIDE), code)
     });
 }

@@ -83,7 +83,7 @@ pub(crate) async fn follow(
     states: watch::Sender<NameStates>,
 ) {
     let proxy = &workers[0];
-    let mut changed = proxy.live.changed();
+    let mut changed = proxy.shared.config.changed();
     let (running, taken) = (BTreeMap::new(), BTreeSet::new());
     let workers = Arc::clone(&workers);
     let mut listeners = Doors { workers, sockets, running, taken, redirected: false };
@@ -124,12 +124,12 @@ pub(crate) async fn follow(
             changed = changed.changed() => {
                 // Debounce, because in a large mesh something changes all the time.
                 let settled = tokio::time::sleep(NAMED_SETTLE);
-                changed.is_err() || proxy.closing.run_until_cancelled(settled).await.is_none()
+                changed.is_err() || proxy.shared.closing.run_until_cancelled(settled).await.is_none()
             }
             changed = named.services.changed() => changed.is_err(),
             // A failed bind may succeed now, and a reserved port may have become available.
             _ = again.tick(), if named.redirected.is_some() || !listeners.has_all(&wanted) => false,
-            () = proxy.closing.cancelled() => true,
+            () = proxy.shared.closing.cancelled() => true,
         };
         if is_gone {
             return;
@@ -360,7 +360,7 @@ fn start(
     workers: &[Arc<Worker>], place: SocketAddrV4, socket: Listening<TcpListener>,
     service: &ServiceName,
 ) -> io::Result<Running> {
-    let (stop, service) = (workers[0].closing.child_token(), service.clone());
+    let (stop, service) = (workers[0].shared.closing.child_token(), service.clone());
     let serve = move |proxy: Arc<Worker>, stream: TcpStream, _| {
         let registered = proxy.connections.register(Check::Opening);
         outbound::serve_named(proxy, stream, service.clone(), registered)

@@ -78,7 +78,7 @@ pub(super) async fn way(
     proxy: &Arc<Worker>, target: &ServiceName,
     (mut snapshot, mut routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>),
 ) -> Result<Way, Refusal> {
-    let draw = proxy.tally.draw(Draw::Split);
+    let draw = proxy.route_state.draw(Draw::Split);
     for _ in 0..FIRST_USES {
         let found = find(&routes, None);
         let (service, subset) = match found.backend(draw) {
@@ -112,7 +112,7 @@ pub(super) async fn connect(
     else {
         return Err(refusal);
     };
-    proxy.guards.metrics.fell_back(&way.service, refusal.code());
+    proxy.shared.resilience.metrics.fell_back(&way.service, refusal.code());
     let (snapshot, routes) = Box::pin(proxy.routes(other)).await?;
     let (service, connect) = (other.clone(), way.connect);
     let other = Way { snapshot, routes, route: None, service, subset: None, connect };
@@ -127,7 +127,7 @@ async fn enter(proxy: &Arc<Worker>, source: &Source, way: &Way) -> Result<Connec
     let Some(policy) = way.guarded().filter(|policy| policy.circuit.is_some()) else {
         return try_each(proxy, source, way).await;
     };
-    let guard = proxy.guards.of(&way.service);
+    let guard = proxy.shared.resilience.of(&way.service);
     let entered = Box::pin(guard.enter(policy, Protocol::Tcp, Instant::now() + way.connect)).await;
     let place = entered.map_err(|why| refused(why, &way.service))?;
     let mut connected = try_each(proxy, source, way).await;
@@ -176,13 +176,13 @@ async fn try_each(proxy: &Arc<Worker>, source: &Source, way: &Way) -> Result<Con
     let outlier = way.guarded().and_then(|policy| policy.outlier.as_deref());
     let tries = policy.map_or(TRIES, |policy| policy.attempts + 1);
     if let Some(policy) = policy {
-        proxy.guards.of(service).budget.earn(policy.budget_percent);
+        proxy.shared.resilience.of(service).budget.earn(policy.budget_percent);
     }
     let mut tried: Vec<&Endpoint> = Vec::new();
     let (mut last, mut unseen) = (None, None);
     for number in 0..tries {
         if let Some(outcome) = unseen {
-            let budget = &proxy.guards.of(service).budget;
+            let budget = &proxy.shared.resilience.of(service).budget;
             if policy.is_none() && number == 1 {
                 budget.earn(Retry::BUDGET_PERCENT);
             }
@@ -203,9 +203,9 @@ async fn try_each(proxy: &Arc<Worker>, source: &Source, way: &Way) -> Result<Con
         }
         let Some(endpoint) = endpoint else { break };
         if let Some(outcome) = unseen {
-            proxy.guards.metrics.retried(service, outcome);
+            proxy.shared.resilience.metrics.retried(service, outcome);
         }
-        let attempt = outlier.map(|policy| proxy.guards.of(service).begin(endpoint, *policy));
+        let attempt = outlier.map(|policy| proxy.shared.resilience.of(service).begin(endpoint, *policy));
         let flight = proxy.endpoints.begin(service, endpoint);
         let outcome = connect_to(proxy, source, way, endpoint, Instant::now() + *connect).await;
         let seen = outcome_of(outcome.as_ref().err().map(|(refusal, _)| refusal));
@@ -229,7 +229,7 @@ async fn try_each(proxy: &Arc<Worker>, source: &Source, way: &Way) -> Result<Con
                 if number > 0 {
                     marks.add(Marks::RETRIED);
                 }
-                if outlier.is_some() && proxy.guards.of(service).ejects() {
+                if outlier.is_some() && proxy.shared.resilience.of(service).ejects() {
                     marks.add(Marks::EJECTED);
                 }
                 let (place, instead) = (None, None);

@@ -213,7 +213,7 @@ pub(super) async fn serve(
     let (sent, fate) = (request.body.length(), request.body.fate());
     let is_grpc = grpc::asks(&request);
     let mut told = Told { proxy, source, targets, trail, sent, began, is_grpc, is_told: false };
-    let is_shed = !proxy.gate.takes_calls();
+    let is_shed = !proxy.shared.overload.takes_calls();
     let outcome = match source {
         Ok(_) if is_shed => Err(Refusal::Shed),
         Ok(source) => exchange(local, source, (request, interim), began, &mut told.trail).await,
@@ -236,7 +236,7 @@ pub(super) async fn serve(
         }
         response
     });
-    if is_unknown || ambiguous || is_shed || proxy.gate.closes() {
+    if is_unknown || ambiguous || is_shed || proxy.shared.overload.closes() {
         // Close the connection, for one of four reasons. The caller is identified once per
         // connection, so a new one may succeed. After an ambiguous request, nothing else on the
         // connection is unambiguous. Closing connections reduces load. During shutdown, the next
@@ -254,7 +254,7 @@ pub(super) fn refuse(
     proxy: &Arc<Worker>, source: &Result<Source, Refusal>, reject: &Reject,
 ) -> Response<ProxyBody> {
     let refusal = Refusal::Rejected(reject.clone());
-    proxy.observe(&Record {
+    proxy.recorder.observe(&Record {
         refusal: Some(&refusal),
         ..Record::new(Side::Outbound, (name_of(source), "unknown"), refusal.status().as_str())
     });
@@ -294,7 +294,7 @@ async fn exchange(
     headers::pass_expectation(fields, version, upgrade, interim);
     let bound = binding.mark(fields, &proxy.ids);
     if !upgrade.is_empty() {
-        proxy.live.read_options(|options| show_to_policy(fields, upgrade, options.of(&service)));
+        proxy.shared.config.read_options(|options| show_to_policy(fields, upgrade, options.of(&service)));
     }
     let is_grpc = grpc::is_call(fields);
     let known = proxy.routes(&service).await?;
@@ -306,11 +306,11 @@ async fn exchange(
     let mut body = ProxyBody::caller(body);
     if !plan.routes.routes.is_empty() || plan.session.is_some() {
         proxy
-            .live
+            .shared.config
             .read_options(|options| asked.prepare(source, &plan.routes, options, &mut body))?;
     }
     let head = &mut asked.head;
-    *span = proxy.tracer.begin(*trace, &proxy.ids, || plan.routes.trace);
+    *span = proxy.recorder.tracer.begin(*trace, &proxy.ids, || plan.routes.trace);
     match span {
         Some(span) => trace.within(*span).put(&mut head.fields),
         None if trace.is_new() => head.fields.set(headers::TRACE_ID, &trace.trace.digits()),
@@ -325,7 +325,7 @@ async fn exchange(
     *found = Some(plan.service.clone());
     if !head.upgrade.is_empty() {
         head.fields.remove(name::UPGRADE);
-        let idle = Lasting::of(plan.resilience(), proxy.limits.idle).idle;
+        let idle = Lasting::of(plan.resilience(), proxy.shared.limits.idle).idle;
         body = Box::pin(read_whole(body, idle)).await?;
     }
     *steer = plan.steer.take();
@@ -393,7 +393,7 @@ async fn send(
 
 /// Returns the service that `host` names, as `NAME` or `NAME.<zone>`.
 pub(super) fn by_host(proxy: &Worker, host: &str) -> Result<ServiceName, Refusal> {
-    let zone = &proxy.dns_zone;
+    let zone = &proxy.shared.dns_zone;
     let name = host.strip_suffix(zone).and_then(|rest| rest.strip_suffix('.')).unwrap_or(host);
     if let Some((known, _)) = proxy.load().routes.get_key_value(name) {
         return Ok(known.clone());
@@ -418,7 +418,7 @@ async fn route(
     let key =
         session.as_ref().and_then(|session| session.key).or(bound.map(|bound| bound.id as u64));
     // Derive a different number from the key than the load balancers do.
-    let draw = key.map_or_else(|| proxy.tally.draw(Draw::Split), |key| split_mix(!key));
+    let draw = key.map_or_else(|| proxy.route_state.draw(Draw::Split), |key| split_mix(!key));
     for _ in 0..FIRST_USES {
         let mut plan = plan(proxy, source, service, (snapshot, &routes), asked, draw)?;
         if plan.service == *service || plan.snapshot.endpoints.contains_key(&plan.service) {
@@ -446,7 +446,7 @@ fn plan(
             let trusts = |options: &Options| {
                 Inspector::new(None, Some(routes), options.of(service)).trusts_proxy(&source.id)
             };
-            proxy.live.read_options(trusts)
+            proxy.shared.config.read_options(trusts)
         }),
     };
     let request = asked.request(source, &headers);

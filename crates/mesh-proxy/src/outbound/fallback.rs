@@ -43,13 +43,13 @@ pub(super) async fn answer(
         // gRPC clients only understand gRPC responses, and other clients do not understand those.
         Fallback::Answer(answer) if is_grpc != answer.as_grpc().is_some() => None,
         Fallback::Answer(answer) => {
-            proxy.guards.metrics.fell_back(&plan.service, refusal.code());
+            proxy.shared.resilience.metrics.fell_back(&plan.service, refusal.code());
             Some(responded(answer))
         }
         // The fallback service would receive a truncated request.
         Fallback::Service(_) if !cargo.is_whole() => None,
         Fallback::Service(other) => {
-            proxy.guards.metrics.fell_back(&plan.service, refusal.code());
+            proxy.shared.resilience.metrics.fell_back(&plan.service, refusal.code());
             *found = Some(other.clone());
             let sent = async {
                 let known = proxy.routes(other).await?;

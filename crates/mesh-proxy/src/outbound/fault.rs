@@ -28,15 +28,15 @@ pub(super) async fn befall(
 ) -> Result<(Duration, Option<Bandwidth>), Refusal> {
     let mut befalls = |mark| {
         marks.add(mark);
-        proxy.metrics.steering().fault(&source.name, dst, mark);
+        proxy.recorder.metrics.steering().fault(&source.name, dst, mark);
     };
-    let draw = || proxy.tally.draw(Draw::Throttle);
+    let draw = || proxy.route_state.draw(Draw::Throttle);
     let held = fault.bandwidth.filter(|throttle| throttle.percent.takes(draw()));
     if held.is_some() {
         befalls(Marks::BANDWIDTH);
     }
-    let delay = fault.delay.filter(|delay| delay.percent.takes(proxy.tally.draw(Draw::Delay)));
-    let abort = fault.abort.filter(|abort| abort.percent.takes(proxy.tally.draw(Draw::Abort)));
+    let delay = fault.delay.filter(|delay| delay.percent.takes(proxy.route_state.draw(Draw::Delay)));
+    let abort = fault.abort.filter(|abort| abort.percent.takes(proxy.route_state.draw(Draw::Abort)));
     let mut left = timeout;
     if let Some(delay) = delay {
         befalls(Marks::DELAY);

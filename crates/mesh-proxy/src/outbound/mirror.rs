@@ -61,8 +61,8 @@ pub(super) fn copy(
     head: &RequestHead, body: ProxyBody,
 ) -> (ProxyBody, Option<UnderWay>) {
     let service = mirror.service.as_ref().unwrap_or(called);
-    let Some(place) = proxy.tally.place() else {
-        proxy.metrics.steering().mirror(&source.name, service.as_str(), "crowded");
+    let Some(place) = proxy.route_state.place() else {
+        proxy.recorder.metrics.steering().mirror(&source.name, service.as_str(), "crowded");
         return (body, None);
     };
     let mut head = head.clone();
@@ -107,7 +107,7 @@ impl Sending {
             },
         };
         let dst = self.plan.service.as_str();
-        self.proxy.metrics.steering().mirror(&self.source.name, dst, outcome);
+        self.proxy.recorder.metrics.steering().mirror(&self.source.name, dst, outcome);
     }
 
     /// Sends the request once to one endpoint, and reads the response to its end, because an

@@ -59,7 +59,7 @@ impl Told<'_> {
         let received =
             answer.and_then(|a| a.body.declared().or_else(|| declared_length(&a.fields)));
         let ending = answer.filter(|_| is_grpc).and_then(|answer| {
-            proxy.metrics.grpc().watch(Side::Outbound, (name_of(source), dst), answer)
+            proxy.recorder.metrics.grpc().watch(Side::Outbound, (name_of(source), dst), answer)
         });
         let now = Instant::now();
         let record = Record {
@@ -79,10 +79,10 @@ impl Told<'_> {
             is_held: ending.is_some(),
             ..Record::new(Side::Outbound, (name_of(source), dst), code.as_str())
         };
-        proxy.observe_marked(&record, trail.marks);
+        proxy.recorder.observe_marked(&record, trail.marks);
         let ending =
             ending.map(|ending| ending.telling(Held::new(&proxy.recorder, &record, trail.marks)));
-        proxy.exemplify(&record, trail.span.map_or(trail.trace, |span| trail.trace.within(span)));
+        proxy.recorder.exemplify(&record, trail.span.map_or(trail.trace, |span| trail.trace.within(span)));
         let times = (began, record.took);
         let followed = source
             .as_ref()

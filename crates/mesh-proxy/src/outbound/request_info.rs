@@ -65,7 +65,7 @@ impl Trail {
     ) -> Option<Box<Followed>> {
         let (answer, refusal) = (outcome.as_ref().ok(), outcome.as_ref().err());
         let dst = self.service.as_ref()?;
-        let is_slow = || proxy.is_slow((src, dst.as_str()), (began, head));
+        let is_slow = || proxy.recorder.is_slow((src, dst.as_str()), (began, head));
         if self.span.is_none() && !answer.is_some_and(is_long) && !is_slow() {
             return None;
         }

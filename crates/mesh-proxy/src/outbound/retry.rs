@@ -144,7 +144,7 @@ impl<'a> Call<'a> {
         let watches = plan.guarded().is_some_and(|service| {
             service.circuit.is_some() || service.outlier.is_some() || service.adaptive
         });
-        let guard = (guards || watches).then(|| proxy.guards.of(&plan.service));
+        let guard = (guards || watches).then(|| proxy.shared.resilience.of(&plan.service));
         let deadline = Instant::now() + plan.timeout;
         Self { proxy, source, plan, key, client, guard, deadline }
     }
@@ -202,7 +202,7 @@ impl<'a> Call<'a> {
 
     /// Returns the idle timeout and maximum duration that apply once the response has started.
     pub(super) fn lasting(&self) -> Lasting {
-        Lasting::of(self.plan.resilience(), self.proxy.limits.idle)
+        Lasting::of(self.plan.resilience(), self.proxy.shared.limits.idle)
     }
 
     /// Returns whether `outcome` is a timeout caused by the caller's own short deadline.
@@ -308,7 +308,7 @@ impl<'a> Call<'a> {
             let again =
                 |why| Some((why, self.again(why, number, (head, cargo), others, asked_pause)?));
             let Some((outcome, pause)) = outcome.and_then(again) else { break };
-            self.proxy.guards.metrics.retried(service, outcome);
+            self.proxy.shared.resilience.metrics.retried(service, outcome);
             tries.again(outcome);
             if !pause.is_zero() {
                 sleep(pause).await;
@@ -422,7 +422,7 @@ impl<'a> Call<'a> {
         let Some(policy) = policy else {
             // Without a policy, no endpoint is tried twice.
             self.proxy.pick(others.0, others.1)?;
-            let budget = &self.proxy.guards.of(&self.plan.service).budget;
+            let budget = &self.proxy.shared.resilience.of(&self.plan.service).budget;
             // Requests to a service without a resilience policy only earn budget when they need it.
             if number == 0 && self.guard.is_none() {
                 budget.earn(Retry::BUDGET_PERCENT);
@@ -484,7 +484,7 @@ impl<'a> Call<'a> {
                         && paid()
                     {
                         places.push(place);
-                        self.proxy.guards.metrics.hedged(&self.plan.service);
+                        self.proxy.shared.resilience.metrics.hedged(&self.plan.service);
                         tried.push(other);
                         let mut head = head.clone();
                         if grpc::is_call(&head.fields) {

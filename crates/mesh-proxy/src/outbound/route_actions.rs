@@ -110,7 +110,7 @@ impl Steer {
         }
         change(&mut asked.head.fields, &headers.request).map_err(|why| bad(&why))?;
         let mirror = mirror.as_ref().filter(|_| asked.head.upgrade.is_empty());
-        let draw = || proxy.tally.draw(Draw::Mirror);
+        let draw = || proxy.route_state.draw(Draw::Mirror);
         if let Some(mirror) = mirror.filter(|mirror| mirror.percent.takes(draw())) {
             marks.add(Marks::MIRRORED);
             let copied = mirror::copy(proxy, source, (called, plan), mirror, &asked.head, body);

@@ -19,7 +19,7 @@ use crate::connection::peer::{Peer, Verified, Way, short};
 use crate::error::Refusal;
 use crate::tcp;
 use crate::tcp::throttle::Slowed;
-use crate::tcp::tunnel::{Carried, Switched, Taken};
+pub(crate) use crate::tcp::tunnel::{Carried, Switched, Taken};
 use crate::tcp::{Copied, Ended, Lasting};
 use crate::telemetry::flags::Marks;
 use crate::telemetry::flow::Flow;
@@ -36,16 +36,16 @@ pub(super) async fn switched(
 ) {
     let began = Instant::now();
     let Switched { carried, service, lasting, bandwidth, place: _place } = *switched;
-    let _open = proxy.open(Side::Outbound, &src, service.as_str());
+    let _open = proxy.recorder.open(Side::Outbound, &src, service.as_str());
     let (ended, copied) = match bandwidth {
         None => carry(proxy, caller, carried, (lasting, close)).await,
         Some(rate) => {
             Box::pin(carry(proxy, Slowed::new(caller, rate), carried, (lasting, close))).await
         }
     };
-    proxy.observe(&Record {
+    proxy.recorder.observe(&Record {
         took: began.elapsed(),
-        bytes: copied.into(),
+        bytes: crate::tcp::Copied::sizes(copied),
         ..Record::new(Side::Outbound, (&src, service.as_str()), ended)
     });
 }
@@ -68,7 +68,7 @@ pub(super) async fn serve(
         };
         let way = connect::way(proxy, &service, (snapshot, routes)).await?;
         service = way.service.clone();
-        let lasting = Lasting::of(way.resilience(), proxy.limits.idle);
+        let lasting = Lasting::of(way.resilience(), proxy.shared.limits.idle);
         Ok((connect::connect(proxy, &source, &way).await?, bandwidth, lasting))
     };
     // Boxed, so that this state is freed once relaying starts.
@@ -79,7 +79,7 @@ pub(super) async fn serve(
             let _held = (connected.flight, connected.place);
             marks.add(connected.marks);
             service = instead.unwrap_or(service);
-            let _open = proxy.open(Side::Outbound, &src, service.as_str());
+            let _open = proxy.recorder.open(Side::Outbound, &src, service.as_str());
             tracing::debug!(dst = %service, endpoint, "connection carried");
             let (ended, copied) = match bandwidth {
                 None => carry(proxy, caller, carried, (lasting, close)).await,
@@ -99,11 +99,11 @@ pub(super) async fn serve(
     let record = Record {
         refusal: refusal.as_ref(),
         took: began.elapsed(),
-        bytes: copied.into(),
+        bytes: crate::tcp::Copied::sizes(copied),
         flow,
         ..Record::new(Side::Outbound, (&src, service.as_str()), ended)
     };
-    proxy.observe_marked(&record, marks);
+    proxy.recorder.observe_marked(&record, marks);
 }
 
 fn carry<T: Transport>(
@@ -138,7 +138,7 @@ impl Worker {
     pub(super) fn valid(&self, source: &Source) -> Result<(), Refusal> {
         self.held(source)?;
         let svid = source.svid.current();
-        let revoked = self.identities.trust().is_named(&svid.id, &svid.key_hash, &svid.serial);
+        let revoked = self.shared.identities.trust().is_named(&svid.id, &svid.key_hash, &svid.serial);
         if revoked || remaining(svid.not_after).is_zero() {
             return Err(Refusal::NoIdentity(source.name.to_string()));
         }
@@ -153,7 +153,7 @@ impl Worker {
     ) -> Result<Peer, Refusal> {
         self.held(source)?;
         let peer = self.shown(&source.svid)?;
-        match self.identities.service(service) {
+        match self.shared.identities.service(service) {
             Some(callee) => self.shown(&callee).map(|_| peer),
             None if snapshot.outside(service).is_some() => Ok(peer),
             None => Err(Refusal::NoIdentity(service.to_string())),
@@ -163,7 +163,7 @@ impl Worker {
     /// Checks that this host still holds the caller's identity, which was resolved when the
     /// connection opened.
     fn held(&self, source: &Source) -> Result<(), Refusal> {
-        if self.identities.holds(&source.id, &source.svid) {
+        if self.shared.identities.holds(&source.id, &source.svid) {
             return Ok(());
         }
         Err(Refusal::NoIdentity(source.name.to_string()))
@@ -180,7 +180,7 @@ impl Worker {
             expired,
             beside: Vec::new(),
         };
-        if expired || self.identities.trust().is_revoked(&peer) {
+        if expired || self.shared.identities.trust().is_revoked(&peer) {
             return Err(Refusal::NoIdentity(short(&peer.id)));
         }
         Ok(Verified::new(peer, Way::Host))

@@ -49,7 +49,7 @@ pub(super) async fn open(
     let connected = connect::connect(proxy, source, &way).await?;
     let Connected { carried, flight, place, instead, .. } = connected;
     marks.add(connected.marks);
-    let lasting = Lasting::of(way.resilience(), proxy.limits.idle);
+    let lasting = Lasting::of(way.resilience(), proxy.shared.limits.idle);
     let service = instead.unwrap_or(way.service);
     *found = Some(service.clone());
     let body = ProxyBody::switched(Switched { carried, service, lasting, bandwidth, place });

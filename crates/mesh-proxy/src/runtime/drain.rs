@@ -21,8 +21,8 @@ impl ProxyHandle {
     /// Waits for the shutdown token, then drains until all requests in flight have finished or the
     /// drain timeout expires, and closes whatever remains.
     pub async fn stopped(self) {
-        let drain = self.workers[0].limits.drain;
-        let parting = self.workers[0].parting.clone();
+        let drain = self.workers[0].shared.limits.drain;
+        let parting = self.workers[0].shared.close_idle.clone();
         let over = async move {
             let rest = PARTING.min(drain);
             sleep(rest).await;
@@ -35,7 +35,7 @@ impl ProxyHandle {
     /// Waits until no TCP stream or upgraded connection (such as a WebSocket) is open. There is no
     /// way to tell how long these will last. Cancel safe.
     pub async fn rests(&self) {
-        while self.workers[0].metrics.lasting() > 0 {
+        while self.workers[0].recorder.metrics.lasting() > 0 {
             sleep(ENDING_LOOK).await;
         }
     }
@@ -44,15 +44,15 @@ impl ProxyHandle {
     /// only those remain, they are closed after `CLOSING`, because new connections are waiting for
     /// the next process.
     pub async fn closed(self) {
-        let (workers, drain) = (self.workers.clone(), self.workers[0].limits.drain);
+        let (workers, drain) = (self.workers.clone(), self.workers[0].shared.limits.drain);
         let over = async move {
             let rest = PARTING.min(drain);
             sleep(rest).await;
-            workers[0].parting.cancel();
+            workers[0].shared.close_idle.cancel();
             let calls_end = async {
                 sleep(CLOSING - rest).await;
                 let passing = || workers.iter().map(|worker| worker.connections.passing()).sum();
-                while workers[0].metrics.lasting() < passing() {
+                while workers[0].recorder.metrics.lasting() < passing() {
                     sleep(ENDING_LOOK).await;
                 }
             };
@@ -67,14 +67,14 @@ impl ProxyHandle {
     pub async fn drained(self, over: impl Future<Output = ()>) {
         let Self { workers, threads, fixed, .. } = self;
         let first = &workers[0];
-        first.closing.cancelled().await;
-        first.gate.close();
-        first.accepting.close();
+        first.shared.closing.cancelled().await;
+        first.shared.overload.close();
+        first.shared.accepting.close();
         drop(fixed);
         let draining = async {
             // The order matters: accepted connections must be registered first, and local callers
             // still need the links.
-            first.accepting.wait().await;
+            first.shared.accepting.wait().await;
             join_all(workers.iter().map(|worker| worker.connections.callers_gone())).await;
             workers.iter().for_each(|worker| worker.links.close_gracefully());
             join_all(workers.iter().map(|worker| worker.connections.idle())).await;

@@ -21,7 +21,7 @@ const SHED_LOOK: Duration = Duration::from_millis(100);
 
 /// Monitors the process's resource usage until the worker stops.
 pub(crate) async fn watch(workers: Arc<[Arc<Worker>]>) {
-    let gate = &workers[0].gate;
+    let gate = &workers[0].shared.overload;
     let limits = memory_limits(Path::new(CGROUPS));
     let mut shed = Shed::default().step(uses(&limits), 0);
     // The steps since the last measurement, and the number of connections that were open then.

@@ -19,13 +19,13 @@ const GROUP_IDLE: Duration = Duration::from_secs(600);
 pub(crate) async fn recheck(workers: Arc<[Arc<Worker>]>, changed: watch::Receiver<u64>) {
     let prune = || {
         let snapshot = workers[0].load();
-        workers[0].names.reconcile(&snapshot);
-        workers[0].bound_apps.prune();
+        workers[0].shared.resolver.reconcile(&snapshot);
+        workers[0].shared.bound_apps.prune();
         for worker in &*workers {
             worker.apps.prune();
             worker.h2_apps.prune();
-            worker.outsides.prune(&snapshot);
-            worker.hands.prune();
+            worker.external_clients.prune(&snapshot);
+            worker.task_pool.prune();
             worker.endpoints.prune(GROUP_IDLE, &snapshot);
         }
     };
@@ -50,12 +50,12 @@ async fn follow(mut changed: watch::Receiver<u64>, check: impl Fn(), prune: impl
 
 /// Closes the connections that the active snapshot denies, on all workers.
 fn check(workers: &[Arc<Worker>]) {
-    let in_force = workers[0].live.in_force();
+    let in_force = workers[0].shared.config.in_force();
     let snapshot = &in_force.snapshot;
     let all = snapshot.endpoints.values().flat_map(|of| &of.endpoints);
     let addresses = all.map(|endpoint| endpoint.address).collect();
-    let trust = workers[0].identities.trust();
-    workers[0].limiter.reconcile(snapshot);
+    let trust = workers[0].shared.identities.trust();
+    workers[0].shared.limiter.reconcile(snapshot);
     let mut closed = 0;
     for worker in workers {
         worker.endpoints.reconcile(snapshot);
@@ -69,6 +69,8 @@ fn check(workers: &[Arc<Worker>]) {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]

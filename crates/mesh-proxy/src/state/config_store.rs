@@ -70,9 +70,9 @@ pub enum Refused {
 
 /// A snapshot and the options of its services, which are replaced atomically.
 #[derive(Debug)]
-pub(crate) struct InForce {
-    pub(crate) snapshot: Arc<ProxySnapshot>,
-    pub(crate) options: Arc<Options>,
+pub struct InForce {
+    pub snapshot: Arc<ProxySnapshot>,
+    pub options: Arc<Options>,
 }
 
 impl InForce {

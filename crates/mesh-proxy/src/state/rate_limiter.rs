@@ -66,7 +66,7 @@ enum Part {
 
 /// The result of counting an allowed request.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Counts {
+pub struct Counts {
     /// The bucket key, from `Limiter::key`.
     pub(crate) key: u64,
     /// The remaining burst capacity.

@@ -82,7 +82,7 @@ impl Exemplars {
     }
 
     /// Returns the OpenMetrics text `page` with the exemplars added.
-    pub(crate) fn add_to(&self, page: &str) -> String {
+    pub fn add_to(&self, page: &str) -> String {
         let lines = self.lines();
         let mut text = String::with_capacity(page.len() + 128 * lines.len());
         for line in page.lines() {
@@ -98,7 +98,7 @@ impl Exemplars {
 
     /// Returns the protobuf exposition `page` with the exemplars added. Bucket exemplars also serve
     /// the accompanying native histogram.
-    pub(crate) fn add_to_messages(&self, page: &[u8]) -> Vec<u8> {
+    pub fn add_to_messages(&self, page: &[u8]) -> Vec<u8> {
         let (lines, mut rest) = (self.lines(), page);
         let mut with = Vec::with_capacity(page.len() + 128 * lines.len());
         while !rest.is_empty() {

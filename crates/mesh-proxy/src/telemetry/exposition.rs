@@ -36,7 +36,7 @@ impl MakePage {
 }
 
 impl fmt::Debug for MakePage {
-    pub(crate) fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("MakePage")
     }
 }

@@ -1,7 +1,7 @@
 //! Metrics and access logging for each request and connection, on both sides. Label values only
 //! come from names that the mesh controls.
 
-mod cache;
+pub(crate) mod cache;
 mod series;
 
 use std::fmt;
@@ -158,7 +158,7 @@ impl ProxyMetrics {
     }
 
     /// Returns the trace exemplars of the request metrics.
-    pub(crate) fn exemplars(&self) -> Arc<Exemplars> {
+    pub fn exemplars(&self) -> Arc<Exemplars> {
         Arc::clone(&self.exemplars)
     }
 

@@ -14,7 +14,7 @@ use super::metrics::Side;
 
 /// All open taps on this host. The state is ephemeral and shared by all workers.
 #[derive(Debug, Default)]
-pub(crate) struct Taps {
+pub struct Taps {
     /// Whether any tap is open. While none is, this is all that a request checks.
     open: AtomicBool,
     all: RwLock<Vec<Arc<Tap>>>,
@@ -28,14 +28,14 @@ struct Tap {
 
 /// One open tap, which closes when dropped.
 #[derive(Debug)]
-pub(crate) struct Looking {
+pub struct Looking {
     taps: Arc<Taps>,
     tap: Arc<Tap>,
 }
 
 impl Taps {
     /// Starts capturing the requests that match `filter`.
-    pub(crate) fn open(self: &Arc<Self>, filter: TapFilter) -> Looking {
+    pub fn open(self: &Arc<Self>, filter: TapFilter) -> Looking {
         let tap = Arc::new(Tap { filter, caught: Mutex::default() });
         let mut all = self.all.write().unwrap_or_else(PoisonError::into_inner);
         all.push(Arc::clone(&tap));
@@ -79,7 +79,7 @@ impl Taps {
 impl Looking {
     /// Returns the requests captured since the last call, up to `TAPPED_CALLS_MAX`, and how many
     /// more were dropped.
-    pub(crate) fn take(&self) -> TappedCalls {
+    pub fn take(&self) -> TappedCalls {
         std::mem::take(&mut *self.tap.caught.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     fn record<'a>(dst: &'a str, path: &'a str) -> Ended<'a> {
-        Ended { dst, rule: Some(&"allow.orders/all"), ..crate::access_log::testing::seen(path) }
+        Ended { dst, rule: Some(&"allow.orders/all"), ..mesh_telemetry::access_log::testing::seen(path) }
     }
 
     #[test]

@@ -160,7 +160,7 @@ async fn native_client_gets_503_from_overloaded_agent() {
     loop {
         let tls = connect(&world, "web", "orders", &[]).await.unwrap();
         // This only lasts until the overload monitor's next check, hence the loop.
-        world.n2.handle.workers[0].gate.put(Takes::Nothing);
+        world.n2.handle.workers[0].shared.overload.put(Takes::Nothing);
         let (status, body) = ask(tls, "/", Version::HTTP_11).await;
         if status == StatusCode::SERVICE_UNAVAILABLE {
             assert!(body.contains("overloaded"), "{body}");

@@ -460,7 +460,7 @@ async fn overloaded_agent_sheds_and_recovers() {
         let mut client = Client::open(world.to_orders).await;
         assert!(client.get("/").await.unwrap().0.starts_with("HTTP/1.1 200"));
         // This only lasts until the overload monitor's next check, hence the loop.
-        world.n1.handle.workers[0].gate.put(Takes::Nothing);
+        world.n1.handle.workers[0].shared.overload.put(Takes::Nothing);
         let (head, _) = client.get("/").await.unwrap();
         if head.starts_with("HTTP/1.1 503") {
             assert!(head.contains("x-mesh-shed: 1") && head.contains("mesh-error: shed"), "{head}");
@@ -469,7 +469,7 @@ async fn overloaded_agent_sheds_and_recovers() {
         }
         assert!(tokio::time::Instant::now() < ends, "{head}");
     }
-    until("it has room", || world.n1.handle.workers[0].gate.takes_calls()).await;
+    until("it has room", || world.n1.handle.workers[0].shared.overload.takes_calls()).await;
     assert_eq!(status(&world, GET).await, 200);
     // Open links do not prevent recovery either.
     let workers = &world.n2.handle.workers;

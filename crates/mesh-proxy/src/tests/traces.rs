@@ -88,7 +88,7 @@ async fn sampled_trace_becomes_an_exemplar() {
         for agent in [&world.n1, &world.n2] {
             let mut page = String::new();
             prometheus_client::encoding::text::encode(&mut page, &agent.registry).unwrap();
-            let page = agent.handle.workers[0].metrics.exemplars().add_to(&page);
+            let page = agent.handle.workers[0].recorder.metrics.exemplars().add_to(&page);
             let lines = page.lines().filter(|line| line.contains(TRACE));
             let all: Vec<&str> = lines.collect();
             assert_eq!(all.len(), want, "{all:?}");

@@ -25,6 +25,12 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use mesh_net::listeners::Listeners;
+use mesh_telemetry::trace::Tracer;
+use crate::attest::Callers;
+use crate::state::config_store::Live;
+use crate::state::identities::Identities;
+use crate::state::rate_limiter::Limiter;
 use crate::*;
 
 /// Returns a port that was free a moment ago, on a loopback address that no other test uses.

@@ -49,7 +49,7 @@ pub(crate) struct Clients {
 }
 
 impl Outsides {
-    fn clients(&self, service: &ServiceName, outside: &Outside, runtime: &Handle) -> Arc<Clients> {
+    pub(crate) fn clients(&self, service: &ServiceName, outside: &Outside, runtime: &Handle) -> Arc<Clients> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let same = |known: &&Arc<Clients>| known.hosts == outside.hosts && known.tls == outside.tls;
         if let Some(known) = all.get(service).filter(same) {

@@ -128,7 +128,7 @@ impl Links {
     pub(crate) async fn outlive(&self, link: &LinkServer, left: Duration) {
         let now = mesh_net::clock::now();
         let end = now.plus(u64::try_from(left.as_millis()).unwrap_or(u64::MAX));
-        let life = Life::of(Role::Server, now, end, pool.limits.age, jitter());
+        let life = Life::of(Role::Server, now, end, self.limits.age, jitter());
         loop {
             let now = mesh_net::clock::now();
             match life.stage(now) {

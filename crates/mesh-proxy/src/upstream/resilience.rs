@@ -113,7 +113,7 @@ impl Guards {
 
     /// Returns whether `endpoint` of `service` is ejected, so that requests should go elsewhere if
     /// possible.
-    fn ejected(&self, service: &ServiceName, endpoint: &Endpoint) -> bool {
+    pub(crate) fn ejected(&self, service: &ServiceName, endpoint: &Endpoint) -> bool {
         let services = self.services.read().unwrap_or_else(PoisonError::into_inner);
         let guard = services.get(service);
         guard.and_then(|guard| guard.known(endpoint)).is_some_and(|watched| watched.is_out())
@@ -157,7 +157,7 @@ impl Guards {
     }
 
     /// Returns whether any endpoint of any service is ejected.
-    fn ejects(&self) -> bool {
+    pub(crate) fn ejects(&self) -> bool {
         self.out.load(Ordering::Relaxed) > 0
     }
 

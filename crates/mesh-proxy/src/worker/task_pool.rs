@@ -57,7 +57,7 @@ impl Hands {
         idle.least = idle.hands.len();
     }
 
-    fn take(&self) -> Option<Arc<Hand>> {
+    pub(crate) fn take(&self) -> Option<Arc<Hand>> {
         let mut idle = self.lock();
         let hand = idle.hands.pop();
         idle.least = idle.least.min(idle.hands.len());
@@ -65,7 +65,7 @@ impl Hands {
     }
 
     /// Adds an idle task. Returns `false` if the pool is full.
-    fn put(&self, hand: &Arc<Hand>) -> bool {
+    pub(crate) fn put(&self, hand: &Arc<Hand>) -> bool {
         let mut idle = self.lock();
         let room = idle.hands.len() < HANDS_MAX;
         if room {
@@ -80,7 +80,7 @@ impl Hands {
 }
 
 impl Hand {
-    fn order(&self, order: impl FnOnce(&mut Orders)) {
+    pub(crate) fn order(&self, order: impl FnOnce(&mut Orders)) {
         let mut orders = self.lock();
         order(&mut orders);
         if let Some(waker) = orders.waker.take() {
@@ -89,7 +89,7 @@ impl Hand {
     }
 
     /// Waits for the next stream. Returns `None` if the task should exit.
-    async fn next(&self) -> Option<Job> {
+    pub(crate) async fn next(&self) -> Option<Job> {
         poll_fn(|cx| {
             let mut orders = self.lock();
             if orders.job.is_some() || orders.leave {

@@ -172,7 +172,7 @@ impl Shared {
 
     /// Like `next_batch`, but does not wait. Returns an empty batch if nothing is queued.
     #[cfg(test)]
-    pub(super) fn next_batch_now(&self) -> Vec<Op> {
+    pub(super) fn take_now(&self) -> Vec<Op> {
         let mut state = self.state();
         state.writer = Writer::Works;
         if state.pending.is_empty() { Vec::new() } else { state.drain(self.options.batch_bytes) }
@@ -180,7 +180,7 @@ impl Shared {
 
     /// Marks the writer as idle after a batch from `next_batch_now`.
     #[cfg(test)]
-    pub(super) fn mark_idle(&self) {
+    pub(super) fn rest(&self) {
         self.state().writer = Writer::Sleeps;
     }
 

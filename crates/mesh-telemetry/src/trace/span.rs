@@ -31,7 +31,7 @@ pub struct Extent<'a> {
     /// The span's own id.
     pub id: SpanId,
     /// Whether this is the callee's side.
-    pub(crate) is_server: bool,
+    pub is_server: bool,
     /// The service that the span belongs to.
     pub service: &'a str,
     /// The start time, as Unix time in nanoseconds.

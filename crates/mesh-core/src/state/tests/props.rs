@@ -105,7 +105,7 @@ proptest! {
                     assert!(was <= is, "{key:?} fell from {was} to {is}");
                     assert!(old == new || was < is, "{key:?} changed and stays at {is}");
                     assert!(is <= after.revision);
-                    let is_named = match crate::compile::affected(before, after) {
+                    let is_named = match crate::compile::touched(before, after) {
                         Touched::All => true,
                         Touched::Services(all) => key != Key::Bundle && all.contains(service),
                     };

@@ -52,7 +52,7 @@ impl HelloReader {
                 // rustls has no alert for input that does not parse at all. Writing to a `Vec`
                 // cannot fail.
                 if alert.write_all(&mut bytes).is_err() || bytes.is_empty() {
-                    bytes = alert(DECODE_ERROR);
+                    bytes = self::alert(DECODE_ERROR);
                 }
                 Err(BadHello { why: Why::of(&error), error, alert: bytes })
             }

@@ -143,7 +143,7 @@ impl Door {
     pub(crate) async fn enter(
         &self, proxy: &Worker, mut stream: TcpStream, from: SocketAddr,
     ) -> Option<Entered> {
-        let deadline = Instant::now() + proxy.limits.handshake;
+        let deadline = Instant::now() + proxy.shared.limits.handshake;
         let (accepted, read) = match timeout_at(deadline, hello(&mut stream)).await {
             Ok(Ok(hello)) => hello,
             Ok(Err(NoHello::Gone(error))) => {
@@ -208,7 +208,7 @@ impl Door {
     pub(crate) fn refuse(
         &self, proxy: &Worker, from: SocketAddr, why: Why, error: &dyn fmt::Display,
     ) {
-        proxy.metrics.handshake_refused(why.as_str());
+        proxy.recorder.metrics.handshake_refused(why.as_str());
         tracing::debug!(%from, why = why.as_str(), %error, "handshake refused");
         let mut said = self.said.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(refused) = said.count(Instant::now()) {

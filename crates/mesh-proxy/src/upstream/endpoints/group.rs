@@ -309,7 +309,7 @@ impl Tables {
     }
 
     #[cfg(test)]
-    pub(super) fn live_count(&self) -> usize {
+    pub(super) fn held(&self) -> usize {
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         known.values().filter(|table| table.strong_count() > 0).count()
     }

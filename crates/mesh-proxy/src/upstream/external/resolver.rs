@@ -66,7 +66,7 @@ struct Found {
 
 /// The result of a cache lookup.
 #[derive(Debug)]
-pub(super) enum Known {
+pub(crate) enum Known {
     /// The cached addresses are fresh.
     Now(Arc<ServiceEndpoints>),
     /// The cached addresses have just expired. The caller may use them and must start a refresh.
@@ -77,7 +77,7 @@ pub(super) enum Known {
 
 impl Names {
     /// Returns the cached addresses of `service` for `hosts`.
-    pub(super) fn known(&self, service: &ServiceName, hosts: &[OutsideHost]) -> Known {
+    pub(crate) fn known(&self, service: &ServiceName, hosts: &[OutsideHost]) -> Known {
         let now = Instant::now();
         let mut all = self.lock();
         match all.get_mut(service).filter(|found| found.hosts == hosts) {
@@ -95,7 +95,7 @@ impl Names {
     ///
     /// # Errors
     /// Fails if no host resolves and there is no earlier result.
-    pub(super) async fn look_up(
+    pub(crate) async fn look_up(
         &self, service: &ServiceName, hosts: &[OutsideHost], node: &NodeName,
     ) -> io::Result<Arc<ServiceEndpoints>> {
         let gate = Arc::clone(&lock(&self.looking).entry(service.clone()).or_default().gate);

@@ -43,7 +43,7 @@ impl Authorities {
     /// # Errors
     /// Fails if the certificate is not trusted or does not match the name, or if the host does not
     /// support the protocol.
-    pub(super) async fn shake(
+    pub(crate) async fn shake(
         &self, tls: &OutsideTls, host: &OutsideHost, protocol: Protocol, stream: TcpStream,
     ) -> io::Result<Box<TlsStream<TcpStream>>> {
         let ca = tls.ca.as_deref().map_or(self.bundle.as_path(), Path::new);
