@@ -10,10 +10,6 @@ mod renew;
 mod revalidate;
 mod store;
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
-
-use arc_swap::ArcSwap;
 pub use enrol::{EnrolError, Join, credential, load_or_enrol};
 pub(crate) use manager::{Keeper, restore, run};
 use mesh_core::identity::SpiffeId;
@@ -21,7 +17,7 @@ use mesh_core::name::ServiceName;
 use mesh_core::time::UnixMillis;
 use mesh_net::pem;
 use mesh_net::telemetry::Chain;
-use mesh_net::tls::{Svid, SvidSource, TlsError, TrustStore};
+use mesh_net::tls::{Svid, TlsError};
 pub use mesh_proxy::state::identities::Identities;
 pub use renew::{Inverted, renew_at};
 use serde::Serialize;

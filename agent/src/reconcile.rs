@@ -228,9 +228,7 @@ fn settled(found: Result<u32, UserError>, before: &User, now: Instant) -> User {
             (before.uid.filter(is_kept), Some(since))
         }
         // The lookup itself failed.
-        _ => {
-            (Some(before.uid.unwrap_or(Uid::Unknown)), Some(since))
-        }
+        _ => (Some(before.uid.unwrap_or(Uid::Unknown)), Some(since)),
     };
     let meanwhile = match uid {
         Some(Uid::Known(uid)) => format!("; it stays {uid}, as before"),

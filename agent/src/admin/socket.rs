@@ -4,7 +4,6 @@ mod instance_ops;
 pub(crate) mod peer;
 
 use std::io;
-use std::net::IpAddr;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::os::unix::net::UnixListener as StdListener;
 use std::path::{Path, PathBuf};
@@ -28,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use crate::accounts;
 use crate::control::Drains;
 use crate::flows::PlainCalls;
-use crate::flows::plaintext::{PlainCall, PlainReport};
+use crate::flows::plaintext::PlainReport;
 use crate::health::Word;
 use crate::hot_restart::{Carried, Handover, HandoverError};
 use crate::identity::Shown;

@@ -2,8 +2,8 @@
 //! sees them, and the agent may not query it, so `mesh net count` does and reports the result to
 //! the agent.
 
-use std::net::IpAddr;
 use std::cmp::Reverse;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use mesh_core::flow::{Class, FlowKey, Flows, OTHER, Sums, Verdict, Wire, fold};

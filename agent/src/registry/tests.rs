@@ -1,5 +1,4 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
-use crate::admin::socket::{Service, bind, serve};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -14,6 +13,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
 
 use super::*;
+use crate::admin::socket::{Service, bind, serve};
 use crate::hot_restart::Handover;
 use crate::status::Board;
 

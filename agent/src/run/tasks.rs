@@ -89,8 +89,11 @@ pub(super) struct Doors {
 
 impl Doors {
     pub(super) fn open(config: &Config, listeners: &Listeners) -> Result<Self, RunError> {
-        let socket =
-            config.socket.as_deref().map(|path| crate::admin::socket::bind(path, listeners)).transpose()?;
+        let socket = config
+            .socket
+            .as_deref()
+            .map(|path| admin::socket::bind(path, listeners))
+            .transpose()?;
         let admin =
             |address| listeners.tcp(address).map_err(|source| RunError::Admin { address, source });
         Ok(Self { socket, admin: config.admin.map(admin).transpose()? })
@@ -288,7 +291,7 @@ impl Parts {
             let listener = held.try_clone().and_then(UnixListener::from_std);
             let listener = listener.map_err(RunError::Accept)?;
             let (store, identities) = (self.store.clone(), self.identities.clone());
-            let service = crate::admin::socket::Service {
+            let service = admin::socket::Service {
                 commands: files.commands.clone(),
                 host: cells.host.subscribe(),
                 board: self.board.clone(),
@@ -301,7 +304,7 @@ impl Parts {
                 identity: Box::new(move |service| identity::show(&store, &identities, service)),
             };
             group.spawn("socket", |stop| async move {
-                crate::admin::socket::serve(listener, service, stop).await;
+                admin::socket::serve(listener, service, stop).await;
                 drop(held);
             });
         }

@@ -172,7 +172,7 @@ pub async fn collect<B: Body>(mut body: B) -> Result<Whole, B::Error> {
 /// The allocation budget for connections in tests.
 pub static PLACES: crate::http1::Places = crate::http1::Places::new();
 
-impl<'a> FromIterator<(&'a str, &'a str)> for crate::message::Fields {
+impl<'a> FromIterator<(&'a str, &'a str)> for Fields {
     fn from_iter<I: IntoIterator<Item = (&'a str, &'a str)>>(fields: I) -> Self {
         let mut all = Self::new();
         for (name, value) in fields {

@@ -23,7 +23,6 @@ pub(crate) use replay::Replay;
 use tee::Copying;
 
 use crate::connection::tracker::Registered;
-use crate::error::log_rejected_response;
 use crate::http::headers;
 use crate::tcp::throttle::Gate;
 use crate::tcp::tunnel::Switched;
@@ -120,14 +119,14 @@ impl ProxyBody {
 
     /// Wraps a body that arrives over a link, with the headers `fields`.
     pub(crate) fn link(body: LinkBody, fields: &Fields) -> Self {
-        let left = mesh_http::declared_length(fields);
+        let left = declared_length(fields);
         Self::new(Origin::Link(Declared { body, left }))
     }
 
     /// Like `from_link`, for a request. Avoids the allocation when there is no body, which is the
     /// common case.
     pub(crate) fn requested(body: LinkBody, fields: &Fields) -> Self {
-        let bytes = Origin::Link(Declared { body, left: mesh_http::declared_length(fields) });
+        let bytes = Origin::Link(Declared { body, left: declared_length(fields) });
         if bytes.is_end() { Self::empty() } else { Self::new(bytes) }
     }
 

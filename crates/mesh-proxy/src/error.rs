@@ -6,7 +6,7 @@ use http::StatusCode;
 use mesh_core::flow::CALLER_GONE;
 use mesh_http::Reject;
 use mesh_http::http1::SendError;
-use mesh_http::message::{Fields, Response, is_value, name};
+use mesh_http::message::Fields;
 use mesh_link::{Code, LinkError};
 
 use crate::log_throttle::Throttle;

@@ -60,7 +60,7 @@ use crate::telemetry::flow::Weighed;
 use crate::upstream::binding::authenticates_connection;
 use crate::upstream::external::Wire;
 use crate::worker::Worker;
-use crate::worker::task_pool::{Hand, Job};
+use crate::worker::task_pool::Job;
 
 /// How error messages refer to the local application.
 const APPLICATION: &str = "the application";
@@ -133,10 +133,16 @@ impl Worker {
     ) -> Result<Answer, Refusal> {
         let began = Instant::now();
         let Arrival { peer, service, target, .. } = *arrival;
-        let trusts_proxy = || self.shared.config.in_force().inspector(service).trusts_proxy(peer.id());
+        let trusts_proxy =
+            || self.shared.config.in_force().inspector(service).trusts_proxy(peer.id());
         let said = headers::to_app(&mut request.fields, &peer.uri, trusts_proxy);
         if !arrival.upgrade.is_empty() {
-            upgrade::offer(&mut request.fields, arrival.upgrade, service, &self.shared.config.in_force());
+            upgrade::offer(
+                &mut request.fields,
+                arrival.upgrade,
+                service,
+                &self.shared.config.in_force(),
+            );
         }
         let traced = Traced::enter(self, service, &mut request.fields, said.trace);
         let asked = Arc::new(self.as_policy_sees(arrival, &request, canonical));
@@ -236,7 +242,8 @@ impl Worker {
         if let Some(offered) =
             request.fields.get(name::UPGRADE).and_then(|all| str::from_utf8(all).ok())
         {
-            self.shared.config
+            self.shared
+                .config
                 .read_options(|all| show_to_policy(&mut fields, offered, all.of(arrival.service)));
         }
         Asked {
@@ -291,7 +298,8 @@ impl Worker {
                     .await
                     .map(Sent::Answered)
             } else {
-                let apps = if sending.owner.is_some() { &self.shared.bound_apps } else { &self.apps };
+                let apps =
+                    if sending.owner.is_some() { &self.shared.bound_apps } else { &self.apps };
                 apps.send_to(sending.to(address), request, async move || {
                     http1::connect(address).await
                 })

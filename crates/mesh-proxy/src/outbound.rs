@@ -21,8 +21,6 @@ mod stream;
 mod tunnel;
 mod upload_timeout;
 
-use std::io;
-use std::net::TcpListener;
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -31,9 +29,8 @@ use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::resource::{ProxyOptions, Resilience, ServiceRoutes};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::message::{Request, Response};
-use mesh_http::{Interim, NoInterim, RecvBody, Reject, Service, Spoken, sniff, http1, http2};
+use mesh_http::{Interim, NoInterim, RecvBody, Reject, Service, Spoken, http1, http2, sniff};
 use mesh_net::tls::SvidSource;
-pub(crate) use stream::{Carried, Switched};
 use tokio::net::TcpStream;
 
 use crate::attest::Caller;
@@ -152,7 +149,7 @@ pub(crate) fn serve_http(
     async move {
         let serving = async {
             let Worker { shared, future_cache: places, .. } = &*service.proxy;
-let (parting, limits) = (&shared.close_idle, &shared.limits);
+            let (parting, limits) = (&shared.close_idle, &shared.limits);
             let config = http1::Config { rest: limits.rest, head: limits.head, places };
             // Boxed, so that an idle connection does not keep this state.
             let (spoken, stream) = Box::pin(sniff(stream, &config, parting)).await?;
@@ -163,8 +160,12 @@ let (parting, limits) = (&shared.close_idle, &shared.limits);
                 Spoken::Http1 => http1::serve(stream, &service, &config, parting).await,
                 // Boxed, so that HTTP/1.1 connections do not carry this future's state.
                 Spoken::Http2 => {
-                    let served =
-                        Box::pin(http2::serve(stream, &service, &config, &service.proxy.shared.closing));
+                    let served = Box::pin(http2::serve(
+                        stream,
+                        &service,
+                        &config,
+                        &service.proxy.shared.closing,
+                    ));
                     http1::Outcome::Ended(served.await)
                 }
             })
@@ -263,7 +264,10 @@ impl Service for Local {
 
     fn preserves_header_case(&self) -> bool {
         // A route may lead to any service. The agent of one that does not preserve case ignores it.
-        self.proxy.shared.config.read_options(|options| options.all().any(|one| one.preserve_header_case))
+        self.proxy
+            .shared
+            .config
+            .read_options(|options| options.all().any(|one| one.preserve_header_case))
     }
 
     fn refuse(&self, reject: &Reject) -> Response<ProxyBody> {
@@ -302,7 +306,9 @@ impl Worker {
 
     /// Returns the identity that `caller` acts as. `owner` is the service that owns the port, if
     /// any.
-    pub(crate) fn source_of(&self, caller: Caller, owner: Option<&ServiceName>) -> Result<Source, Refusal> {
+    pub(crate) fn source_of(
+        &self, caller: Caller, owner: Option<&ServiceName>,
+    ) -> Result<Source, Refusal> {
         let service = match caller {
             Caller::Service(service) => Some(service),
             Caller::Other { uid } => match (owner, self.shared.local_callers) {

@@ -107,8 +107,9 @@ impl Worker {
     pub(crate) fn pick<'a>(
         &self, choice: &Choice<'a>, tried: &[&Endpoint],
     ) -> Option<&'a Endpoint> {
-        let ejected =
-            |endpoint: &Endpoint| self.shared.resilience.ejected(&choice.endpoints.service, endpoint);
+        let ejected = |endpoint: &Endpoint| {
+            self.shared.resilience.ejected(&choice.endpoints.service, endpoint)
+        };
         let ejected: Ejected<'_> = &ejected;
         // Skip the ejection lookups while no endpoint is ejected.
         self.endpoints.pick(choice, tried, self.shared.resilience.ejects().then_some(ejected))
@@ -117,6 +118,7 @@ impl Worker {
     /// Returns whether no endpoint in `choice` can be expected to accept a request.
     pub(crate) fn all_refuse(&self, choice: &Choice<'_>) -> bool {
         let service = &choice.endpoints.service;
-        self.endpoints.all_refuse(choice, &|endpoint| self.shared.resilience.ejected(service, endpoint))
+        self.endpoints
+            .all_refuse(choice, &|endpoint| self.shared.resilience.ejected(service, endpoint))
     }
 }

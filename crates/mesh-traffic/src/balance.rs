@@ -30,5 +30,4 @@ pub fn hash<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> u64 {
 
 #[cfg(test)]
 mod simulation;
-use mesh_core::hash::GOLDEN;
 pub use mesh_core::hash::split_mix;

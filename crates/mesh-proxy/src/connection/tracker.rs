@@ -5,7 +5,6 @@
 use std::ptr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
 use hashbrown::HashMap;
 use http::Method;
@@ -18,8 +17,7 @@ use mesh_core::trust::Bundle;
 use mesh_http::http1::protocols;
 use mesh_http::message::{Fields, Target};
 use mesh_net::tls::{PeerIdentity, TrustStore};
-use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval_at};
+use tokio::sync::Notify;
 
 use super::close_signal::Close;
 use super::peer::Peer;
@@ -362,8 +360,6 @@ impl Drop for Registered {
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
-    use std::time::Duration;
 
     use mesh_core::catalog::KeyHash;
     use mesh_core::identity::SpiffeId;

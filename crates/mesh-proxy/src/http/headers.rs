@@ -7,10 +7,9 @@
 use std::time::Duration;
 
 use http::{StatusCode, Version};
-use mesh_core::inspect::Inspector;
 use mesh_core::resource::is_forwarding_header;
 use mesh_http::Interim;
-use mesh_http::message::{Body, Fields, Response, alias_of, is_hop_by_hop, name};
+use mesh_http::message::{Fields, Response, alias_of, is_hop_by_hop, name};
 use mesh_telemetry::trace::TraceId;
 
 use crate::error::{ERROR_HEADER, RULE_HEADER};

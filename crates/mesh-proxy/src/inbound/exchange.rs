@@ -55,7 +55,8 @@ impl Worker {
         let (body, switched) = if head.upgrade.is_empty() {
             (ProxyBody::requested(body, &head.fields), None)
         } else {
-            let read = Box::pin(timeout(self.shared.limits.head, upgrade_body(&head, &mut body))).await;
+            let read =
+                Box::pin(timeout(self.shared.limits.head, upgrade_body(&head, &mut body))).await;
             let Ok(Some(whole)) = read else {
                 let why =
                     "an upgrade has a body that is not allowed, or not of its declared length";

@@ -2,23 +2,18 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Context, Poll};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::name::ServiceName;
 use mesh_core::path;
-use mesh_core::resource::{Outside, OutsideHost, OutsideTls, Protocol, ServiceEndpoints};
+use mesh_core::resource::{Outside, OutsideHost, Protocol, ServiceEndpoints};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::http1::{SendError, Sent};
+use mesh_http::http2;
 use mesh_http::message::{Fields, Request, name};
-use mesh_http::{PoolKey, Transport, http1, http2};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::runtime::Handle;
 use tokio::time::timeout;
-use tokio_rustls::client::TlsStream;
 
 use super::Sending;
 use crate::body::ProxyBody;
@@ -45,7 +40,11 @@ impl Worker {
                 Ok(endpoints)
             }
             Known::Not => {
-                let found = self.shared.resolver.look_up(service, &outside.hosts, &snapshot.host.node).await;
+                let found = self
+                    .shared
+                    .resolver
+                    .look_up(service, &outside.hosts, &snapshot.host.node)
+                    .await;
                 found.map_err(|why| unreachable(service, &why))
             }
         }
@@ -109,9 +108,12 @@ impl Worker {
             stream.set_nodelay(true)?;
             match &outside.tls {
                 None => Ok(Wire::Plain(stream)),
-                Some(tls) => {
-                    self.shared.external_roots.shake(tls, host, protocol, stream).await.map(Wire::Tls)
-                }
+                Some(tls) => self
+                    .shared
+                    .external_roots
+                    .shake(tls, host, protocol, stream)
+                    .await
+                    .map(Wire::Tls),
             }
         };
         let connected = timeout(Duration::from_millis(outside.connect_timeout_ms), connecting);

@@ -1,7 +1,6 @@
 //! Serves the agent's metrics to Prometheus over mTLS. Prometheus verifies the node's certificate
 //! by name and presents a certificate of its own.
 
-use std::fmt;
 use std::sync::Arc;
 
 use http::{Method, StatusCode};
@@ -11,9 +10,8 @@ use mesh_core::trust::{Permission, Principal, permits};
 use mesh_http::message::{Request, Response, name};
 use mesh_http::{RecvBody, Reject, Service};
 use mesh_link::ReadAhead;
-use mesh_net::metrics::{Page, PageError};
+use mesh_net::metrics::Page;
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
 use tokio_rustls::server::TlsStream;
 
 use super::native_client;

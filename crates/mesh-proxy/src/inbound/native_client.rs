@@ -10,7 +10,7 @@ use mesh_core::resource::EndpointState;
 use mesh_core::snapshot::{Health, HostedInstance, ProxySnapshot};
 use mesh_http::message::{Body, Request, Response, Target, name};
 use mesh_http::{
-    Interim, NoInterim, RecvBody, Reject, Service, Spoken, Transport, sniff, http1, http2,
+    Interim, NoInterim, RecvBody, Reject, Service, Spoken, Transport, http1, http2, sniff,
 };
 use mesh_link::ReadAhead;
 use tokio::net::TcpStream;
@@ -43,7 +43,10 @@ pub(super) struct Leaving {
 impl Leaving {
     /// Creates signals that fire when the agent shuts down.
     pub(super) fn with(proxy: &Worker) -> Self {
-        Self { told: proxy.shared.closing.child_token(), parting: proxy.shared.close_idle.child_token() }
+        Self {
+            told: proxy.shared.closing.child_token(),
+            parting: proxy.shared.close_idle.child_token(),
+        }
     }
 
     /// Also fires the signals once `service` is drained on this host. Agents learn of a drain by
@@ -119,7 +122,8 @@ pub(super) async fn converse<S: Service>(
     let limits = &proxy.shared.limits;
     let (tls, moved) = tcp::counted(tls);
     let conversing = async {
-        let config = http1::Config { rest: limits.rest, head: limits.head, places: &proxy.future_cache };
+        let config =
+            http1::Config { rest: limits.rest, head: limits.head, places: &proxy.future_cache };
         let sniffing = Box::pin(sniff(tls, &config, &leaving.parting));
         let (spoken, tls) = sniffing.await?;
         match spoken {

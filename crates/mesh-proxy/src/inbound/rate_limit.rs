@@ -9,7 +9,6 @@ use mesh_core::name::ServiceName;
 use mesh_core::resource::{CompiledLimit, LimitKey, ServiceAccess, ServiceRoutes};
 use mesh_core::route::{Found, RouteRequest, find};
 use mesh_core::snapshot::ProxySnapshot;
-use mesh_http::message::Fields;
 use mesh_traffic::token_bucket::{Empty, WAIT_MAX_S};
 
 use crate::connection::peer::Peer;

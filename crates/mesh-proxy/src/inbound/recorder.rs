@@ -117,7 +117,8 @@ impl Told<'_> {
         let answer = outcome.as_ref().ok().and_then(Sent::answer);
         let received = answer.and_then(|a| a.body.length().or_else(|| declared_length(&a.fields)));
         let between = (peer.name.as_str(), service.as_str());
-        let ending = answer.and_then(|a| proxy.recorder.metrics.grpc().watch(Side::Inbound, between, a));
+        let ending =
+            answer.and_then(|a| proxy.recorder.metrics.grpc().watch(Side::Inbound, between, a));
         let record = Record {
             request,
             upstream: outcome.is_ok().then_some(self.instance as &dyn Tell),
@@ -147,7 +148,8 @@ impl Told<'_> {
         let Self { proxy, peer, service, asked, .. } = *self;
         let Traced(context, span) = self.traced;
         let is_told = peer.way == Way::Plain;
-        let is_slow = || proxy.recorder.is_slow((peer.name.as_str(), service.as_str()), (self.began, head));
+        let is_slow =
+            || proxy.recorder.is_slow((peer.name.as_str(), service.as_str()), (self.began, head));
         if span.is_none() && !(is_told && is_slow()) {
             return None;
         }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::access::Reason;
-use mesh_core::flow::{self, Verdict};
 use mesh_core::name::ServiceName;
 use mesh_http::http1::{Raw, SendError};
 use mesh_http::message::Response;
@@ -24,7 +23,7 @@ use crate::error::Refusal;
 use crate::tcp;
 use crate::tcp::tunnel::Taken;
 use crate::telemetry::flow::{Answered, Flow};
-use crate::telemetry::metrics::{OpenGuard, Record, Side};
+use crate::telemetry::metrics::{Record, Side};
 use crate::upstream::external::Wire;
 use crate::worker::Worker;
 
@@ -181,7 +180,7 @@ impl Worker {
                 rule: Some(&taken.rule),
                 passage: taken.passage,
                 took: taken.began.elapsed(),
-                bytes: crate::tcp::Copied::sizes(Some(copied)),
+                bytes: tcp::Copied::sizes(Some(copied)),
                 ..Record::new(Side::Inbound, (&taken.peer.name, taken.dst.as_str()), ended.as_str())
             });
             ended

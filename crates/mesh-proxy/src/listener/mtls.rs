@@ -6,14 +6,13 @@ pub(crate) mod handshake;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
-use std::time::Duration;
 
 use handshake::{Door, Entered, Secured, Why};
 use mesh_core::identity::{self, CaRole};
 use mesh_core::name::ServiceName;
 use mesh_link::LinkServer;
 use mesh_link::tls::Session;
-use mesh_net::tls::{self, ClientAuth, PeerIdentity, Resolver, TlsError};
+use mesh_net::tls::{self, ClientAuth, Resolver, TlsError};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 

@@ -278,7 +278,7 @@ async fn pass(
         upstream: Some(&dialled),
         refusal: refusal.as_ref(),
         took: began.elapsed(),
-        bytes: crate::tcp::Copied::sizes(bytes),
+        bytes: tcp::Copied::sizes(bytes),
         ..Record::new(Side::Outbound, (&src, OUTSIDE), code)
     });
 }

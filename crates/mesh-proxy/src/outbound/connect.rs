@@ -205,7 +205,8 @@ async fn try_each(proxy: &Arc<Worker>, source: &Source, way: &Way) -> Result<Con
         if let Some(outcome) = unseen {
             proxy.shared.resilience.metrics.retried(service, outcome);
         }
-        let attempt = outlier.map(|policy| proxy.shared.resilience.of(service).begin(endpoint, *policy));
+        let attempt =
+            outlier.map(|policy| proxy.shared.resilience.of(service).begin(endpoint, *policy));
         let flight = proxy.endpoints.begin(service, endpoint);
         let outcome = connect_to(proxy, source, way, endpoint, Instant::now() + *connect).await;
         let seen = outcome_of(outcome.as_ref().err().map(|(refusal, _)| refusal));

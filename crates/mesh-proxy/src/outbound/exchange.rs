@@ -294,7 +294,10 @@ async fn exchange(
     headers::pass_expectation(fields, version, upgrade, interim);
     let bound = binding.mark(fields, &proxy.ids);
     if !upgrade.is_empty() {
-        proxy.shared.config.read_options(|options| show_to_policy(fields, upgrade, options.of(&service)));
+        proxy
+            .shared
+            .config
+            .read_options(|options| show_to_policy(fields, upgrade, options.of(&service)));
     }
     let is_grpc = grpc::is_call(fields);
     let known = proxy.routes(&service).await?;
@@ -306,7 +309,8 @@ async fn exchange(
     let mut body = ProxyBody::caller(body);
     if !plan.routes.routes.is_empty() || plan.session.is_some() {
         proxy
-            .shared.config
+            .shared
+            .config
             .read_options(|options| asked.prepare(source, &plan.routes, options, &mut body))?;
     }
     let head = &mut asked.head;

@@ -1,16 +1,11 @@
 //! Fault injection: aborts, delays and bandwidth limits.
 
-use std::io;
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use mesh_core::resource::{Bandwidth, Fault, ServiceRoutes};
 use mesh_core::route::Found;
-use mesh_http::Transport;
 use mesh_traffic::low_discrepancy::Draw;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::{Instant, Sleep, sleep, sleep_until};
+use tokio::time::sleep;
 
 use super::Source;
 use crate::error::Refusal;
@@ -35,8 +30,10 @@ pub(super) async fn befall(
     if held.is_some() {
         befalls(Marks::BANDWIDTH);
     }
-    let delay = fault.delay.filter(|delay| delay.percent.takes(proxy.route_state.draw(Draw::Delay)));
-    let abort = fault.abort.filter(|abort| abort.percent.takes(proxy.route_state.draw(Draw::Abort)));
+    let delay =
+        fault.delay.filter(|delay| delay.percent.takes(proxy.route_state.draw(Draw::Delay)));
+    let abort =
+        fault.abort.filter(|abort| abort.percent.takes(proxy.route_state.draw(Draw::Abort)));
     let mut left = timeout;
     if let Some(delay) = delay {
         befalls(Marks::DELAY);

@@ -5,10 +5,9 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use mesh_core::name::ServiceName;
 use mesh_core::resource::Mirror;
-use mesh_http::message::{Body, Part};
+use mesh_http::message::Body;
 use mesh_link::RequestHead;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};

@@ -82,7 +82,9 @@ impl Told<'_> {
         proxy.recorder.observe_marked(&record, trail.marks);
         let ending =
             ending.map(|ending| ending.telling(Held::new(&proxy.recorder, &record, trail.marks)));
-        proxy.recorder.exemplify(&record, trail.span.map_or(trail.trace, |span| trail.trace.within(span)));
+        proxy
+            .recorder
+            .exemplify(&record, trail.span.map_or(trail.trace, |span| trail.trace.within(span)));
         let times = (began, record.took);
         let followed = source
             .as_ref()

@@ -3,10 +3,9 @@
 use std::sync::Arc;
 
 use mesh_core::name::ServiceName;
-use mesh_core::resource::{Bandwidth, ServiceRoutes};
+use mesh_core::resource::ServiceRoutes;
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::Transport;
-use mesh_link::LinkStream;
 use mesh_net::tls::{PeerIdentity, SvidSource};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
@@ -19,14 +18,13 @@ use crate::connection::peer::{Peer, Verified, Way, short};
 use crate::error::Refusal;
 use crate::tcp;
 use crate::tcp::throttle::Slowed;
-pub(crate) use crate::tcp::tunnel::{Carried, Switched, Taken};
+pub(crate) use crate::tcp::tunnel::{Carried, Switched};
 use crate::tcp::{Copied, Ended, Lasting};
 use crate::telemetry::flags::Marks;
 use crate::telemetry::flow::Flow;
 use crate::telemetry::metrics::{Record, Side};
 use crate::upstream::endpoints::InFlight;
 use crate::upstream::pool::remaining;
-use crate::upstream::resilience::Place;
 use crate::worker::Worker;
 
 /// Relays an upgraded connection from `src`. It counts as in flight until it ends.
@@ -45,7 +43,7 @@ pub(super) async fn switched(
     };
     proxy.recorder.observe(&Record {
         took: began.elapsed(),
-        bytes: crate::tcp::Copied::sizes(copied),
+        bytes: Copied::sizes(copied),
         ..Record::new(Side::Outbound, (&src, service.as_str()), ended)
     });
 }
@@ -99,7 +97,7 @@ pub(super) async fn serve(
     let record = Record {
         refusal: refusal.as_ref(),
         took: began.elapsed(),
-        bytes: crate::tcp::Copied::sizes(copied),
+        bytes: Copied::sizes(copied),
         flow,
         ..Record::new(Side::Outbound, (&src, service.as_str()), ended)
     };
@@ -138,7 +136,8 @@ impl Worker {
     pub(super) fn valid(&self, source: &Source) -> Result<(), Refusal> {
         self.held(source)?;
         let svid = source.svid.current();
-        let revoked = self.shared.identities.trust().is_named(&svid.id, &svid.key_hash, &svid.serial);
+        let revoked =
+            self.shared.identities.trust().is_named(&svid.id, &svid.key_hash, &svid.serial);
         if revoked || remaining(svid.not_after).is_zero() {
             return Err(Refusal::NoIdentity(source.name.to_string()));
         }
@@ -209,7 +208,7 @@ mod tests {
         // per-request state.
         type Far = (Box<Switched>, Option<InFlight>);
         let there = size_of_five::<&Arc<Worker>, Caller, Far, String, &Close, _>(switched);
-        let here = size::<&Arc<Worker>, Taken, &mut LinkStream, _>(Worker::carry);
+        let here = size::<&Arc<Worker>, tcp::tunnel::Taken, &mut LinkStream, _>(Worker::carry);
         println!("measured: {there} bytes at the caller's agent, {here} at the callee's");
         assert!(there <= 2 << 10, "at the caller's agent it takes {there} bytes");
         assert!(here <= 2 << 10, "at the callee's agent it takes {here} bytes");

@@ -5,12 +5,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::Duration;
 
 use mesh_sys::process;
 use mesh_traffic::idle_trim::{Clocks, Rest};
-use mesh_traffic::overload::{Shed, Takes, Use};
+use mesh_traffic::overload::{Shed, Use};
 use rustix::process::{Resource, getrlimit};
 use tokio::time::{Instant, sleep};
 

@@ -318,8 +318,6 @@ mod tests {
 
     use mesh_core::catalog::Health;
     use mesh_core::resource::{Endpoint, EndpointState, ServiceEndpoints};
-    use mesh_core::snapshot::HostIdentity;
-    use mesh_core::trust::{Bundle, CertDer};
     use proptest::prelude::*;
 
     use super::*;

@@ -7,9 +7,7 @@ use arc_swap::ArcSwap;
 use mesh_core::identity::SpiffeId;
 use mesh_core::name::ServiceName;
 use mesh_core::time::UnixMillis;
-use mesh_net::pem;
-use mesh_net::telemetry::Chain;
-use mesh_net::tls::{Svid, SvidSource, TlsError, TrustStore};
+use mesh_net::tls::{Svid, SvidSource, TrustStore};
 use serde::{Deserialize, Serialize};
 
 /// The validity period of a certificate.

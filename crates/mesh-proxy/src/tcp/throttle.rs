@@ -5,12 +5,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use mesh_core::resource::{Bandwidth, Fault, ServiceRoutes};
-use mesh_core::route::Found;
+use mesh_core::resource::Bandwidth;
 use mesh_http::Transport;
-use mesh_traffic::low_discrepancy::Draw;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::{Instant, Sleep, sleep, sleep_until};
+use tokio::time::{Instant, Sleep, sleep_until};
 
 /// The maximum size of one read.
 const STEP_SIZE: usize = 16 << 10;

@@ -3,17 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-use http::{Method, StatusCode};
-use mesh_core::identity::SpiffeId;
-use mesh_core::snapshot::HostIdentity;
-use mesh_core::trust::{Permission, Principal, permits};
-use mesh_http::message::{Request, Response, name};
-use mesh_http::{RecvBody, Reject, Service};
-use mesh_link::ReadAhead;
 use mesh_net::metrics::{Page, PageError};
-use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
-use tokio_rustls::server::TlsStream;
 
 /// Maximum concurrent metrics scrapes from other hosts.
 pub(crate) const PAGES_AT_ONCE: usize = 2;

@@ -136,7 +136,11 @@ mod tests {
     use super::*;
 
     fn record<'a>(dst: &'a str, path: &'a str) -> Ended<'a> {
-        Ended { dst, rule: Some(&"allow.orders/all"), ..mesh_telemetry::access_log::testing::seen(path) }
+        Ended {
+            dst,
+            rule: Some(&"allow.orders/all"),
+            ..mesh_telemetry::access_log::testing::seen(path)
+        }
     }
 
     #[test]

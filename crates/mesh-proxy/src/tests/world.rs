@@ -15,9 +15,10 @@ use mesh_core::resource::{
 use mesh_core::revision::Revision;
 use mesh_core::snapshot::{HostIdentity, HostedInstance, ProxySnapshot, UpstreamListener};
 use mesh_core::trust::Bundle;
+use mesh_net::listeners::Listeners;
 use mesh_net::metrics::Page;
 use mesh_net::testing::{TestCa, set_life};
-use mesh_telemetry::trace::{Read, Span};
+use mesh_telemetry::trace::{Read, Span, Tracer};
 use prometheus_client::registry::Registry;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -25,8 +26,6 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use mesh_net::listeners::Listeners;
-use mesh_telemetry::trace::Tracer;
 use crate::attest::Callers;
 use crate::state::config_store::Live;
 use crate::state::identities::Identities;

@@ -5,14 +5,11 @@
 //! to one endpoint, where they use dedicated application connections that close when the client
 //! connection does.
 
-use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 
 use mesh_core::name::ServiceName;
 use mesh_core::resource::Endpoint;
-use mesh_http::PoolKey;
 use mesh_http::message::{Fields, name};
-use mesh_link::Target;
 use mesh_telemetry::trace::Ids;
 
 use super::endpoints::Choice;

@@ -6,26 +6,20 @@ mod resolver;
 mod tls;
 
 use std::io;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use hashbrown::HashMap;
 use mesh_core::name::ServiceName;
-use mesh_core::path;
-use mesh_core::resource::{Outside, OutsideHost, OutsideTls, Protocol, ServiceEndpoints};
+use mesh_core::resource::{Outside, OutsideHost, OutsideTls};
 use mesh_core::snapshot::ProxySnapshot;
-use mesh_http::http1::{SendError, Sent};
-use mesh_http::message::{Fields, Request, name};
 use mesh_http::{PoolKey, Transport, http1, http2};
 pub(crate) use resolver::{Known, Names};
 pub(crate) use tls::Authorities;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
-use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
 
 /// A connection to a local application or an external host.
@@ -49,7 +43,9 @@ pub(crate) struct Clients {
 }
 
 impl Outsides {
-    pub(crate) fn clients(&self, service: &ServiceName, outside: &Outside, runtime: &Handle) -> Arc<Clients> {
+    pub(crate) fn clients(
+        &self, service: &ServiceName, outside: &Outside, runtime: &Handle,
+    ) -> Arc<Clients> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let same = |known: &&Arc<Clients>| known.hosts == outside.hosts && known.tls == outside.tls;
         if let Some(known) = all.get(service).filter(same) {

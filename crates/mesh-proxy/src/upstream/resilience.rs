@@ -30,7 +30,6 @@ use outlier::Watched;
 pub(crate) use outlier::{Attempt, Rest};
 use tokio::sync::Notify;
 
-use super::endpoints::{Choice, Ejected};
 use super::external::Names;
 
 /// How often the counters of services with resilience settings are evaluated.

@@ -185,7 +185,7 @@ fn field_len(len: usize) -> usize {
 }
 
 #[cfg(any(test, feature = "testing"))]
-pub mod testing {
+pub(super) mod testing {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
     use opentelemetry_proto::tonic::common::v1::any_value::Value;
 

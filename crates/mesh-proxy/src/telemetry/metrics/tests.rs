@@ -37,7 +37,7 @@ fn connection_counts_survive_cache_eviction() {
     let call = CallRef { side: "inbound", src: "web", dst: "db", code: "closed", flags: "" };
     known.connection(&metrics, &call);
     known.connection(&metrics, &CallRef { flags: "denied", ..call });
-    for src in (0..super::cache::KNOWN_CALLS_MAX).map(|n| format!("caller-{n}")) {
+    for src in (0..cache::KNOWN_CALLS_MAX).map(|n| format!("caller-{n}")) {
         known.connection(&metrics, &CallRef { src: &src, ..call });
     }
     known.connection(&metrics, &call);
